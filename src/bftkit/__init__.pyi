@@ -22,6 +22,7 @@ from .app.typed.events import emit as emit
 from .app.typed.first_state import genesis as genesis
 from .app.typed.hooks import end_of_block as end_of_block, on_change as on_change, on_evidence as on_evidence
 from .app.typed.indexes.declaration import Index as Index
+from .app.typed.migration import migration as migration
 from .app.typed.procedures import (
     CommandMethod as CommandMethod,
     command as command,

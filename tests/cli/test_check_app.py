@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from bftkit import blocking
+from bftkit import Replicated, blocking, command, genesis
 from bftkit.admin.backup.compare_program import compare_program
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.app.typed.machine import TypedMachine
@@ -77,3 +77,26 @@ def test_a_program_is_compared_with_a_running_cluster(tmp_path, capsys):
         found = compare_program(TypedMachine(LockedRooms()), net, None)
     assert not found.differences
     assert any("locks.leases" in change for change in found.changes)
+
+
+class Stock(Replicated):
+    count: int = 0
+
+    @genesis
+    def start(self, first: int) -> None:
+        self.count = first
+
+    @command
+    def add(self) -> None:
+        self.count += 1
+
+
+@pytest.mark.full
+@pytest.mark.network
+def test_the_genesis_arguments_are_those_of_the_cluster(tmp_path):
+    net, name = tmp_path / "net", f"{__name__}:Stock"
+    write_testnet(
+        net, NewCluster(replicas=1, engine="raft", base_port=0, application=name, genesis_arguments={"first": 5})
+    )
+    with blocking.Node.open(net / "n0", Stock()):
+        assert run(["check-app", name, "--cluster", str(net), "--count", "2"]) == 0

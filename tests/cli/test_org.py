@@ -118,7 +118,11 @@ def test_each_organization_approves_an_upgrade_with_the_same_command(shell, tmp_
     start(shell)
     shell("bftkit call add 1 --cluster acme --timeout 60")
     shell("bftkit cluster upgrade 2 --cluster acme  # exits with 1")
-    program.write_text(TALLY + "\n    @command\n    def reset(self) -> None:\n        self.total = 0\n")
+    program.write_text(
+        TALLY
+        + "\nclass Tally(Tally, version=2, previous=Tally):\n"
+        + "    @command\n    def reset(self) -> None:\n        self.total = 0\n"
+    )
     for name in NAMES:
         shell(f"bftkit down {name} && bftkit up {name} --detach")
         if name in ("acme", "bolt"):

@@ -87,7 +87,7 @@ def test_an_upgrade_can_be_rolled_back_only_until_it_is_activated(page: Page) ->
     page.run(before="bftkit down net")
     height = json.loads(page.shell("bftkit call book 9 joe --json"))["height"]
     wait_until(net, lambda _, last: last.applied >= height)
-    assert "exists in the deployed schema but not in" in restart("n3", first, exits_with=2)
+    assert "version 2 of hotel" in restart("n3", first, exits_with=2)
     restart("n3", second)
     page.shell("bftkit cluster add n4 --dry-run && bftkit cluster add n4 && bftkit up net/n4 --detach")
     assert json.loads(page.shell("bftkit call book 8 joe")) == {"guest": "ann", "note": "late"}

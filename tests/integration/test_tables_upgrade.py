@@ -27,7 +27,7 @@ class Customer:
     is_frozen: bool = False
 
 
-class NewBank(Bank):
+class NewBank(Bank, version=2, previous=Bank):
     accounts: Table[int, Customer]
     reasons: Table[int, str]
     frozen: int = 0
@@ -37,7 +37,7 @@ class NewBank(Bank):
         for number in range(count):
             self.accounts[number] = Customer(note)
 
-    @command(since=2)
+    @command
     def freeze(self, number: int, reason: str) -> int:
         self.accounts[number].is_frozen = True
         self.reasons[number] = reason
@@ -83,7 +83,7 @@ async def test_a_mixed_cluster_has_equal_roots_until_the_upgrade(tmp_path, engin
         await net.until_equal()
         await until(lambda: net.nodes["n3"].runtime.settings.epoch)
         await net.stop("n3")
-        with pytest.raises(ConfigurationError, match="the command freeze exists in the deployed schema"):
+        with pytest.raises(ConfigurationError, match="the state has version 2 of bank"):
             await Node.open(net.directory / "n3", Bank(), adapt=net.adapt)
         await net.start("n3")
         await net.until_equal()

@@ -36,4 +36,4 @@ from .reexports import (
     read_signing_key as read_signing_key,
     write_signing_key as write_signing_key,
 )
-from .running_node import prove as prove, swap_engine as swap_engine
+from .running_node import prove as prove, swap_engine as swap_engine, upgrade as upgrade

@@ -1,5 +1,6 @@
 """Try a reconfiguration without applying it. Only the members of the operator's own organization do that."""
 
+from collections import Counter
 from typing import Any
 
 import msgspec
@@ -9,7 +10,7 @@ from bftkit.client.admin_messages import GetEpochs, TryChange
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import Rejected
 from bftkit.node.reconfig.dry_run import DryRun
-from bftkit.protocol.reconfig.change import Change, unpack_schema
+from bftkit.protocol.reconfig.change import Change
 
 DRY_RUN_S = 5.0
 """Timeout for a member's dry run, which may have to import an engine."""
@@ -29,21 +30,18 @@ class DryRuns:
         return {name: read_answer(answer, DryRun) for name, answer in answers.items()}
 
     async def next_schema(self, upgrade: Change) -> bytes:
-        """Return the upgraded schema that the members report, or empty bytes if too few agree.
+        """Return the digest of the new program that the members report, or empty bytes if too few agree.
 
         Each member checks the result against its own schema before declaring itself ready.
 
         Raises:
             Rejected: The organization has no member.
         """
-        offers: dict[bytes, list[bytes]] = {}
         if not (results := await self._try(upgrade)):
             raise Rejected(f"cannot plan an upgrade: {self._organization} has no member that reports the new schema")
-        for result, _ in results.values():
-            if result is not None and result.schema:
-                offers.setdefault(unpack_schema(result.schema), []).append(result.schema)
-        most = max(offers.values(), key=len, default=[])
-        return min(most, key=len) if len(most) >= (1 if self._others else self._config.quorum.weak) else b""
+        needed = 1 if self._others else self._config.quorum.weak
+        offers = Counter(each.schema for each, _ in results.values() if each is not None and each.schema)
+        return next((schema for schema, count in offers.most_common(1) if count >= needed), b"")
 
     async def results(self, change: Change) -> dict[str, dict[str, Any]]:
         """Return the result of `Operator.dry_run`."""

@@ -68,7 +68,7 @@ from bftkit.client.reconfigure import (
 )
 from bftkit.client.status.causes import Survey, tolerance_in
 from bftkit.client.status.machine_report import MachineReport
-from bftkit.client.status.node_status import NodeStatus, SilentNode
+from bftkit.client.status.node_status import NodeStatus, SilentNode, require_migrated
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, NotReady, Rejected
@@ -440,10 +440,12 @@ class Operator:
 
         Raises:
             Rejected: The upgrade did not take effect. See `change` for details and other exceptions.
+            ApplicationError: The version is active, but its migration has failed.
         """
-        return await self.change(
-            partial(with_application_version, version=version), ChangeConditions(), timeout=timeout
-        )
+        next_config = partial(with_application_version, version=version)
+        record = await self.change(next_config, ChangeConditions(), timeout=timeout)
+        require_migrated(version, await self.status(), self.genesis.config.quorum.weak)
+        return record
 
     async def raise_limits(self, limits: Mapping[str, int], *, timeout: float = 30.0) -> EpochRecord:
         """Increase cluster limits.

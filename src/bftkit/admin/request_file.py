@@ -30,7 +30,6 @@ from bftkit.protocol.reconfig.change import (
     cancel_statement,
     change_problem,
     short_schema_digest,
-    unpack_schema,
 )
 from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
 from bftkit.protocol.wire.auth import verify
@@ -191,7 +190,7 @@ def _lines(request: RequestFile) -> list[str]:
         lines.append("cancels this change:")
     lines += _differences(old, change.config)
     if change.schema:
-        lines.append(f"the schema becomes {short_schema_digest(unpack_schema(change.schema))}, as `check-app` names it")
+        lines.append(f"the schema becomes {short_schema_digest(change.schema)}, as `check-app` names it")
     when = "as soon as all members are ready"
     if change.at:
         when = f"with height {change.at}, or once all members are ready"

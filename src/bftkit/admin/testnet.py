@@ -74,7 +74,7 @@ from bftkit.host.network.credentials import (
 )
 from bftkit.host.storage.plain_file import create_file
 from bftkit.node.backup.progress import ShowProgress, log_progress
-from bftkit.node.load_application import name_at, try_genesis
+from bftkit.node.load_application import name_at, try_genesis, version_at
 from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SigningKey
 
@@ -258,6 +258,7 @@ def write_genesis(
             first_fault_model=spec.fault_model.value,
             application=cluster.application,
             application_name=name_at(cluster.application),
+            first_application_version=version_at(cluster.application),
             application_governs=cluster.application_governs,
         ),
         engine_options=cluster.options,

@@ -80,9 +80,9 @@ def check_app(
     """Check that the state machine MODULE:CLASS is deterministic.
 
     Runs the same commands under different hash seeds, clocks, time zones and locales, with snapshots and restarts in
-    between.
+    between. With --cluster or --backup, the genesis arguments default to those of that cluster.
     """
-    from bftkit.admin.backup.compare_program import compare_program
+    from bftkit.admin.backup.compare_program import compare_program, founding_arguments
     from bftkit.node.load_application import load_application
     from bftkit.testing.determinism.check import check_application
 
@@ -93,6 +93,7 @@ def check_app(
         if found.differences:
             emit({"ok": False} | compared, "\n".join(lines), as_json=as_json)
             return CHECK_FAILED
+        genesis_arguments = founding_arguments(cluster, backup) | genesis_arguments
     commands = _commands(load_application(application), source) if source is not None else []
     verdict = check_application(application, commands, count=count, seed=seed, genesis_arguments=genesis_arguments)
     emit(_document(verdict) | compared, "\n".join([*lines, _text(verdict)]), as_json=as_json)
@@ -101,8 +102,7 @@ def check_app(
 
 def _comparison_lines(name: str, found: "ProgramComparison") -> list[str]:
     if found.differences:
-        lines = [f"{name} does not match the schema in force:", *(f"  {printable(each)}" for each in found.differences)]
-        return [*lines, "To migrate the data to a new cluster, use `bftkit snapshot export`."]
+        return [f"{name} does not match the schema in force:", *(f"  {printable(each)}" for each in found.differences)]
     if not found.changes:
         return [f"{name} has the schema in force"]
     lines = [f"{name} extends the schema in force. An upgrade", *(f"  {printable(each)}" for each in found.changes)]

@@ -31,14 +31,15 @@ from bftkit.node.body_cache import BodyCache
 from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.monitoring.stage_times import StageTimes
+from bftkit.node.reconfig.upgrade_trial import try_upgrade
 from bftkit.node.state.in_database import StateInDatabase
 from bftkit.node.state.in_files import StateInFiles
 from bftkit.node.state.keeper import ChunksDamaged, Roots, StateKeeper
 from bftkit.protocol.reconfig.commands import Followed
 from bftkit.protocol.state.rows import StateFailure
 from bftkit.replication.member.effects import BatchAnswers
-from bftkit.replication.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
-from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot, StoreNodes
+from bftkit.replication.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved, UpgradeTried
+from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot, StoreNodes, TryUpgrade
 
 MAX_JOBS_PER_CALL = 64
 """Maximum number of jobs per call into the worker thread."""
@@ -155,8 +156,10 @@ class ApplyLoop:
         """Queueing time and processing time of jobs."""
         self._roots: tuple[int, bytes, bytes] | None = None
         """Cached result of `roots`."""
+        self.has_failed_migration: bool = False
+        """Whether the migration of the active version has failed, as of the last call to `roots`."""
 
-    def enqueue(self, job: Execute | SaveSnapshot | StoreNodes | InstallSnapshot) -> None:
+    def enqueue(self, job: Execute | SaveSnapshot | StoreNodes | InstallSnapshot | TryUpgrade) -> None:
         """Add a job to the queue.
 
         Call `resume` after adding the last job. The queue needs no size limit because the replica limits its
@@ -408,6 +411,9 @@ class ApplyLoop:
                 if self.state.saved(certificate.position):
                     self.snapshot_at_ms = self._clock.now_ms()
                     result.events.append(SnapshotSaved(self.snapshot_at_ms, certificate, head))
+            case TryUpgrade(attempt, version):
+                problem = try_upgrade(self.executor, version)
+                result.events.append(UpgradeTried(self._clock.now_ms(), attempt, problem))
             case _Upkeep():
                 job.has_more = self.state.upkeep()
             case StoreNodes() if isinstance(self.state, StateInDatabase):
@@ -597,5 +603,7 @@ class ApplyLoop:
         This method must be called in the worker thread.
         """
         if self._roots is None or self._roots[0] != self.executor.height:
+            if (typed := typed_machine_in(self.executor.application)) is not None:
+                self.has_failed_migration = typed.schema.has_failed_migration()
             self._roots = (self.executor.height, *self.executor.roots())
         return self._roots

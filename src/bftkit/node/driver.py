@@ -131,6 +131,7 @@ class MachineDriver(Generic[M]):
             outputs.DeleteBodies: lambda output: disk.bodies.forget(output.digests),
             outputs.Execute: application.enqueue,
             outputs.SaveSnapshot: application.enqueue,
+            outputs.TryUpgrade: application.enqueue,
             outputs.StoreNodes: application.enqueue,
             outputs.StoreChunk: self._store_chunk,
             outputs.InstallSnapshot: self._install,

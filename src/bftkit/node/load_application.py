@@ -70,7 +70,7 @@ def try_genesis(name: str, arguments: EncodedArguments, limits: Limits, governed
         from tempfile import TemporaryDirectory  # clients import this module too
 
         with TemporaryDirectory(ignore_cleanup_errors=True) as directory:
-            run_genesis(load_application(name, Path(directory)), arguments, 1, limits, governed)
+            run_genesis(load_application(name, Path(directory)), arguments, version_at(name), limits, governed)
 
 
 def name_at(path: str) -> str:
@@ -82,6 +82,13 @@ def name_at(path: str) -> str:
         if isinstance(found := import_application(path), type):
             return application_name(found)
     return path.rpartition(":")[2]
+
+
+def version_at(path: str) -> int:
+    """Return the version of the typed class at an import path, or 1 if it cannot be imported or is not typed."""
+    with suppress(ConfigurationError):
+        return getattr(import_application(path), "__bftkit_version__", 1)
+    return 1
 
 
 def import_application(name: str) -> Any:

@@ -1,7 +1,6 @@
 """Recover the executor and replica from the stored state and the log after a restart."""
 
 from collections.abc import Callable, Iterable
-from hashlib import sha256
 from pathlib import Path
 
 from bftkit.app.execution.executor import Executor
@@ -100,6 +99,11 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     problem = start_problem(settings.genesis, replica.context, replica.commits, snapshot, decided, executor)
     if problem is not None:
         raise ConfigurationError(f"this node's stored data is inconsistent: {problem}")
+    if not replica.settings.others and not is_lost and settings.missing_program(executor.application_version):
+        raise ConfigurationError(
+            f"incompatible program: the stored state has version {executor.application_version} of "
+            f"{application_name(application)}, and no other member has a snapshot; declare its class as `previous`"
+        )
     state.resume(replica.commits, replica.checkpoints.stable.checkpoint, has_peers=bool(replica.settings.others))
     replica.alarm.recovered(executor.time_ms, executor.next_due_ms)
     replica.governing.agenda = executor.agenda
@@ -121,6 +125,6 @@ def installed_application(executor: Executor, genesis: Genesis) -> InstalledAppl
         is_typed,
         executor.runner.skip,
         not (is_typed or executor.certifies_snapshots),
-        typed.schema.program.encoded if typed else b"",
-        sha256(typed.schema.first).digest() if typed and genesis.start == EMPTY_CHECKPOINT else b"",
+        tuple(each.digest for each in typed.schema.programs.values()) if typed else (),
+        typed.schema.first(genesis.config.application_version) if typed and genesis.start == EMPTY_CHECKPOINT else b"",
     )

@@ -365,8 +365,11 @@ class NodeRuntime(NodeTasks):
             has_begun=self._has_begun,
         )
         refuse_rolled_back(self.replica)
-        parts.present_program(application_name(self._application), typed.schema.first if typed else b"")
-        if typed is not None and (pending := typed.pending_changes()):
+        first_schema = typed.schema.first(parts.first_genesis.config.application_version) if typed else b""
+        parts.present_program(application_name(self._application), first_schema)
+        if missing := self.replica.settings.missing_program():
+            failures.note_missing_program(missing)
+        elif typed is not None and (pending := typed.pending_changes()):
             failures.note_pending_upgrade(pending, executor.application_version + 1)
         for digest, index in self.replica.bodies.indices():
             payloads.recovered(digest, index)

@@ -89,6 +89,8 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
     """
     first_engine: tuple[str, Mapping[str, Any]] | None = None
     """The `engine` and `options` with which the group began. Only a member's first start after a hot swap needs it."""
+    first_application_version: int = 1
+    """The version of the application with which the group began. An upgrade does not change it."""
     genesis_arguments: Mapping[str, Any] = {}
     """Keyword arguments for the application's `@genesis` method."""
     limits: Limits = Limits()
@@ -205,6 +207,7 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
                     id=self.cluster,
                     engine=first.engine,
                     first_fault_model=load_engine(first.engine).fault_model.value,
+                    first_application_version=self.first_application_version,
                     application_governs=self.application_governs,
                 ),
                 engine_options=first.options,

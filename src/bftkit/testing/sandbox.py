@@ -65,14 +65,14 @@ class Sandbox:
             application: A new instance of a `Replicated` subclass.
             caller: Initial value of the `caller` attribute.
             time: Initial value of `now()`, rounded up to a millisecond. It must have a time zone.
-            version: Value of `application_version()`. Defaults to the highest `since` in the class.
+            version: The version to start with, if it is a `previous` one. See `upgrade`.
             generation: Value of `generation()` in calls, as if the initial state had been restored from a backup.
             genesis_arguments: Arguments for the `@genesis` methods.
 
         Raises:
             ConfigurationError: The class cannot be replicated, or its genesis fails.
             TypeError: `application` is not a `Replicated` instance, or `time` has no time zone.
-            ValueError: `generation` is out of range.
+            ValueError: `generation` is out of range, or the class does not declare `version`.
         """
         if Replicated not in type(application).__mro__:
             raise TypeError(f"Sandbox needs an instance of a Replicated class, such as Bank(), not {application!r}")
@@ -87,6 +87,8 @@ class Sandbox:
         """The ID that signed transactions for this sandbox must name."""
         self._machine = TypedMachine(application)
         self._version, self._limits = version or self._machine.application_version, Limits()
+        if self._version not in self._machine.schema.programs:
+            raise ValueError(f"version {version} is neither {type(application).__name__} nor a previous class of it")
         self._header, self._hash = BlockHeader(generation * GENERATION_SPAN, milliseconds_of(time)), ZERO_DIGEST
         self._failures: list[FailedCall] = []
         self._events: list[BlockEvent] = []
@@ -169,6 +171,21 @@ class Sandbox:
         self._run_timers(end_ms := milliseconds_of(self.now + duration))
         if self._header.time_ms < end_ms:
             self._run_block(end_ms, [])
+
+    def upgrade(self) -> None:
+        """Switch to the next version of the application, and run its migration and any timers that are due.
+
+        Raises:
+            ValueError: The sandbox runs the newest version. Create it with an earlier `version`.
+            ConfigurationError: The next version has deleted a retired definition that is still in use.
+            CommandFailed: The migration or a timer raises. The original exception is the `__cause__`.
+        """
+        if (program := self._machine.schema.programs.get(self._version + 1)) is None:
+            raise ValueError(f"version {self._version} is the newest: pass an earlier `version` to the Sandbox")
+        self._runner.upgrade(self._header, program.version, program.digest, self._limits)
+        self._version = program.version
+        self._raise_failure()
+        self._run_timers(self._header.time_ms)
 
     def emitted(self, kind: type[R]) -> list[R]:
         """List the events of one type that were emitted so far.

@@ -4,11 +4,13 @@ from collections.abc import Callable
 from typing import Any
 
 from bftkit import Replicated, encode_call
+from bftkit.app.execution.blocks import BlockHeader
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.execution.user_code import CommandRunner
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.procedures import procedure_of
 from bftkit.core.batch import CommittedBatch
+from bftkit.core.epoch import Limits
 from bftkit.protocol.state.database import Database
 from bftkit.protocol.state.versions import StateVersions
 from tests.protocol.state.states import CountingDatabase, move_into
@@ -34,6 +36,10 @@ class Hosted:
         else:
             (result,) = self._runner.run(CommittedBatch(0, 1, [data]))
         return result if isinstance(result, CommandFailure) else procedure.decode_result(result)
+
+    def upgrade(self) -> None:
+        program = self.machine.schema.programs[self.machine.schema.program().version + 1]
+        self._runner.upgrade(BlockHeader(1), program.version, program.digest, Limits())
 
     def commit(self) -> None:
         self.machine.rows.flush()

@@ -10,8 +10,7 @@ from bftkit import Index, Replicated, Table, command, encode_call
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.typed.machine import TypedMachine
 from tests.app.execution.test_executor import Runner
-from tests.app.typed.test_index_upgrades import AgedUser, User, activate, hosted
-from tests.app.typed.test_transaction import depth_reached
+from tests.app.typed.test_index_upgrades import AgedUser, User, hosted
 from tests.protocol.state.states import small_nodes
 from tests.replication.replica.parts import envelope
 
@@ -115,27 +114,6 @@ def test_the_first_use_needs_no_more_stack_than_later_uses(use):
     club = program(Annotated[Table[int, row], Index("age")])
     member, script = hosted(club, club), deepest_success(FIRST_USES[use])
     assert run(member, script) == run(member, script) > 700
-
-
-def test_an_index_that_the_program_drops_leaves_no_trace_in_the_process():
-    old_row: Any = make_dataclass("Row", [("age", int)])
-    row: Any = make_dataclass("Row", [("age", int)])
-    old, new = program(Annotated[Table[int, old_row], Index("age")]), program(Table[int, row], {1: row(0)})
-    loose = row(0)
-    assign = depth_reached(lambda self, depth: setattr(loose, "age", depth))
-
-    def look_up(self):
-        held = self.rows.filter(age=0).first()
-        assert not self.rows.filter(age=1)
-        held.age = 1
-        return list(self.rows.filter(age=1).keys())
-
-    without_index = run(hosted(new, new), assign)
-    with_index = run(member := hosted(new, old), assign)
-    assert run(member, look_up) == [1]
-    assert run(member, assign) == with_index
-    activate(member, new)
-    assert run(member, assign) == without_index
 
 
 def test_the_sessions_root_does_not_depend_on_flushes_or_restores():

@@ -3,6 +3,7 @@
 from contextlib import aclosing
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import reduce
 from typing import Annotated, Any, cast
 
 import anyio
@@ -13,11 +14,11 @@ from bftkit.admin import Operator
 from bftkit.app.typed import schema
 from bftkit.app.typed.indexes import backfill
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
-from bftkit.app.typed.machine import TypedMachine, interface_of
+from bftkit.app.typed.machine import interface_of
 from bftkit.host.config.genesis_schema import LimitsSection
 from tests.admin.backup.clusters import new_net, running as running_net
 from tests.app.typed.hosted import Hosted
-from tests.app.typed.test_schema import compared, running, upgrade
+from tests.app.typed.test_schema import compared, running, successor
 from tests.protocol.state.states import CountingDatabase, small_nodes
 
 WAIT_S = 120
@@ -65,16 +66,12 @@ def short_steps(monkeypatch):
     monkeypatch.setattr(backfill, "ROWS_PER_BLOCK", 4)
 
 
-def hosted(owner, founder):
-    """Return a member that rebuilds the initial state of another program."""
-    member = Hosted(owner)
-    member.machine.schema.first = TypedMachine(founder()).schema.first
-    member.machine.schema.begin()
+def hosted(*versions):
+    """Return a member that has loaded these classes, newest first, and runs the last one."""
+    member = Hosted(reduce(lambda old, new: successor(new, old), reversed(versions)))
+    member.machine.begin(1)
+    member.install_snapshot(CountingDatabase())
     return member
-
-
-def activate(member, owner):
-    member.machine.schema.upgrade(interface_of(owner).program.encoded)
 
 
 def entries(member):
@@ -83,7 +80,7 @@ def entries(member):
 
 @pytest.mark.parametrize(("old", "new"), [(Plain, Indexed), (Indexed, Plain), (Indexed, Wider)])
 def test_both_programs_have_equal_roots_before_the_upgrade(old, new):
-    members = hosted(old, old), hosted(new, old)
+    members = hosted(old), hosted(new, old)
     for member in members:
         assert member.call(old.move, 1, "Chur") is member.call(old.leave, 2) is None
         assert old is Plain or member.call(old.living_in, "Chur") == [1]
@@ -92,24 +89,16 @@ def test_both_programs_have_equal_roots_before_the_upgrade(old, new):
 
 def test_a_newer_program_rebuilds_an_initial_tree_of_several_levels():
     with small_nodes():
-        assert hosted(Wider, Indexed).machine.state_root() == hosted(Indexed, Indexed).machine.state_root()
-
-
-def test_discarded_initial_rows_do_not_return_with_the_first_schema():
-    machine = TypedMachine(club := Wider())
-    machine.schema.first = TypedMachine(Indexed()).schema.first
-    machine.rows.clear()  # as before an import
-    machine.schema.begin()
-    assert not club.users
+        assert hosted(Wider, Indexed).machine.state_root() == hosted(Indexed).machine.state_root()
 
 
 def test_a_backfill_survives_writes_restarts_and_snapshots(short_steps):
     steady, restless = members = hosted(Indexed, Plain), hosted(Indexed, Plain)
-    assert "needs `bftkit cluster upgrade`" in str(steady.call(Indexed.living_in, "Bern"))
+    assert "TypeError" in str(steady.call(Indexed.living_in, "Bern"))
     assert steady.machine.pending_changes() == ["adds the index on users(city)"]
     for member in members:
         member.call(Indexed.move, 20, "x" * 100_000)
-        activate(member, Indexed)
+        member.upgrade()
     calls = [(Indexed.move, key, "Chur") for key in (0, 29, -1, 99)] + [(Indexed.leave, key) for key in (1, 28, 2)]
     for place, call in enumerate(calls):
         restless.commit()
@@ -129,21 +118,23 @@ def test_a_step_is_bounded_in_bytes():
     member = hosted(Indexed, Plain)
     for key in range(9):
         member.call(Indexed.move, key, "x" * (backfill.BYTES_PER_BLOCK // 4))
-    activate(member, Indexed)
+    member.upgrade()
     assert len(entries(member)) == 4
 
 
 def test_clearing_the_table_ends_its_backfill(short_steps):
-    activate(member := hosted(Indexed, Plain), Indexed)
+    member = hosted(Indexed, Plain)
+    member.upgrade()
     member.call(Indexed.leave, None)
     member.call(Indexed.move, 5, "Bern")
     assert member.call(Indexed.living_in, "Bern") == [5]
 
 
 def test_dropping_an_incomplete_index_leaves_nothing(short_steps):
-    activate(member := hosted(Indexed, Plain), Indexed)
+    member = hosted(Plain, Indexed, Plain)
+    member.upgrade()
     assert len(entries(member)) == 4
-    activate(member, Plain)
+    member.upgrade()
     assert (entries(member), member.machine.next_due_ms()) == ([], None)
 
 
@@ -151,7 +142,7 @@ def test_a_new_attribute_is_indexed_with_its_default_and_a_scan_of_the_old_index
     member = hosted(Wider, Indexed)
     scan = member.application.users.filter(city="Bern").keys()
     assert next(scan) == 0
-    activate(member, Wider)
+    member.upgrade()
     assert len(list(member.application.users.filter(city="Bern", age=7))) == len(entries(member)) == 30
     with pytest.raises(Rejected, match="scan interrupted"):
         next(scan)
@@ -159,10 +150,11 @@ def test_a_new_attribute_is_indexed_with_its_default_and_a_scan_of_the_old_index
 
 def test_a_retired_table_keeps_its_index_while_it_has_rows():
     retiring = program(Index("city"), retired())
-    activate(member := hosted(retiring, Indexed), retiring)
+    member = hosted(retiring, retiring, Indexed)
+    member.upgrade()
     assert len(member.call(Indexed.living_in, "Bern")) == 30
     member.call(Indexed.leave, None)
-    activate(member, retiring)
+    member.upgrade()
     assert "RuntimeError" in str(member.call(Indexed.move, 1, "Chur"))
     assert entries(member) == []
 
@@ -174,7 +166,7 @@ def test_an_existing_table_can_lose_a_unique_index_but_not_gain_one():
         assert "export the data and import it" in "".join(found)
     member = hosted(relaxed, unique)
     assert "duplicate value" in str(member.call(relaxed.move, 1, "Bern"))
-    activate(member, relaxed)
+    member.upgrade()
     member.call(relaxed.move, 1, "Bern")
     assert member.call(relaxed.living_in, "Bern") == [0, 1]
 
@@ -196,7 +188,7 @@ def test_a_new_table_has_no_entries_before_the_upgrade():
     for sandbox in (old, new):
         sandbox.call(Town.move, 1, "Chur")
     assert old._machine.state_root() == new._machine.state_root()
-    upgrade(new)
+    new.upgrade()
     new.call(Town.move, 2, "Chur")
     with pytest.raises(Rejected, match="duplicate value"):
         new.call(Town.move, 3, "Chur")
@@ -220,9 +212,9 @@ def test_an_enum_in_a_key_gains_members_at_the_upgrade():
     assert "the member M of the key of pieces is 2" in compared(old, stock_of("S L M"))[0]
     sandbox = running(new, old)
     sandbox.call(new.add, 2)
-    with pytest.raises(CommandFailed, match="TypeError"):
+    with pytest.raises(CommandFailed, match="ValueError"):
         sandbox.call(new.add, 3)
-    upgrade(sandbox)
+    sandbox.upgrade()
     sandbox.call(new.add, 3)
 
 
@@ -240,10 +232,10 @@ async def add_index_to_cluster(tmp_path, clock_ms):
     )
     net.machines = dict.fromkeys(net.names, Plain)
     async with running_net(net), Client.open(net.directory) as client, Operator.open(net.directory) as operator:
-        calls, club = client.within(WAIT_S), Indexed()
+        calls, club = client.within(WAIT_S), successor(Indexed, Plain)()
         for key, name in enumerate(net.names):
             await net.stop(name)
-            net.machines[name] = Indexed if key else lambda: club
+            net.machines[name] = type(club) if key else lambda: club
             await net.start(name)
             await calls.call(Plain.move, key, "Chur")
         await operator.upgrade(2, timeout=WAIT_S)

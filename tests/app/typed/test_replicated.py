@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from bftkit import ConfigurationError, Rejected, Replicated, command, query
-from bftkit.app.execution.context import executing
 from bftkit.app.typed.machine import TypedMachine, interface_of
 from bftkit.app.typed.procedures import procedure_of
 from tests.app.typed.bank import Bank, Odd, Point
@@ -71,31 +70,6 @@ def test_only_decorated_methods_can_be_called():
         procedure_of(Helped.empty)
     with pytest.raises(Rejected):
         TypedMachine(Helped()).apply(msgspec.msgpack.encode(["empty"]))
-
-
-class Newer(Bank):
-    limits: dict[str, int] = {}
-
-    @command(since=2)
-    def limit(self, name: str, most: int) -> None:
-        self.limits[name] = most
-
-
-def test_a_later_command_is_unknown_until_its_version_is_in_force():
-    application = Newer()
-    newer, older = TypedMachine(application), TypedMachine(Bank())
-    data = procedure_of(Newer.limit).encode(("eve", 5), {})
-    problems = []
-    for machine in (newer, older):
-        with executing(b"", 1), pytest.raises(Rejected) as refusal:
-            machine.apply(data)
-        problems.append(refusal.value.reason.replace("Newer", "Bank"))
-    assert problems[0] == problems[1]
-    assert newer.snapshot() == older.snapshot()
-    with executing(b"", 2):
-        newer.apply(data)
-    assert application.limits == {"eve": 5}
-    assert (newer.application_version, older.application_version) == (2, 1)
 
 
 class Color(enum.Enum):

@@ -1,11 +1,11 @@
-"""Which edits of a typed class extend its schema, and how the new program behaves before and after the upgrade."""
+"""Which edits of a typed class extend its schema, and what the next version reads and retires."""
 
 import sys
 from datetime import timedelta
-from functools import partial
+from functools import partial, reduce
 from itertools import count
 from types import ModuleType
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 import pytest
@@ -21,6 +21,7 @@ from bftkit import (
     retired,
     schedule,
 )
+from bftkit.app.execution.state_machine import application_name
 from bftkit.app.typed.encoding import dump
 from bftkit.app.typed.machine import interface_of
 from bftkit.app.typed.schema import decode_schema, differences
@@ -74,7 +75,7 @@ class Bank(Replicated, name="bank", events=[Changed]):
         before, self.accounts[name] = self.accounts[name], account
         return before
 
-    @command(since=2)
+    @command()
     def later(self, day: int) -> None: ...
 
     @query
@@ -105,15 +106,15 @@ def compared(old, new):
     return list(differences(interface_of(old).program.schema, interface_of(new).program.schema))
 
 
-def running(owner, founder=None):
-    """Return a sandbox that runs a program on the first state of another one."""
-    first, sandbox = Sandbox((founder or owner)()), Sandbox(owner())
-    sandbox._machine.restore(first._machine.snapshot())
-    return sandbox
+def successor(owner, previous) -> Any:
+    """Return a class like `owner` that is the next version of `previous`."""
+    options = {"name": application_name(previous), "version": previous.__bftkit_version__ + 1, "previous": previous}
+    return type(owner.__name__, (owner,), {}, **options)
 
 
-def upgrade(sandbox):
-    sandbox._machine.schema.upgrade(sandbox._machine.schema.proposal())
+def running(*versions):
+    """Return a sandbox that has loaded these classes, newest first, and runs the last one."""
+    return Sandbox(reduce(lambda old, new: successor(new, old), reversed(versions))(), version=1)
 
 
 def with_attribute(line):
@@ -149,7 +150,7 @@ COMPATIBLE = {
     "wider union": ("balance: int", "balance: int | None"),
     "new command": ("    @query", "    @command\n    def other(self) -> None: ...\n    @query"),
     "new argument": ("amount: int", "amount: int, note: str = ''"),
-    "retired command": ("@command(since=2)", "@command(since=2, retired=True)"),
+    "retired command": ("@command()", "@command(retired=True)"),
     "renamed field": ("total", "sums", "sums: int", "sums: Annotated[int, renamed_from('total')]"),
     "renamed table": (
         *("accounts", "clients"),
@@ -183,7 +184,7 @@ def outcome(sandbox):
 
 
 @pytest.mark.parametrize("edit", COMPATIBLE)
-def test_until_the_upgrade_a_new_program_accepts_refuses_and_encodes_as_the_old_one(load, edit):
+def test_the_previous_class_runs_until_the_upgrade(load, edit):
     old, new = load(), load(*COMPATIBLE[edit])
     assert compared(old, new) == []
     assert outcome(running(old)) == outcome(running(new, old))
@@ -231,7 +232,6 @@ INCOMPATIBLE = {
     "order of arguments": (("name: str, amount: int", "amount: int, name: str"), "name of deposit is at position 1"),
     "required argument": (("amount: int", "amount: int, note: str"), "note of deposit is new"),
     "type of a result": (("sum(self) -> int", "sum(self) -> str"), "result of sum is int"),
-    "since of an old command": (("@command\n", "@command(since=2)\n"), "has since=1"),
     "a query becomes a command": (("@query", "@command"), "sum is a query"),
 }
 
@@ -247,15 +247,12 @@ def test_a_new_attribute_is_stored_only_after_the_upgrade():
         old, new = edited(patches, ""), edited(patches, "", *COMPATIBLE["new attribute"])
         sandbox = running(new, old)
         sandbox.call(new.deposit, "before", 1)
-        upgrade(sandbox)
+        sandbox.upgrade()
         sandbox.call(new.deposit, "after", 1)
         assert {name: row.limit for name, row in sandbox._machine.application.accounts.items()} == {
             "before": 0,
             "after": 5,
         }
-        assert sandbox._machine.schema.proposal() == b""
-        with pytest.raises(ConfigurationError, match=r"limit of the field accounts exists in the deployed schema"):
-            running(old)._machine.schema.upgrade(sandbox._machine.schema.encoded())
 
 
 class Reminders(Replicated):
@@ -284,17 +281,17 @@ class Retiring(Reminders):
 
 
 def test_what_is_retired_stays_in_the_schema_while_it_is_in_use():
-    old, sandbox = Sandbox(Reminders()), Sandbox(application := Retiring())
-    old.call(Reminders.plan)
-    sandbox._machine.restore(old._machine.snapshot())
-    upgrade(sandbox)
+    sandbox = running(Retiring, Retiring, Reminders)
+    application = sandbox._machine.application
+    sandbox.call(Reminders.plan)
+    sandbox.upgrade()
     schema = decode_schema(sandbox._machine.schema.encoded())
     assert [*schema.fields, *schema.methods] == ["notes", "plan", "remind"]
     with pytest.raises(Rejected, match="no such command"):
         sandbox.call(Retiring.remind)
     sandbox.advance(timedelta(days=1))
     assert not application.notes
-    upgrade(sandbox)
+    sandbox.upgrade()
     schema = decode_schema(sandbox._machine.schema.encoded())
     assert [*schema.fields, *schema.methods] == ["plan"]
     with pytest.raises(CommandFailed):
@@ -304,21 +301,6 @@ def test_what_is_retired_stays_in_the_schema_while_it_is_in_use():
 def test_the_digest_of_the_code_shows_an_edited_body(load):
     old, same, other = (code_digest([load(*edits)]) for edits in ((), (), ("total += amount", "total += 1")))
     assert old == same != other
-
-
-@pytest.mark.parametrize("edit", ["order of attributes", "new attribute", "new argument"])
-def test_a_timer_is_stored_as_the_old_program_stores_it(load, edit):
-    timer = 'schedule(now(), Bank.replace, name, Account(balance=1, address=Address("Bern")))'
-    base = "command, query,", "command, now, query, schedule,", "self.rate = amount", timer
-    old, new = load(*base), load(*base, *COMPATIBLE[edit])
-    assert outcome(running(old)) == outcome(running(new, old))
-
-
-def test_a_wider_union_accepts_an_object_without_its_tag_as_the_old_program_does(load):
-    base = "Struct, forbid", "Struct, tag=True, forbid", "@dataclass", "class Ship(Struct, tag=True): ...\n@dataclass"
-    old, new = load(*base), load(*base, "Address | None", "Address | Ship | None")
-    calls = [dump(CALLS[0]), dump(["replace", "eve", {"balance": 1, "address": {"city": "Rome"}}])]
-    assert running(old)._run_block(0, calls) == running(new, old)._run_block(0, calls)
 
 
 def test_a_subscriber_reads_the_events_of_a_compatible_class_only(load):
@@ -371,18 +353,15 @@ def test_a_declaration_without_a_meaning_is_refused(load, edit, expected):
 def test_an_upgrade_reports_the_genesis_that_it_does_not_run(load):
     part = "from bftkit import genesis\nclass Fees(Replicated):\n    @genesis\n    def fill(self) -> None: ...\n"
     new = load("class Bank", part + "class Bank", "    total:", "    fees: Fees\n    total:")
-    assert running(new, load())._machine.pending_changes() == ["does not run the @genesis of fees"]
+    assert running(new, load())._machine.pending_changes() == [
+        "adds the part fees",
+        "does not run the @genesis of fees",
+    ]
 
 
 def test_an_upgrade_reports_the_initial_value_that_it_does_not_store(load):
     new = load("    total:", "    limit: int = 0\n    def __init__(self): self.limit = 5\n    total:")
     assert "`__init__` gives to limit" in running(new, load())._machine.pending_changes()[-1]
-
-
-def test_a_dictionary_as_a_result_is_paired_with_its_class_by_name(load):
-    base = "int) -> None:\n", "int) -> Changed:\n        return {'row': Account(1, None)}\n"
-    old, new = load(*base), load(*base, *COMPATIBLE["new attribute of an event"])
-    assert running(old)._run_block(0, [dump(CALLS[0])]) == running(new, old)._run_block(0, [dump(CALLS[0])])
 
 
 def test_a_type_of_keys_with_a_lower_limit_is_incompatible(load):
@@ -392,21 +371,20 @@ def test_a_type_of_keys_with_a_lower_limit_is_incompatible(load):
 def test_an_upgrade_does_not_decode_the_arguments_of_timers(load):
     base = "import Struct", "import Struct, Raw", "emit,", "emit, now, schedule,", "day: int", "day: Raw"
     timer = "self.rate = amount", "schedule(now().replace(year=2100), Bank.later, Raw(bytes([0xD4, 5, 0])))"
-    sandbox = running(new := load(*base, *timer, *COMPATIBLE["retired command"]), load(*base))
+    sandbox = running(new := load(*base, *timer, *COMPATIBLE["retired command"]), load(*base, *timer))
     sandbox.call(new.deposit, "eve", 5)
-    upgrade(sandbox)
+    sandbox.upgrade()
     assert decode_schema(sandbox._machine.schema.encoded()).methods["later"].is_retired
 
 
 def test_a_retired_command_stays_until_its_last_timer_has_run():
-    old, sandbox = Sandbox(Reminders()), Sandbox(Retiring())
-    old.call(Reminders.plan)
-    old.advance(timedelta(hours=12))
-    old.call(Reminders.plan)
+    sandbox = running(Retiring, Retiring, Reminders)
+    sandbox.call(Reminders.plan)
+    sandbox.advance(timedelta(hours=12))
+    sandbox.call(Reminders.plan)
     for stays in (True, False):
-        old.advance(timedelta(hours=13))
-        sandbox._machine.restore(old._machine.snapshot())
-        upgrade(sandbox)
+        sandbox.advance(timedelta(hours=13))
+        sandbox.upgrade()
         assert ("remind" in decode_schema(sandbox._machine.schema.encoded()).methods) == stays
 
 

@@ -13,6 +13,7 @@ import anyio
 import pytest
 from hypothesis import HealthCheck, example, given, settings, strategies as st
 from msgspec import defstruct, json, to_builtins
+from msgspec.structs import replace
 
 from bftkit import (
     BftkitError,
@@ -40,10 +41,11 @@ from bftkit.admin.observers import new_observer
 from bftkit.app.typed.machine import TypedMachine, interface_of
 from bftkit.batteries.locks import Locks
 from bftkit.client.config import cluster_of
-from bftkit.client.reconfigure import with_application_version
+from bftkit.client.reconfigure import SwapRequest, with_application_version
 from bftkit.testing import Sandbox
 from bftkit.web.documents import BlockDocuments
 from tests.admin.backup.clusters import PATIENT, new_net, restored_net, running
+from tests.app.typed.test_schema import successor
 from tests.web.market import until
 
 WAIT_S = 120
@@ -140,15 +142,16 @@ def meeting(old, new, values, *, may_lack=False):
 @settings(max_examples=60, deadline=None)
 def test_a_state_keeps_its_meaning(pair):
     (old, row), (new, new_row) = program(pair[0]), program(pair[1])
-    writer, reader = Sandbox(old()), Sandbox(new())
+    writer = Sandbox(old())
     writer.call(old.put, row(**pair[2]))
-    reader._machine.restore(writer._machine.snapshot())
     with meeting(*pair) as check:
+        reader = Sandbox(successor(new, old)(), version=1)
+        reader.call(old.put, row(**pair[2]))
+        reader.upgrade()
         check(reader.call(new.get))
-        for each in (writer, reader):
-            each.advance(timedelta(days=1))  # the timer writes the row and the event again
-        assert reader._machine.snapshot() == writer._machine.snapshot()
-        assert reader._events[-1] == writer._events[-1]
+        reader.advance(timedelta(days=1))  # the old version's timer writes the row and the event again
+        check(reader.call(new.get))
+        check(reader.emitted(new_row)[1])
     with meeting(*pair, may_lack=True) as check:
         check(writer.emitted(new_row)[0])
 
@@ -206,15 +209,18 @@ async def by_all_paths(directory: Path, pair):
         new_observer(directory / "o1", net.directory, [cluster_of(net.directory).members[0].client_address])
         await read_from(ObserverNode.open(directory / "o1", first := old()), first)
         with meeting(*pair) as check:
-            check(await read_from(ObserverNode.open(directory / "o1", second := new()), second))
+            check(await read_from(ObserverNode.open(directory / "o1", second := successor(new, old)()), second))
         files = ClusterDirectory(net.directory)
         await learn(operator, files, files.new_member(operator.genesis.config, "n1", "", "", others={}), "", WAIT_S)
         with meeting(*pair) as check:  # joins by a state transfer
-            check(await read_from(Node.open(net.directory / "n1", joiner := new()), joiner))
+            check(await read_from(Node.open(net.directory / "n1", joiner := successor(new, old)()), joiner))
     for each in (net, restored_net(backup, directory / "restored", application="")):
         with meeting(*pair) as check:
-            assert not (found := compare_program(TypedMachine(new()), None, backup).differences) or pair[0] != pair[1]
-            check(await read_from(Node.open(each.directory / "n0", started := new()), started))
+            assert (
+                not (found := compare_program(TypedMachine(successor(new, old)()), None, backup).differences)
+                or pair[0] != pair[1]
+            )
+            check(await read_from(Node.open(each.directory / "n0", started := successor(new, old)()), started))
             assert not found
 
 
@@ -238,7 +244,7 @@ class Rooms(Replicated, name="rooms"):
         self.rows[room] = ""
 
 
-class LockedRooms(Rooms):
+class LockedRooms(Rooms, version=2, previous=Rooms):
     locks: Locks
 
     @command
@@ -262,10 +268,6 @@ async def upgrade_with_latecomers(directory: Path):
             await net.start(name)
         with pytest.raises(Rejected, match=r"cluster upgrade.*argument note of book exists in this client but not"):
             await calls.call(LockedRooms.book, 0, "early")
-        async with ObserverNode.open(directory / "o1", LockedRooms()) as observer:
-            with anyio.fail_after(WAIT_S):
-                while "schema differs" not in observer._running().why_not_ready():
-                    await anyio.sleep(0.01)
         await operator.change(
             lambda config: with_application_version(config, 2), ChangeConditions(allow_missing=True), timeout=WAIT_S
         )
@@ -274,7 +276,7 @@ async def upgrade_with_latecomers(directory: Path):
         assert await calls.call(Locks.acquire, "door", "ann", 60)
         for kind, place in 2 * [(ObserverNode, directory / "o1"), (Node, net.directory / "n3")]:
             assert await read_from(kind.open(place, rooms := LockedRooms()), rooms) == "late"
-        with pytest.raises(BftkitError, match=r"locks\.leases exists in the deployed schema"):
+        with pytest.raises(BftkitError, match="the state has version 2 of rooms"):
             await read_from(Node.open(net.directory / "n3", old := Rooms()), old)
 
 
@@ -282,6 +284,44 @@ async def upgrade_with_latecomers(directory: Path):
 @pytest.mark.network
 def test_a_rolling_upgrade_with_a_lost_database_a_late_founder_and_a_new_observer(tmp_path):
     anyio.run(upgrade_with_latecomers, tmp_path)
+
+
+class OnlyLockedRooms(LockedRooms, version=2):
+    """Version 2 without its previous class."""
+
+
+async def observe_an_upgrade(directory: Path, has_snapshot: bool):
+    net = new_net(directory / "net", application="")
+    net.machines["n0"] = LockedRooms
+    programs = {"both": LockedRooms, "down": OnlyLockedRooms, "new": OnlyLockedRooms, "waiting": OnlyLockedRooms}
+    for name in (*programs, "old"):
+        new_observer(directory / name, net.directory, [cluster_of(net.directory).members[0].client_address])
+    async with running(net), Operator.open(net.directory) as operator:
+        call = net.nodes["n0"].within(WAIT_S).call
+        await call(Rooms.book, 0)
+        if has_snapshot:
+            await operator.swap(SwapRequest(engine="raft", options={"lease_reads": True}), timeout=WAIT_S)
+            await save_backup(net.directory, directory / "backup", PATIENT)
+        for name in ("both", "down", "waiting", "old"):
+            await read_from(ObserverNode.open(directory / name, rooms := Rooms()), rooms)
+        async with ObserverNode.open(directory / "waiting", waiting := OnlyLockedRooms()) as observer:
+            await until(lambda: "lacks version 1 of rooms" in observer._running().why_not_ready())
+            await operator.upgrade(2, timeout=WAIT_S)
+            await call(LockedRooms.book, 1, "late")
+            await until(lambda: waiting.rows.get(1) == "late")
+        with pytest.raises(BftkitError, match="version"):
+            async with ObserverNode.open(directory / "old", Rooms()) as observer:
+                await observer.run_until_stopped()
+        for name, owner in (programs | {"old": LockedRooms}).items():
+            async with ObserverNode.open(directory / name, rooms := owner()):
+                await until(lambda rooms=rooms: dict(rooms.rows) == {0: "", 1: "late"})
+
+
+@pytest.mark.full
+@pytest.mark.network
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_observers_follow_an_upgrade_with_or_without_the_previous_class(tmp_path, has_snapshot):
+    anyio.run(observe_an_upgrade, tmp_path, has_snapshot)
 
 
 @pytest.mark.anyio
@@ -293,11 +333,12 @@ async def test_an_upgrade_needs_its_schema_on_every_member():
         net.machines = dict.fromkeys(net.names, Rooms)
         async with running(net):
             await net.nodes["n0"].within(WAIT_S).call(Rooms.book, 1)
-        net.machines["n0"] = LockedRooms
+        net.machines = {"n0": LockedRooms, "n1": successor(Rooms, Rooms)}
         async with running(net), Operator.open(net.directory) as operator:
             for node in net.nodes.values():
                 await node.ready()
             change = await operator.plan(lambda config: with_application_version(config, 2), ChangeConditions())
+            change = replace(change, schema=interface_of(LockedRooms).program.digest)
             problems = [node.runtime.replica.settings.upgrade_problem(change) for node in net.nodes.values()]
     assert problems == [None, "n1 does not run version 2 of rooms: its program has a different schema"]
 
@@ -319,10 +360,10 @@ async def observe_with_other_schemas(directory: Path, caplog):
         call = net.nodes["n0"].within(WAIT_S).call
         await call(Rooms.book, 0)
         async with ObserverNode.open(directory / "newer", newer := LockedRooms()):
+            await until(lambda: 0 in newer.rows)
+        async with ObserverNode.open(directory / "wrong", CountedRooms()):
             await until(lambda: "schema differs from the group's, so it is waiting" in caplog.text)
-            await save_backup(net.directory, directory / "backup", PATIENT)
-            await call(Rooms.book, 1)
-            await until(lambda: 1 in newer.rows)
+        await save_backup(net.directory, directory / "backup", PATIENT)
         with pytest.raises(ConfigurationError, match=r"rows.*(str.*int|int.*str)"):
             await read_from(ObserverNode.open(directory / "wrong", wrong := CountedRooms()), wrong)
 

@@ -161,7 +161,7 @@ def test_only_open_commands_are_reachable():
         def pay(self, to: bytes, amount: int) -> int:
             return 0
 
-        @command(open_to_all=True, since=2)
+        @command
         def pay_later(self, to: bytes, amount: int, note: Any = None, tip: Decimal = Decimal(0)) -> None:
             pass
 
@@ -285,7 +285,7 @@ class Veto(Replicated):
         raise Rejected("vetoed")
 
 
-class NewCoins(Coins):
+class NewCoins(Coins, name="Coins", version=2, previous=Coins):
     veto: Veto
 
     @command(open_to_all=True)
@@ -299,40 +299,10 @@ class NewCoins(Coins):
 
 def test_a_new_program_opens_and_checks_nothing_before_the_upgrade():
     member = Member(NewCoins)
-    member.machine.schema.first = Interface(Coins).program.encoded
-    member.machine.schema.begin()
+    member.machine.begin(1)
     assert member.run(signed(method="mint"), signed()) == ["no such open command", "EXECUTED"]
-    member.machine.schema.upgrade(member.machine.schema.proposal())
+    member.machine.schema.upgrade(member.machine.interface.program, migrate=lambda: True)
     assert member.run(signed(method="mint", nonce="2"), signed(nonce="3")) == ["EXECUTED", "vetoed"]
-
-
-class Card(msgspec.Struct, tag=True):
-    number: int
-
-
-class Cash(msgspec.Struct, tag=True):
-    pass
-
-
-def test_a_new_program_reads_the_arguments_like_the_old_one():
-    def program(means: Any) -> Any:
-        class Till(Replicated):
-            @command(open_to_all=True)
-            def pay(self, to: int, by: means) -> None:
-                pass
-
-            @pay.check
-            def always(self, to: int, by: means) -> None:
-                pass
-
-        return Till
-
-    old, without_tag = program(Card), signed(arguments='{"to": 1, "by": {"number": 1}}')
-    for kind in (old, program(Card | Cash)):
-        member = Member(kind)
-        member.machine.schema.first = Interface(old).program.encoded
-        member.machine.schema.begin()
-        assert member.run(without_tag) == ["EXECUTED"]
 
 
 def test_an_open_command_keeps_its_check():

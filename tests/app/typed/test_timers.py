@@ -134,11 +134,11 @@ class Careless(Replicated):
             "no time zone": lambda: schedule(datetime.fromisoformat("2030-01-01"), Careless.try_it, ""),
             "a query": lambda: schedule(now(), Careless.peek),
             "of another class": lambda: schedule(now(), Agenda.ring, ""),
-            "of a later version": lambda: schedule(now(), Careless.later),
+            "retired": lambda: schedule(now(), Careless.later),
         }
         cases[case]()
 
-    @command(since=2)
+    @command(retired=True)
     def later(self) -> None: ...
 
     @query
@@ -146,7 +146,7 @@ class Careless(Replicated):
         return schedule(now(), Careless.try_it, "")
 
 
-@pytest.mark.parametrize("case", ["no time zone", "a query", "of another class", "of a later version"])
+@pytest.mark.parametrize("case", ["no time zone", "a query", "of another class", "retired"])
 def test_what_cannot_be_scheduled_fails_the_command(case):
     chain = Chain(Careless())
     assert (chain.call(Careless.try_it, case), chain.executor.next_due_ms) == (CommandFailure("TypeError"), None)

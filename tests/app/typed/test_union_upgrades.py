@@ -1,4 +1,4 @@
-"""If a union may gain a type, then old and new programs store and read all values alike until the upgrade."""
+"""If a union may gain a type, then the new version reads all stored values as the old one did."""
 
 from contextlib import suppress
 from datetime import date
@@ -20,9 +20,9 @@ VALUES = [None, 1, 0.5, "a", bytes(16), Decimal(1), UUID(int=1), date.min, Level
 TYPES: list[Any] = [*map(type, VALUES), Any, Literal[1]]
 
 
-def stored(codec: ValueCodec, value: Any) -> str:
+def stored(writer: ValueCodec, reader: ValueCodec, value: Any) -> str:
     try:
-        return repr((data := codec.encode(value), codec.decode(data)))
+        return repr(reader.decode(writer.encode(value)))
     except TypeError:
         return "refused"
 
@@ -33,6 +33,9 @@ def test_an_accepted_alternative_changes_no_value():
         with suppress(ConfigurationError):  # an ambiguous union
             old, new = ValueCodec(first, "old"), ValueCodec(first | added, "new")
             if not event_differences("value", old.layout.shape, new.layout.shape):
-                new, accepted = new.restricted(old.layout.shape), accepted + 1
-                assert [stored(old, each) for each in VALUES] == [stored(new, each) for each in VALUES], (first, added)
+                accepted += 1
+                assert [stored(old, old, each) for each in VALUES] == [stored(old, new, each) for each in VALUES], (
+                    first,
+                    added,
+                )
     assert accepted > 100

@@ -3,12 +3,12 @@
 import msgspec
 import pytest
 
-from bftkit import Replicated, command
+from bftkit import Replicated, command, migration
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.testing import Profile, simulate
 
 
-class Growing(Replicated):
+class First(Replicated, name="growing"):
     counts: dict[int, int] = {}
     later: int = 0
 
@@ -17,12 +17,20 @@ class Growing(Replicated):
         self.counts[key] = self.counts.get(key, 0) + 1
         return self.counts[key]
 
-    @command(since=2)
+
+class Second(First, version=2, previous=First):
+    @migration
+    def count_keys(self) -> None:
+        self.later = 1 + len(self.counts)
+
+    @command
     def use(self) -> None:
         self.later += 1
         raise LookupError  # the outcome of a run counts these, and so the executed calls
 
-    @command(since=3)
+
+class Growing(Second, version=3, previous=Second):
+    @command
     def reset(self) -> None:
         self.later = 0
         raise ArithmeticError

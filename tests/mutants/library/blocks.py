@@ -114,7 +114,7 @@ MUTANTS = (
         "scheduled commands: a client calls an internal one",
         "An internal command runs only when the application has scheduled it (decision 0074).",
         "bftkit.app.typed.machine:TypedMachine.apply",
-        rewriting("procedure.is_internal or ", ""),
+        rewriting(" or procedure.is_internal", ""),
         fails(test_timers.test_no_client_can_call_an_internal_command),
     ),
 )

@@ -140,7 +140,7 @@ MUTANTS = (
         "trust: an observer needs no lease",
         "An observer accepts positions only under a lease.",
         "bftkit.replication.observer.fetching:Fetcher._on_supply",
-        rewriting("if not self._lease.is_valid:", "if False:"),
+        rewriting("not self._lease.is_valid or ", ""),
         (GroupTest(observers.test_a_member_of_an_ended_epoch_cannot_feed_an_observer, ((0,),)),),
     ),
     Mutant(

@@ -67,8 +67,8 @@ MUTANTS = (
     Mutant(
         "index: the program chooses the indexes",
         "Only the active schema determines the entries.",
-        "bftkit.app.typed.active_schema:ActiveSchema._bind",
-        rewriting("program.schema.fields | schema.fields", "program.schema.fields"),
+        "bftkit.app.typed.active_schema:ActiveSchema._select",
+        rewriting("self.selected.schema.fields", "self._newest.schema.fields"),
         fails(_programs_agree),
     ),
     Mutant(
@@ -86,17 +86,10 @@ MUTANTS = (
         fails(upgrades.test_an_existing_table_can_lose_a_unique_index_but_not_gain_one),
     ),
     Mutant(
-        "index: a key has a new enum member before the upgrade",
-        "The old program can decode every stored key.",
-        "bftkit.app.typed.active_schema:_require_deployed_key",
-        doing_nothing,
-        fails(upgrades.test_an_enum_in_a_key_gains_members_at_the_upgrade),
-    ),
-    Mutant(
         "index: the first state keeps newer attributes",
         "A newer program rebuilds the same first state.",
-        "bftkit.app.typed.active_schema:_restrict_initial_rows",
-        rewriting("normalized(data, field.values)", "data"),
+        "bftkit.app.typed.machine:TypedMachine.begin",
+        rewriting("if version != self.application_version:", "if False:"),
         fails(test_equal_roots.test_a_newer_init_builds_the_first_state_without_its_additions, "attribute"),
     ),
     Mutant(
@@ -109,23 +102,16 @@ MUTANTS = (
     Mutant(
         "index: the first lookup decodes the schema",
         "A restart does not change where the stack overflows.",
-        "bftkit.app.typed.active_schema:ActiveSchema._prepare_lookups",
+        "bftkit.app.typed.active_schema:ActiveSchema._select",
         rewriting("indexes_in(canonical(field))", "pass"),
         fails(test_equal_roots.test_the_first_use_needs_no_more_stack_than_later_uses, "lookup"),
     ),
     Mutant(
         "index: the first access creates the table",
         "A restart does not change where the stack overflows.",
-        "bftkit.app.typed.machine:TypedMachine.__init__",
+        "bftkit.app.typed.machine:_instance_of",
         rewriting("field.__get__(part.of(application))", "pass"),
         fails(test_equal_roots.test_the_first_use_needs_no_more_stack_than_later_uses, "table"),
-    ),
-    Mutant(
-        "index: a class stays wrapped after its index is dropped",
-        "A restart does not change where the stack overflows.",
-        "bftkit.app.typed.active_schema:stop_reporting",
-        doing_nothing,
-        fails(test_equal_roots.test_an_index_that_the_program_drops_leaves_no_trace_in_the_process),
     ),
 )
 """All of them."""

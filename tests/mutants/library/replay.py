@@ -148,8 +148,8 @@ MUTANTS = (
     Mutant(
         "transactions: a new part checks before the upgrade",
         "Old and new programs agree until the upgrade (decision 0118).",
-        "bftkit.app.typed.checks:active_checks",
-        rewriting("part.prefix not in state.absent_parts", "True"),
+        "bftkit.app.typed.machine:TypedMachine._run_checks",
+        rewriting("self._instances[self.schema.selected].application", "self.application"),
         fails(signed.test_a_new_program_opens_and_checks_nothing_before_the_upgrade),
     ),
     Mutant(
@@ -165,13 +165,6 @@ MUTANTS = (
         "bftkit.app.typed.replay:ReplayRecords._put",
         rewriting(" if each.used", ""),
         fails(signed.test_a_refused_signer_leaves_no_row_in_a_block_with_records),
-    ),
-    Mutant(
-        "transactions: a check decodes with the program's own types",
-        "Old and new programs agree until the upgrade (decision 0118).",
-        "bftkit.app.typed.machine:TypedMachine._run_checks",
-        rewriting("self._find_command(call)", "None, procedure.decode(call)"),
-        fails(signed.test_a_new_program_reads_the_arguments_like_the_old_one),
     ),
     Mutant(
         "transactions: any number of values is converted",

@@ -6,15 +6,16 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.app.typed import test_replicated, test_schema, test_schema_paths
-from tests.mutants.runner import DirectCheck, GroupTest, Mutant, answering, doing_nothing, fails, rewriting
+from tests.app.typed import test_migration, test_replicated, test_schema, test_schema_paths
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, answering, fails, rewriting
+from tests.node.state import test_upgrades
 
 
 def _agrees(edit: str) -> tuple[DirectCheck]:
     def both_programs_agree() -> None:
         with pytest.MonkeyPatch.context() as patches:
             load = partial(test_schema.edited, patches, "")
-            test_schema.test_until_the_upgrade_a_new_program_accepts_refuses_and_encodes_as_the_old_one(load, edit)
+            test_schema.test_the_previous_class_runs_until_the_upgrade(load, edit)
 
     return fails(both_programs_agree)
 
@@ -28,27 +29,61 @@ async def _meets_everywhere() -> None:
             raise group.exceptions[0] from None
 
 
+def _refuses_a_new_hook() -> None:
+    test_migration.test_no_block_runs_with_a_program_of_another_schema(test_migration.WithHook, "audit")
+
+
+def _bounds_a_migration() -> None:
+    test_migration.test_a_migration_that_fails_or_exceeds_its_bounds_is_rolled_back("bytes")
+
+
+async def _tries_on_a_copy() -> None:
+    with TemporaryDirectory() as directory:
+        await test_upgrades.test_a_migration_is_tried_on_a_copy_and_a_late_failure_is_reported(Path(directory))
+
+
 MUTANTS = (
     Mutant(
-        "schema: calls are decoded by the program",
-        "A new program refuses what the schema in force lacks.",
-        "bftkit.app.typed.procedures:Procedure.restricted",
-        rewriting("schema == self.schema", "True"),
+        "upgrade: the newest class runs",
+        "The previous class runs until the upgrade.",
+        "bftkit.app.typed.active_schema:ActiveSchema._select",
+        rewriting("self.program_for(schema)", "self._newest"),
         _agrees("new argument"),
     ),
     Mutant(
-        "schema: rows are encoded by the program",
-        "A new attribute is not stored before the upgrade.",
-        "bftkit.app.typed.values:ValueCodec.restricted",
-        rewriting("shape == self.layout.shape", "True"),
-        _agrees("new attribute"),
+        "upgrade: hooks are not compared",
+        "A program with another hook does not run the state.",
+        "bftkit.app.typed.active_schema:Program.mismatches",
+        rewriting("own, version=schema.version", "own, version=schema.version, hooks=schema.hooks"),
+        fails(_refuses_a_new_hook),
     ),
     Mutant(
-        "schema: new fields are stored",
-        "A new field is not stored before the upgrade.",
-        "bftkit.app.typed.transaction:ObjectState._drop_absent",
-        doing_nothing,
-        _agrees("new fields"),
+        "upgrade: any class takes over",
+        "A node executes an upgrade only with the program that the members have checked.",
+        "bftkit.app.typed.machine:TypedMachine.upgrade",
+        rewriting("program.digest != digest", "False"),
+        fails(test_migration.test_a_program_without_the_migration_cannot_replay_the_upgrade_but_can_follow_it),
+    ),
+    Mutant(
+        "upgrade: a migration catches its bound",
+        "A migration that has exceeded its bounds is rolled back.",
+        "bftkit.app.typed.migration:run_migration",
+        rewriting("usage.require_bounded()", "pass"),
+        fails(_bounds_a_migration),
+    ),
+    Mutant(
+        "upgrade: a member is ready without a trial",
+        "A member votes ready only after it has tried the migration.",
+        "bftkit.replication.replica.epochs.readiness:Readiness._has_passed_trial",
+        answering(True),
+        (GroupTest(test_upgrades.test_a_member_is_ready_only_if_the_migration_succeeds_on_its_current_state),),
+    ),
+    Mutant(
+        "upgrade: the trial changes the state",
+        "A dry run migrates only a copy of the state.",
+        "bftkit.protocol.state.tree:Tree.fork",
+        rewriting("Tree(self._nodes, self._ref, self._root)", "self"),
+        (GroupTest(_tries_on_a_copy),),
     ),
     Mutant(
         "schema: a scheduled command is removed",
@@ -70,13 +105,6 @@ MUTANTS = (
         "bftkit.client.schema_check:SchemaCheck._problem",
         answering(""),
         (GroupTest(_meets_everywhere),),
-    ),
-    Mutant(
-        "schema: events are encoded by the program",
-        "A new attribute of an event is not emitted before the upgrade.",
-        "bftkit.app.typed.active_schema:Program.bind",
-        rewriting("codec.restricted(shape)", "codec"),
-        _agrees("new attribute of an event"),
     ),
     Mutant(
         "schema: subscribers are not compared",

@@ -151,10 +151,10 @@ MUTANTS = (
     ),
     Mutant(
         "state database: a program is recorded before its results are known",
-        "A refused program leaves neither its code digest nor its schema in the program file (decision 0066).",
+        "A refused program does not leave its code digest in the program file (decision 0066).",
         f"{_KEEPER}.resume",
         _recording_at_once,
-        (_in_cluster(test_program_file.test_the_earlier_program_starts_after_one_with_wider_types_and_other_results),),
+        (_in_cluster(test_program_file.test_the_earlier_program_starts_after_one_with_wider_types_or_other_results),),
     ),
     Mutant(
         "state database: rows are committed without sessions",
@@ -279,7 +279,7 @@ MUTANTS = (
     Mutant(
         "state database: programs are not compared",
         "A program with other fields or commands than the schema in force is refused (decision 0101).",
-        "bftkit.app.typed.active_schema:Program.require_extends",
+        "bftkit.app.typed.active_schema:Program.mismatches",
         doing_nothing,
         (
             _in_cluster(

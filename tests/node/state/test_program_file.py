@@ -332,12 +332,12 @@ class Stamped(Account):
 
 
 class StampedRows(Bank):
-    """Its types are accepted, and its results are not."""
+    """Its types extend those of the state, but it declares no new version."""
 
     accounts: Table[int, Stamped]  # type: ignore[assignment]
 
 
-async def test_the_earlier_program_starts_after_one_with_wider_types_and_other_results(tmp_path):
+async def test_the_earlier_program_starts_after_one_with_wider_types_or_other_results(tmp_path):
     disks = OnDisk(tmp_path, 1, "raft", interval=100)
     async with disks.cluster as cluster:
         await disks.open(3)
@@ -345,7 +345,8 @@ async def test_the_earlier_program_starts_after_one_with_wider_types_and_other_r
         await cluster.stop("n0")
         program_file = tmp_path / "n0" / PROGRAM_FILE
         accepted = program_file.read_bytes()
-        await refused_twice(disks, StampedRows, "different results")
+        await refused_twice(disks, StampedRows, "extends the definition of the field accounts.*version=2, previous=")
+        await refused_twice(disks, OtherState, "different results")
         assert program_file.read_bytes() == accepted
         await cluster.start("n0")
         await disks.check("n0")

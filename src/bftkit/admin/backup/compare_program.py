@@ -1,15 +1,17 @@
 """Check an application's schema against a backup or a running cluster before deployment."""
 
 from pathlib import Path
+from typing import Any
 
 import anyio
 import msgspec
 
 from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine
 from bftkit.app.typed.machine import TypedMachine
-from bftkit.app.typed.schema import Schema, decode_schema, differences
+from bftkit.app.typed.schema import Schema, decode_schema
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of
+from bftkit.core.genesis_arguments import decode_arguments
 from bftkit.errors import ConfigurationError
 from bftkit.node.backup.file import BackupFile
 from bftkit.protocol.reconfig.change import short_schema_digest
@@ -58,10 +60,25 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
             )
         if name not in ("", program.name):
             found.append(f"the application is named {name}, not {program.name}")
-        found += differences(schema, program.schema)
-        changed += machine.changes_from(schema)
-    digest = short_schema_digest(program.encoded)
+        try:
+            machine.schema.program_for(schema)
+            changed += machine.changes_from(schema)
+        except ConfigurationError as error:
+            found.append(str(error))
+        program = machine.schema.programs.get(schema.version + 1, program)
+    digest = short_schema_digest(program.digest)
     return ProgramComparison(list(dict.fromkeys(found)), [] if found else list(dict.fromkeys(changed)), digest)
+
+
+def founding_arguments(cluster: Path | None, backup: Path | None) -> dict[str, Any]:
+    """Return the genesis arguments of a cluster, or else of a backup's cluster.
+
+    Raises:
+        ConfigurationError: A file cannot be used.
+    """
+    if cluster is not None:
+        return cluster_of(cluster).genesis_arguments
+    return {} if backup is None else decode_arguments(BackupFile(backup).manifest.first.arguments)
 
 
 async def _read_cluster(directory: Path) -> tuple[str, Schema | None]:

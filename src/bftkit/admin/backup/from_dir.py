@@ -169,6 +169,10 @@ def replay_dir(directory: Path, path: Path, application: str = "") -> tuple[Save
             replica = recover_replica(
                 settings, executor, state, records, log.next_index, load_engine, node.links, start_file
             )
+            if replica.settings.missing_program(version := executor.application_version):
+                raise ConfigurationError(
+                    f"cannot replay {directory}: the application lacks the class of version {version}"
+                )
             position = _execute_log(replica, executor, log, state)
         if not executor.height:
             raise Rejected(

@@ -256,7 +256,7 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
         except ConfigurationError:
             return  # the application need not be installed here: each node checks its program at startup
     if isinstance(machine, TypedMachine) and (schema := backup.schema()) is not None:
-        machine.interface.program.require_extends(schema)
+        machine.schema.program_for(schema)
     elif (installed := supported_version(machine)) < needed:
         raise ConfigurationError(
             f"application too old: {backup.path} requires version {needed} of {old}, but {installed} is installed; "

@@ -18,9 +18,16 @@ def bounded_copy(context: Context) -> Context:
     return copy
 
 
+def settings_of(context: Context) -> tuple[int | str, ...]:
+    """Return the settings that affect calls, in a form that is the same in every version of Python."""
+    own = bounded_copy(context)
+    traps = sorted(signal.__name__ for signal, is_trapped in own.traps.items() if is_trapped)
+    return own.prec, own.rounding, own.Emin, own.Emax, own.capitals, own.clamp, *traps
+
+
 def have_equal_settings(one: Context, other: Context) -> bool:
     """Return whether calls would compute the same values in both contexts."""
-    return repr(bounded_copy(one)) == repr(bounded_copy(other))
+    return settings_of(one) == settings_of(other)
 
 
 DEFAULT_DECIMALS = Context(

@@ -76,7 +76,6 @@ from bftkit.core.skip import BATCH, READS
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.protocol.error_codes import ErrorCode
-from bftkit.protocol.reconfig.change import unpack_schema
 from bftkit.protocol.reconfig.commands import (
     AnyControl,
     ChangeState,
@@ -107,6 +106,10 @@ class Observer(Protocol):
 
         This method is also called for empty batches.
         """
+        ...
+
+    def upgraded(self, version: int, digest: bytes, limits: Limits) -> None:
+        """Observe the upgrade that follows the last executed batch."""
         ...
 
 
@@ -163,7 +166,7 @@ class Executor:
         """The limits that applied to the last executed batch, which the session table also uses."""
         cluster_id, version = (first or genesis).cluster_digest(), lambda: self.application_version
         self.runner: CommandRunner = CommandRunner(
-            application, skip, report, self._governed_config, cluster_id=cluster_id, version=version
+            application, skip, report, self.governed_config, cluster_id=cluster_id, version=version
         )
         """The runner that passes commands to the state machine."""
         self._reads = OrderedQueries(self.runner)
@@ -258,7 +261,8 @@ class Executor:
         state = self.changes.state
         return Agenda(state.epoch, state.governance.change, state.governance.accused, self.runner.takes_evidence)
 
-    def _governed_config(self) -> EpochConfig | None:
+    def governed_config(self) -> EpochConfig | None:
+        """Return the configuration that the application sees, or None if it does not govern the group."""
         first = self._first_config
         return (self.changes.state.governance.config or first) if first.is_governed else None
 
@@ -299,8 +303,11 @@ class Executor:
         if self.changes.take(height, command) and pending is not None:
             if self.authorities != (before.authorities or self._first_config.authorities):
                 self.sessions.use_authorities(self.authorities, height)
-            if pending.change.schema and (schema := schema_of(self.application)) is not None:
-                schema.upgrade(unpack_schema(pending.change.schema))
+            if self.application_version != before.application_version:
+                upgrade = self.application_version, pending.change.schema, self.limits
+                self.runner.upgrade(self.last_block.header, *upgrade)
+                if self._observer is not None:
+                    self._observer.upgraded(*upgrade)
         if governed is not None:
             self.changes.restart(governed.finish(self.changes.state, self.runner.group_calls))
         if self.rows is not None:
@@ -585,7 +592,7 @@ class Executor:
         nodes = self._typed_rows().nodes
         library = LibraryRows.read(nodes, trees)
         if (schema := schema_of(self.application)) is not None:
-            schema.check(Tree(nodes, trees.application).get)
+            schema.check_state_schema(Tree(nodes, trees.application).get)
         self.sessions.load_each(library.sessions.values())
         self.sessions.watch()  # the tree has them already
         self.last_block = library.last_block

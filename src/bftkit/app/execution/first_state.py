@@ -38,8 +38,8 @@ def run_genesis(
     """
     hook, name = getattr(machine, "genesis", None), application_name(machine)
     values = decode_arguments(arguments)
-    if (schema := schema_of(machine)) is not None:
-        schema.begin()
+    if (schema := schema_of(machine)) is not None and not schema.begin(version):
+        return  # the node fetches a snapshot of a later version
     if not callable(hook):
         if values:
             raise ConfigurationError(

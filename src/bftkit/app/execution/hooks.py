@@ -33,6 +33,9 @@ class Hook(NamedTuple):
 class BlockHooks(Protocol):
     """The hooks of one state machine."""
 
+    takes_evidence: bool
+    """Whether any loaded version of the application has an `on_evidence` hook."""
+
     @property
     def timers(self) -> object:
         """The timer table used by `schedule`, or None if the application is not typed."""
@@ -99,6 +102,7 @@ class BytesHooks:
         self.at_end: Sequence[Hook] = _methods(machine, "end_of_block")
         self.on_change: Sequence[Hook] = _methods(machine, "on_change")
         self.on_evidence: Sequence[Hook] = _methods(machine, "on_evidence")
+        self.takes_evidence: bool = bool(self.on_evidence)
         self._not_before_ms = 0
         """Earliest time at which this replica requests a block after a timer failure.
 

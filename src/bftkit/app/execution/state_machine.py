@@ -8,6 +8,7 @@ bytes. `StateMachine` is all that a small application needs. `LargeStateMachine`
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol, runtime_checkable
 
+from bftkit.app.execution.hooks import Hook
 from bftkit.errors import ConfigurationError
 
 
@@ -224,13 +225,16 @@ class ReplicatedSchema(Protocol):
     All methods raise ConfigurationError if the program is incompatible.
     """
 
-    def begin(self) -> None:
-        """Write the initial schema."""
+    def begin(self, version: int) -> bool:
+        """Write the initial rows and schema of `version`, or return False if its class is not loaded."""
 
-    def upgrade(self, data: bytes) -> None:
-        """Activate an encoded schema."""
+    def upgrade(self, version: int, digest: bytes, run: Callable[[Hook], bool]) -> None:
+        """Switch to the program with this version and digest.
 
-    def check(self, read: Callable[[bytes], bytes | None]) -> object:
+        `run` runs the program's migration, and returns whether it succeeded.
+        """
+
+    def check_state_schema(self, read: Callable[[bytes], bytes | None]) -> None:
         """Check the program against the schema stored in a state, using `read` to access the rows."""
 
 

@@ -138,7 +138,7 @@ class CommandRunner:
         self._hooks: BlockHooks = hooks_of(machine)
         self._config = config
         self.cluster_id = cluster_id
-        self.takes_evidence: bool = bool(self._hooks.on_evidence)
+        self.takes_evidence: bool = self._hooks.takes_evidence
         self.group_calls: GroupCalls | None = None
         """The reconfiguration requests made in the last block, or None if that block had no `GroupView`."""
         self.running_query: RunningQuery | None = None
@@ -257,6 +257,32 @@ class CommandRunner:
         hooks.after_commands()
         for hook in hooks.at_end:
             self._run_hook(hook, height, version, limits)
+
+    def upgrade(self, header: BlockHeader, version: int, digest: bytes, limits: Limits) -> None:
+        """Switch a typed application to its next version, after the block with this header.
+
+        The migration is numbered like a further hook of that block, so that operators can skip it.
+
+        Raises:
+            ConfigurationError: The program with this version and digest is not loaded.
+            ApplicationError: The migration raised an exception that requires this node to stop.
+        """
+
+        def migrate(hook: Hook) -> bool:
+            current_block.set((header, self._hooks.timers, limits))
+            self.hook_failures = []
+            with in_group(self._config()):
+                self._run_hook(hook, header.height, version, limits)
+            return not self.hook_failures
+
+        if (schema := schema_of(self._machine)) is not None:
+            self._progress = header.height, []
+            try:
+                schema.upgrade(version, digest, lambda hook: copy_context().run(lambda: at_fixed_depth(migrate, hook)))
+            except StateFailure as failure:
+                raise failure.error from None
+            finally:
+                self._progress = None
 
     def _run_hook(self, hook: Hook, height: int, version: int, limits: Limits) -> None:
         self.hooks_run += 1

@@ -49,8 +49,8 @@ class RowImporter:
         try:
             with executing(b""), localcontext(self._machine.decimal_context):
                 set_context(context)
-                self._machine.schema.begin()
-                self._machine.schema.binding()
+                self._machine.schema.begin(self._machine.application_version)
+                self._machine.schema.program()
                 yield
         finally:
             current_block.reset(token)

@@ -1,43 +1,48 @@
-"""Bind a program to the active schema, which is stored in the replicated state (decision 0101).
+"""Select the program for the active schema, which is stored in the replicated state (decisions 0101 and 0138).
 
-A program may be newer than the active schema. Until the upgrade, it decodes calls and encodes values with the active
-schema's wire types, so that it agrees with members that still run the old program.
+A process may load several versions of an application. Only the version whose schema equals the active schema runs.
 """
 
 import operator
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
-from functools import partial, reduce
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from decimal import Context
+from functools import reduce
+from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.decimals import DEFAULT_DECIMALS, settings_of
+from bftkit.app.execution.state_machine import application_name
 from bftkit.app.execution.user_code import is_local
 from bftkit.app.typed.encoding import decoder_for, dump, require_bounded
-from bftkit.app.typed.indexes.assignments import report_assignments, stop_reporting
 from bftkit.app.typed.indexes.backfill import BACKFILL_ROW, change_indexes, fill_some
-from bftkit.app.typed.indexes.entries import INDEX_ROWS, TableIndexes
-from bftkit.app.typed.keys import decode_key, field_key
-from bftkit.app.typed.procedures import Procedure, without_defaults
-from bftkit.app.typed.replicated import StateField
+from bftkit.app.typed.indexes.entries import TableIndexes
+from bftkit.app.typed.keys import field_key
+from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.replicated import Part, StateField
 from bftkit.app.typed.schema import (
     SCHEMA_ROW,
     FieldSchema,
     Schema,
+    changes,
     decode_schema,
     differences,
     method_conflicts,
     schema_row_of,
 )
-from bftkit.app.typed.shapes import Shape, normalized, wire_type, with_decimals_as_text
+from bftkit.app.typed.shapes import wire_type, with_decimals_as_text
 from bftkit.app.typed.table import indexes_in
 from bftkit.app.typed.transaction import ObjectState
 from bftkit.app.typed.values import ValueCodec, require_bounded_decimals
-from bftkit.core.ids import DECODE_ERRORS, canonical
+from bftkit.core.ids import canonical, digest_of
 from bftkit.errors import ConfigurationError, Rejected, StorageError
-from bftkit.protocol.reconfig.change import MAX_SCHEMA_BYTES
-from bftkit.protocol.state.rows import Rows
+
+MAX_SCHEMA_BYTES = 1 << 20
+"""Maximum size of a typed application's encoded schema."""
+
+FAILED_MIGRATION_ROW = field_key("bftkit.failed_migration")
+"""Key of a row that exists only if the migration of the active version has failed."""
 
 ReadRow = Callable[[bytes], bytes | None]
 """A function that returns the encoded row for a key, or None if there is no such row."""
@@ -68,16 +73,6 @@ class Calls:
             self._by_type[wire] = each
         self._decode = decoder_for(reduce(operator.or_, self._by_type), is_call=True) if self._by_type else None
 
-    def restrict(self, procedure: Procedure, call: bytes) -> bytes:
-        """Strip from an encoded call the arguments and attributes that this schema does not define."""
-        known = next((each for each in self.procedures if each.name == procedure.name), procedure)
-        shape = known.schema.arguments
-        if shape != procedure.schema.arguments:
-            with suppress(*DECODE_ERRORS):  # `decode` refuses such a call
-                items = decoder_for(list[msgspec.Raw])(call)[: 1 + len(shape.attributes)]
-                return without_defaults(known.name, decoder_for(wire_type(shape))(dump(items)), shape.trailing_defaults)
-        return call
-
     def decode(self, data: bytes) -> tuple[Procedure | None, Any]:
         """Return the called procedure and its arguments, or (None, None) if the call is malformed."""
         if self._decode is None:
@@ -100,54 +95,56 @@ class Calls:
             return None, None
 
 
-class Binding(NamedTuple):
-    """The methods and events of a program, restricted to one schema."""
-
-    schema: Schema
-    commands: Calls
-    queries: Calls
-    events: dict[type, tuple[ValueCodec, bytes] | None]
-    """The codec and encoded shape of each declared event class.
-
-    An entry is None if the schema does not include the event yet.
-    """
-
-
 class Program:
-    """The fields and methods of a typed class, and their schema."""
+    """One version of a typed class: its schema, and the codecs of its calls and events."""
 
     def __init__(
         self,
-        name: str,
+        parts: Sequence[Part],
         fields: Mapping[str, StateField],
         procedures: Collection[Procedure],
-        parts: Iterable[str],
         events: Mapping[type, ValueCodec],
+        hooks: Iterable[str],
+        *,
+        has_migration: bool,
     ) -> None:
-        self.name = name
+        owner: Any = parts[0].owner
+        self.name: str = application_name(owner)
+        self.version: int = owner.__bftkit_version__
+        self.decimal_context: Context = owner.__bftkit_decimals__ or DEFAULT_DECIMALS
         self.fields = fields
-        self._procedures = procedures
-        self._events = events
-        shapes = dict(sorted((kind.__name__, codec.layout.shape) for kind, codec in events.items()))
-        methods = {each.name: each.schema for each in sorted(procedures, key=lambda each: each.name)}
-        self.encoded: bytes = canonical(
-            Schema({name: fields[name].schema for name in sorted(fields)}, methods, tuple(sorted(parts)), shapes)
-        )
-        if len(self.encoded) > MAX_SCHEMA_BYTES:
-            raise ConfigurationError(
-                f"the schema of {name} is too large: {len(self.encoded):,} bytes, but the limit is {MAX_SCHEMA_BYTES:,}"
-            )
-        self.schema: Schema = decode_schema(self.encoded)
-        self.own: Binding = self.bind(self.schema)
-
-    def bind(self, schema: Schema) -> Binding:
-        """Restrict the methods to a schema that this program extends."""
-        known = [each.restricted(schema.methods[each.name]) for each in self._procedures if each.name in schema.methods]
-        events = {
-            kind: (codec.restricted(shape), canonical(shape)) if (shape := schema.events.get(kind.__name__)) else None
-            for kind, codec in self._events.items()
+        self.commands: Calls = Calls(procedures, "command")
+        self.queries: Calls = Calls(procedures, "query")
+        self.events: dict[type, tuple[ValueCodec, bytes]] = {
+            kind: (codec, canonical(codec.layout.shape)) for kind, codec in events.items()
         }
-        return Binding(schema, Calls(known, "command"), Calls(known, "query"), events)
+        """The codec and encoded shape of each declared event class."""
+        encoded = canonical(
+            Schema(
+                {name: fields[name].schema for name in sorted(fields)},
+                {each.name: each.schema for each in sorted(procedures, key=lambda each: each.name)},
+                tuple(sorted(part.prefix for part in parts)),
+                dict(sorted((kind.__name__, codec.layout.shape) for kind, codec in events.items())),
+                tuple(sorted(hooks)),
+                self.version,
+                settings_of(self.decimal_context),
+            )
+        )
+        if len(encoded) > MAX_SCHEMA_BYTES:
+            raise ConfigurationError(
+                f"the schema of {self.name} is too large: {len(encoded):,} bytes, but the limit is {MAX_SCHEMA_BYTES:,}"
+            )
+        self.schema: Schema = decode_schema(encoded)
+        self.digest: bytes = digest_of("program", (encoded, has_migration))
+        """Identifies the program in an upgrade. The stored schema omits the migration, which may be deleted later."""
+
+    def mismatches(self, schema: Schema) -> list[str]:
+        """Return why this program cannot run a state with `schema`, apart from the version number."""
+        own = self.schema.without_retired(schema.fields, schema.methods)
+        if msgspec.structs.replace(own, version=schema.version) == schema:
+            return []
+        added = [f"this program {each}" for each in changes(schema, own)]
+        return list(differences(schema, own)) or added or ["this program changes a retired definition"]
 
     def require_compatible(self, procedure: Procedure) -> None:
         """Raise Rejected if `procedure` is incompatible with this program's method of the same name."""
@@ -160,83 +157,78 @@ class Program:
         """Raise ConfigurationError, listing the differences, unless this program extends `schema`."""
         if found := list(differences(schema, self.schema)):
             raise ConfigurationError(
-                f"incompatible program: {self.name} does not match the schema of its state: {'; '.join(found)}. Run "
-                "the cluster's current program, or keep these definitions and add new ones. To migrate the data to a "
-                "new cluster, use `bftkit snapshot export`"
+                f"incompatible upgrade: version {self.version} of {self.name} does not extend version "
+                f"{schema.version}: {'; '.join(found)}. Keep these definitions and add new ones. To migrate the data "
+                "to a new cluster, use `bftkit snapshot export`"
             )
 
 
 class ActiveSchema:
     """Reads and writes the schema stored in a state machine's rows.
 
-    There is no schema before genesis.
+    There is no schema before genesis, and the newest program applies.
     """
 
-    def __init__(self, program: Program, state: ObjectState, scheduled: Callable[[], Collection[str]]) -> None:
-        """Bind `program` to the schema stored in `state`.
+    def __init__(
+        self, programs: Sequence[Program], state: ObjectState, scheduled: Callable[[], Collection[str]]
+    ) -> None:
+        """Choose among `programs`, oldest first, by the schema stored in `state`.
 
         The `scheduled` callback returns the names of the commands that have pending timers.
         """
-        self.program = program
+        self.programs: dict[int, Program] = {each.version: each for each in programs}
+        self.selected: Program = programs[-1]
+        """The latest result of `program`."""
+        self._newest = programs[-1]
         self._state = state
         self._scheduled = scheduled
-        self.first: bytes = canonical(program.schema.without_retired(in_use=program.fields))
-        """The encoded initial schema.
-
-        A node that rebuilds the initial state sets this to the original schema.
-        """
-        self._binding = program.own
         self._generation: int | None = None
-        self._indexed_classes: list[type] = []
         self._has_backfill: tuple[int, bool] | None = None
         """The result of `has_backfill`, with the `Rows.generation` for which it is valid."""
 
-    def binding(self) -> Binding:
-        """Return the program's binding to the active schema.
+    def program(self) -> Program:
+        """Return the program that has the active schema.
 
         Raises:
-            StateFailure: The program is incompatible with the active schema.
+            StateFailure: No such program is loaded.
         """
         if self._generation != self._state.rows.generation:
-            self._state.run(self._bind, may_write=False)
-        return self._binding
+            self._state.run(self._select, may_write=False)
+        return self.selected
 
-    def _bind(self) -> None:
-        state, program = self._state, self.program
+    def _select(self) -> None:
+        state = self._state
+        schema = decode_schema(data) if (data := state.read(SCHEMA_ROW)) else self._newest.schema
         try:
-            schema = self.check(state.read) or program.schema
+            self.selected = self.program_for(schema)
         except ConfigurationError as error:
             state.fail(error)
-        self._binding = program.own if schema == program.schema else program.bind(schema)
-        state.absent_fields = {
-            name: each.is_retired for name, each in program.schema.fields.items() if name not in schema.fields
-        }
-        state.absent_parts = [prefix for prefix in program.schema.parts if prefix not in schema.parts]
-        state.restricted = {
-            field.values: (field.values.restricted(old.values), old.default)
-            for name, field in program.fields.items()
-            if (old := schema.fields.get(name, field.schema)) != field.schema
-        }
-        state.key_checks = {
-            field.values: partial(_require_deployed_key, keys)
-            for name, field in program.fields.items()
-            if (keys := schema.fields.get(name, field.schema).keys) and keys != field.schema.keys
-        }
-        state.indexes = _indexes_of(program.schema.fields | schema.fields)
-        self._prepare_lookups(schema)
+        state.removed_fields = self.selected.fields.keys() - schema.fields.keys()
+        state.indexes = _indexes_of(self.selected.schema.fields)
+        for field in schema.fields.values():
+            indexes_in(canonical(field))  # fill the cache, or the first lookup after a restart would need more stack
         self._generation = state.rows.generation
 
-    def _prepare_lookups(self, schema: Schema) -> None:
-        """Do the work that would otherwise make the first lookup after a restart need more stack than later lookups."""
-        previous, self._indexed_classes = self._indexed_classes, []
-        for name, field in schema.fields.items():
-            indexes_in(canonical(field))  # fills the cache
-            # The active schema may have an index that this program no longer declares.
-            if field.indexes and (owner := self.program.fields[name].lookup.columns.owner):
-                report_assignments(owner)
-                self._indexed_classes.append(owner)
-        for owner in previous:
-            stop_reporting(owner)
+    def program_for(self, schema: Schema) -> Program:
+        """Return the loaded program that has exactly this schema.
+
+        Raises:
+            ConfigurationError: There is none. The message says what to change.
+        """
+        name, version = self._newest.name, schema.version
+        if (program := self.programs.get(version)) is None:
+            advice = "install that version" if version > self._newest.version else "declare its class as `previous`"
+            raise ConfigurationError(
+                f"incompatible program: the state has version {version} of {name}, but this program has only version "
+                f"{' and '.join(map(str, self.programs))}; {advice}"
+            )
+        if found := program.mismatches(schema):
+            raise ConfigurationError(
+                f"incompatible program: version {version} of {name} does not match the schema of its state: "
+                f"{'; '.join(found)}. Keep the deployed class as it was, and make the change in a new class with "
+                f"`version={version + 1}, previous=...`"
+            )
+        return program
 
     def has_backfill(self) -> bool:
         """Return whether an index still lacks rows that existed at its upgrade."""
@@ -247,7 +239,7 @@ class ActiveSchema:
 
     def backfill(self) -> None:
         """Add one block's share of rows to the incomplete indexes."""
-        self.binding()
+        self.program()
         self._change_entries(fill_some, self._state.indexes)
 
     def _change_entries(self, change: Callable[..., None], *indexes: Mapping[bytes, TableIndexes]) -> None:
@@ -259,70 +251,68 @@ class ActiveSchema:
             except StorageError as error:
                 raise rows.fail(error) from None
 
-    def check(self, read: ReadRow) -> Schema | None:
-        """Return the schema stored in a state, or None if the state has no schema.
+    def check(self, read: ReadRow) -> None:
+        """Raise ConfigurationError unless a loaded program has the schema of a state.
 
-        Raises:
-            ConfigurationError: The program does not extend the stored schema.
+        A state that is older than every program passes, because the replica replaces it without executing anything.
         """
-        if (data := read(SCHEMA_ROW)) is None:
-            return None
-        schema = decode_schema(data)
-        self._require(schema)
-        return schema
-
-    def _require(self, schema: Schema) -> None:
-        try:
-            self.program.require_extends(schema)
-        except ConfigurationError as error:
-            raise self._state.rows.fail(error) from None  # the embedding program must not read the rows either
-
-    def awaits_upgrade(self, name: str) -> bool:
-        """Return whether `name` is a command that will become available with the next upgrade."""
-        own = self.program.schema.methods.get(name)
-        return bool(own and own.kind == "command" and not own.is_retired and name not in self.binding().schema.methods)
+        if (data := read(SCHEMA_ROW)) and (schema := decode_schema(data)).version >= min(self.programs):
+            try:
+                self.program_for(schema)
+            except ConfigurationError as error:
+                raise self._state.rows.fail(error) from None  # the embedding program must not read the rows either
 
     def encoded(self) -> bytes:
         """Return the encoded active schema, or empty bytes if the state has none."""
         return self._state.run_outside(self._state.read, SCHEMA_ROW) or b""
 
-    def proposal(self) -> bytes:
-        """Return the program's encoded schema, or empty bytes if an upgrade would change nothing."""
-        return b"" if canonical(self._effective(self.program.schema)) == self.encoded() else self.program.encoded
+    def first(self, version: int) -> bytes:
+        """Return the digest by which founders compare the schema of `version`, or empty bytes if it is unknown."""
+        stored = decode_schema(data) if (data := self.encoded()) else None
+        schema = self.programs[version].schema if version in self.programs else stored
+        return digest_of("schema", schema.without_retired()) if schema and schema.version == version else b""
 
-    def _effective(self, schema: Schema) -> Schema:
-        has_retired = any(each.is_retired for each in schema.methods.values())
-        in_use = [name for name in schema.fields if self._state.run_outside(self._state.read, field_key(name))]
-        return schema.without_retired(in_use, self._state.run_outside(self._scheduled) if has_retired else ())
+    def has_failed_migration(self) -> bool:
+        """Return whether the active version has started without the effects of its migration."""
+        return bool(self._state.run_outside(self._state.read, FAILED_MIGRATION_ROW))
 
-    def begin(self) -> None:
-        """Write the initial schema.
+    def begin(self, version: int) -> None:
+        """Write the initial schema."""
+        schema = self.programs[version].schema
+        self._write(schema.without_retired(in_use=schema.fields))
 
-        Raises:
-            ConfigurationError: The program does not extend the initial schema.
-        """
-        first = decode_schema(self.first)
-        if first.fields != self.program.schema.fields:
-            self._require(first)
-            _restrict_initial_rows(self._state.rows, first.fields)
-        self._write(first)
-
-    def upgrade(self, data: bytes) -> None:
-        """Activate an encoded schema.
+    def upgrade(self, program: Program, migrate: Callable[[], bool]) -> None:
+        """Activate a program, call `migrate`, which returns whether it succeeded, and drop unused retired definitions.
 
         Raises:
-            ConfigurationError: The program does not extend the new schema.
+            ConfigurationError: The program does not extend the active schema.
         """
-        self._write(self._effective(decode_schema(data)))
+        state, schema = self._state, program.schema
+        with state.rows.lock:  # the embedding program must not see the state before its migration
+            program.require_extends(decode_schema(self.encoded()))
+            self._write(schema)
+            self.program()
+            state.rows.put({FAILED_MIGRATION_ROW: None if migrate() else canonical(True)})
+            in_use = [name for name in schema.fields if state.run_outside(state.read, field_key(name))]
+            self._write(schema.without_retired(in_use, state.run_outside(self._scheduled)))
+
+    @contextmanager
+    def on_copy(self) -> Iterator[None]:
+        """Discard all changes that a `with` block makes to the application's rows, including the schema."""
+        rows = self._state.rows
+        with rows.lock:
+            original, rows.application = rows.application, rows.application.fork()
+            try:
+                yield
+            finally:
+                rows.application, self._generation, self._has_backfill = original, None, None
 
     def _write(self, schema: Schema) -> None:
         rows = self._state.rows
         with rows.lock:
-            self._require(schema)
             old = self.encoded()
-            changed: dict[bytes, bytes | None] = dict.fromkeys(_rows_of(decode_schema(old)) if old else ())
-            changed |= _rows_of(schema)
-            rows.put(changed)
+            # Deleting by prefix also runs all watched queries again, whose code may have changed.
+            rows.put(_rows_of(schema), cleared=[schema_row_of(b"")] if old else ())
             if old:
                 self._change_entries(change_indexes, _indexes_of(decode_schema(old).fields), _indexes_of(schema.fields))
             self._generation = None
@@ -331,42 +321,6 @@ class ActiveSchema:
 def _indexes_of(fields: Mapping[str, FieldSchema]) -> dict[bytes, TableIndexes]:
     tables = (TableIndexes(name, each.values, each.indexes) for name, each in fields.items() if each.indexes)
     return {each.table_prefix: each for each in tables}
-
-
-def _restrict_initial_rows(rows: Rows, fields: Mapping[str, FieldSchema]) -> None:
-    """Rebuild the tree that `__init__` has filled, without anything that a program with `fields` could not store."""
-    initial, lengths = dict(rows.application.items()), Counter[str]()
-    new: dict[bytes, bytes | None] = {}
-    for row, data in initial.items():
-        if row.startswith(INDEX_ROWS):
-            continue
-        name, key = decode_key(row)
-        if (field := fields.get(name)) is None or (field.keys is not None and key is None):
-            continue
-        with suppress(TypeError, *DECODE_ERRORS):  # the row has a new member of an enum or a union
-            value = normalized(data, field.values)
-            if field.keys is not None:
-                _require_deployed_key(field.keys, row)
-                lengths[name] += 1
-            if value != field.default:
-                new[row] = value
-    new |= {field_key(name): length.to_bytes(8) for name, length in lengths.items()}
-    for table, each in _indexes_of(fields).items():
-        new |= each.writes((row, None, data) for row, data in new.items() if row.startswith(table))
-    rows.put(dict.fromkeys(initial))
-    rows.put(new)
-
-
-def _require_deployed_key(shape: Shape, row: bytes) -> None:
-    """Raise TypeError if a row key has an enum member that the old program could not decode."""
-    table, key = decode_key(row)
-    waiting = [(key, shape)]
-    while waiting:
-        item, kind = waiting.pop()
-        if isinstance(item, tuple):
-            waiting += zip(item, kind.item_shapes(len(item)), strict=True)
-        elif kind.members and not kind.is_open and item not in dict(kind.members).values():
-            raise TypeError(f"invalid key for {table}: {item!r} needs `bftkit cluster upgrade`")
 
 
 def _rows_of(schema: Schema) -> dict[bytes, bytes]:

@@ -83,5 +83,4 @@ def active_checks(instance: Replicated, command: str) -> list[Check]:
     if own is not None:
         instance = object.__new__(owner)
         instance.__dict__[STATE] = state
-    # Until the upgrade, a new part must not change the result of a command.
-    return [MethodType(check, part.of(instance)) for part, check in declared if part.prefix not in state.absent_parts]
+    return [MethodType(check, part.of(instance)) for part, check in declared]

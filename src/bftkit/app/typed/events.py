@@ -23,8 +23,7 @@ def emit(event: object) -> None:
 
     Subscribers read it with `emitted`.
 
-    Call this in a command or a hook. If the call raises later, its events are discarded. Events of a new class are also
-    discarded until the upgrade that adds the class to the schema.
+    Call this in a command or a hook. If the call raises later, its events are discarded.
 
     Args:
         event: Bytes, or a `msgspec.Struct` or dataclass that the application declares, as in
@@ -44,15 +43,14 @@ def emit(event: object) -> None:
     schema, kind = executing_schema(), type(event)
     if schema is None:
         raise TypeError(f"cannot emit {kind.__name__}: typed events require a Replicated class; emit bytes instead")
-    declared = schema.binding().events
+    declared = schema.program().events
     if kind not in declared:
         raise TypeError(
             f"undeclared event {kind.__name__}: add `events=[{kind.__name__}]` after `Replicated` in the class "
             "definition"
         )
-    if (known := declared[kind]) is not None:
-        codec, shape = known
-        events.add(kind.__name__, codec.encode(event), shape)
+    codec, shape = declared[kind]
+    events.add(kind.__name__, codec.encode(event), shape)
 
 
 def declared_events(owners: Iterable[Any]) -> dict[type, ValueCodec]:

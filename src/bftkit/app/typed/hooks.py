@@ -16,6 +16,7 @@ E = TypeVar("E", bound=Callable[[Any, Evidence], None])
 END_OF_BLOCK = "__bftkit_end_of_block__"
 ON_CHANGE = "__bftkit_on_change__"
 ON_EVIDENCE = "__bftkit_on_evidence__"
+MIGRATION = "__bftkit_migration__"
 
 
 def end_of_block(method: H) -> H:
@@ -74,7 +75,7 @@ def marked_hooks(owner: type, mark: str) -> Iterator[tuple[str, Callable[..., No
     Raises:
         ConfigurationError: A signature is invalid.
     """
-    count, takes = (1, "only `self`") if mark == END_OF_BLOCK else (2, "`self` and one argument")
+    count, takes = (1, "only `self`") if mark in (END_OF_BLOCK, MIGRATION) else (2, "`self` and one argument")
     for name, method in class_attributes(owner).items():
         if hasattr(method, mark) and callable(method):
             is_ordinary = not (inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method))

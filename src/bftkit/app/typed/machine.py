@@ -5,7 +5,7 @@ from decimal import Context
 from functools import cache, partial
 from hashlib import sha256
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -13,15 +13,22 @@ from bftkit.app.execution.blocks import block, require_time
 from bftkit.app.execution.context import acting_as, caller, command_context, current_context
 from bftkit.app.execution.events import current_events
 from bftkit.app.execution.hooks import AT_ONCE, Hook
-from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine, application_class, application_name
-from bftkit.app.typed.active_schema import ActiveSchema, Calls, Program
+from bftkit.app.execution.state_machine import (
+    SCHEMA_QUERY,
+    StateMachine,
+    application_class,
+    application_name,
+    supported_version,
+)
+from bftkit.app.typed.active_schema import ActiveSchema, Calls, Program, ReadRow
 from bftkit.app.typed.checks import Checks, active_checks, checks_of
 from bftkit.app.typed.events import declared_events
 from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key, shown_key
-from bftkit.app.typed.outside_state import decimal_context_of, require_stateless
+from bftkit.app.typed.migration import migration_of, run_migration
+from bftkit.app.typed.outside_state import require_declared_context, require_stateless
 from bftkit.app.typed.procedures import Procedure, procedures_of, sampler_of, validate_check
 from bftkit.app.typed.replay import KEYED_CALL, ClaimOutcome, ClaimState, ReplayRecords, keyed_call_in
 from bftkit.app.typed.replicated import Part, Replicated, StateField
@@ -85,22 +92,45 @@ class Interface:
         if not self._public:
             raise ConfigurationError(f"{owner.__name__} has no @command for clients: define at least one")
         self.events: dict[type, ValueCodec] = declared_events(part.owner for part in self.parts)
-        prefixes = [part.prefix for part in self.parts]
-        self.program: Program = Program(self.name, self.fields, procedures, prefixes, self.events)
-        self.commands: Calls = self.program.own.commands
-        self.queries: Calls = self.program.own.queries
         self.hooks: dict[str, list[tuple[Part, str, Callable[..., None]]]] = {
             mark: [(part, *hook) for part in self.parts for hook in marked_hooks(part.owner, mark)]
             for mark in (END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE)
         }
+        self.migration: Callable[..., None] | None = migration_of(self.parts)
+        self.program: Program = Program(
+            self.parts, self.fields, procedures, self.events, self._hook_names(), has_migration=bool(self.migration)
+        )
+        self.commands: Calls = self.program.commands
+        self.queries: Calls = self.program.queries
         self.genesis: list[tuple[Part, GenesisMethod]] = [
             (part, method) for part in reversed(self.parts) for method in genesis_methods(part.owner)
         ]
         """The `@genesis` methods in execution order: each part comes before the class that contains it."""
-        self.version: int = max(procedure.since for procedure in commands)
+        self.version: int = self.program.version
+        self.versions: list[Interface] = [*self._previous(owner), self]
+        """The earlier versions that the class declares, oldest first, followed by this one."""
         self.own_commands: Callable[[Random], bytes] | None = sampler_of(owner, "command")
         """The class's `@sample_command` function, if any."""
         self.own_queries: Callable[[Random], bytes] | None = sampler_of(owner, "query")
+
+    def _hook_names(self) -> Iterator[str]:
+        for mark, hooks in self.hooks.items():
+            decorator = mark.strip("_").removeprefix("bftkit_")
+            yield from (f"@{decorator} {part.prefix}{name}" for part, name, _ in hooks)
+        for command, checks in self.checks.items():
+            yield from (f"@{command}.check {part.prefix}{check.__name__}" for part, check in checks)
+
+    def _previous(self, owner: Any) -> "list[Interface]":
+        if owner.__bftkit_previous__ is None:
+            return []
+        previous = interface_of(owner.__bftkit_previous__)
+        if previous.name != self.name:
+            raise ConfigurationError(
+                f"version {self.version} is named {self.name}, but its previous version is named {previous.name}: "
+                "declare the cluster's application name in both classes, with `name=...`"
+            )
+        self.program.require_extends(previous.program.schema.without_retired())
+        return previous.versions
 
     def table(self, name: str) -> StateField:
         """Return the table called `name`.
@@ -188,10 +218,40 @@ def interface_of(owner: type) -> Interface:
     return Interface(owner)
 
 
-class TypedMachine:
-    """Wraps an instance of a typed class as a `StateMachine`.
+class _Instance(NamedTuple):
+    """An instance of one version of the application."""
 
-    Once wrapped, only commands can modify the instance.
+    interface: Interface
+    application: Replicated
+    targets: dict[str, Replicated]
+    """The part that implements each command and query, by name."""
+
+
+def _instance_of(interface: Interface, newest: Replicated) -> _Instance:
+    """Return an instance of a version that shares the rows of the newest version's instance."""
+    owner: type[Replicated] = interface.parts[0].owner
+    application = newest if type(newest) is owner else object.__new__(owner)
+    application.__dict__[STATE] = newest.__dict__[STATE]
+    # Create the tables now, so that a command needs the same stack depth whether or not it is the first to use one.
+    for part in interface.parts:
+        for field in part.fields.values():
+            if field.keys is not None:
+                field.__get__(part.of(application))
+    targets = {procedure.name: part.of(application) for procedure, part in interface.part_of.items()}
+    return _Instance(interface, application, targets)
+
+
+def _initial_rows(application: Replicated) -> dict[bytes, bytes]:
+    state: ObjectState = application.__dict__[STATE]
+    if state.initial is not None:
+        return state.initial
+    return state.run(lambda: dict(state.rows.application.items()), may_write=False)
+
+
+class TypedMachine:
+    """Wraps an instance of a typed class, and the previous versions that the class declares, as a `StateMachine`.
+
+    Once wrapped, only commands can modify the instance. The active schema selects the version that runs them.
 
     All methods raise `StateFailure` after a database error.
     """
@@ -211,45 +271,44 @@ class TypedMachine:
             raise ConfigurationError(undeclared_attribute(application, undeclared[0]))
         self.application = application
         self.interface: Interface = interface_of(application_class(application))
-        self.decimal_context: Context = decimal_context_of([part.owner for part in self.interface.parts])
+        """The newest version, which need not be active yet."""
+        require_declared_context([part.owner for part in self.interface.parts])
         self.__bftkit_name__: str = self.interface.name
         self.__bftkit_class__: type = type(application)
         self.application_version: int = self.interface.version
         """The highest version of the application that this program can run."""
         self.make_command: Callable[[Random], bytes] = self.interface.make_command
         self.make_query: Callable[[Random], bytes] = self.interface.make_query
-        earlier: ObjectState = application.__dict__[STATE]
-        initial = earlier.initial
-        if initial is None:
-            initial = earlier.run(lambda: dict(earlier.rows.application.items()), may_write=False)
+        initial = _initial_rows(application)
         self._state: ObjectState = ObjectState()
+        self._state.initial, self._state.arguments = initial, application.__dict__[STATE].arguments
         application.__dict__[STATE] = self._state
-        self._state.initial = initial
-        self._objects = {procedure.name: part.of(application) for procedure, part in self.interface.part_of.items()}
-        # Create the tables now, so that a command needs the same stack depth whether or not it is the first to use one.
-        for part in self.interface.parts:
-            for field in part.fields.values():
-                if field.keys is not None:
-                    field.__get__(part.of(application))
+        self._instances = {each.program: _instance_of(each, application) for each in self.interface.versions}
+        self.takes_evidence: bool = any(each.hooks[ON_EVIDENCE] for each in self.interface.versions)
         self.rows: Rows = self._state.rows
         """The rows that make up the replicated state.
 
         The executor adds its own rows, and the node moves all rows into its database.
         """
         self.__bftkit_rows__: Rows = self.rows
-        self.timers: Timers = Timers(self._state, self.interface.program)
+        self.timers: Timers = Timers(self._state, list(self._instances))
         self.schema: ActiveSchema = self.timers.schema
-        self.__bftkit_schema__: ActiveSchema = self.schema
+        self.__bftkit_schema__: TypedMachine = self
         self.records: ReplayRecords = ReplayRecords(self._state)
         self.__bftkit_hooks__: TypedMachine = self
         self.rows.put(initial)
-        if self.interface.genesis:
+        if any(each.genesis for each in self.interface.versions):
             self.genesis: Callable[[dict[str, Any]], None] = self._genesis
+
+    @property
+    def decimal_context(self) -> Context:
+        """Return the decimal context of the active version."""
+        return self.schema.program().decimal_context
 
     @property
     def at_end(self) -> list[Hook]:
         """Return the `@end_of_block` hooks."""
-        return self._hooks(END_OF_BLOCK) if self.interface.hooks[END_OF_BLOCK] else []
+        return self._hooks(END_OF_BLOCK) if self._instances[self.schema.selected].interface.hooks[END_OF_BLOCK] else []
 
     @property
     def on_change(self) -> list[Hook]:
@@ -261,20 +320,71 @@ class TypedMachine:
         """Return the `@on_evidence` hooks."""
         return self._hooks(ON_EVIDENCE)
 
+    def begin(self, version: int) -> bool:
+        """Write the initial rows and schema of a version (see `ReplicatedSchema`)."""
+        if (program := self.schema.programs.get(version)) is None:
+            return False
+        if version != self.application_version:
+            owner, (arguments, options) = type(self._instances[program].application), self._state.arguments
+            try:
+                initial = _initial_rows(owner(*arguments, **options))
+            except Exception as error:
+                raise ConfigurationError(
+                    f"cannot create version {version} of {program.name} with the constructor arguments of version "
+                    f"{self.application_version}: {error!r}"
+                ) from error
+            self.rows.clear()
+            self.rows.put(initial)
+        self.schema.begin(version)
+        return True
+
+    def check_state_schema(self, read: ReadRow) -> None:
+        """Compare the programs with the schema of a state (see `ActiveSchema.check`)."""
+        self.schema.check(read)
+
+    def upgrade(self, version: int, digest: bytes, run: Callable[[Hook], bool]) -> None:
+        """Switch to the next version (see `ReplicatedSchema`)."""
+        program = self.schema.programs.get(version)
+        if program is None or program.digest != digest:
+            problem = "lacks that version" if program is None else "has another schema or migration in that version"
+            raise self.rows.fail(
+                ConfigurationError(
+                    f"incompatible program: the cluster has upgraded to version {version} of {self.interface.name}, "
+                    f"but this program {problem}; install the cluster's program"
+                )
+            )
+        interface, application, _ = self._instances[program]
+
+        def migrate(method: Callable[..., None]) -> None:
+            self._state.limits = command_context().limits
+            run_migration(method, application)
+
+        self.schema.upgrade(
+            program, lambda: not interface.migration or run(Hook("@migration", partial(migrate, interface.migration)))
+        )
+
     def changes_from(self, schema: Schema) -> list[str]:
-        """Describe what an upgrade from `schema` to this program would change, including any skipped initialization."""
-        interface = self.interface
+        """Describe what the upgrade from `schema` would change, or return an empty list if it has no next version.
+
+        Raises:
+            ConfigurationError: The next version does not extend `schema`.
+        """
+        if (program := self.schema.programs.get(schema.version + 1)) is None:
+            return []
+        program.require_extends(schema)
+        interface = self._instances[program].interface
         parts = {part.prefix[:-1] for part, _ in interface.genesis if part.prefix not in schema.parts}
         initial = (key for key in self._state.initial or () if not key.startswith(INDEX_ROWS))
         fields = {decode_key(key)[0] for key in initial} - schema.fields.keys()
         return [
-            *changes(schema, interface.program.schema),
+            *changes(schema, program.schema),
+            *([f"runs the @migration {interface.migration.__name__}"] if interface.migration else []),
             *(f"does not run the @genesis of {name}" for name in sorted(parts)),
             *(f"does not store the value that `__init__` gives to {name}" for name in sorted(fields)),
-        ]
+        ] or ["changes only the code"]
 
     def pending_changes(self) -> list[str]:
-        """Describe what an upgrade of the current state to this program would change."""
+        """Return `changes_from` the active schema."""
         return self.changes_from(decode_schema(data)) if (data := self.schema.encoded()) else []
 
     def report_large_fields(self, report: ReportLargeField) -> None:
@@ -283,23 +393,22 @@ class TypedMachine:
 
     def apply(self, command: bytes) -> bytes:
         """Execute an encoded command call and return the encoded result."""
-        commands = self.schema.binding().commands
+        interface = self._instances[self.schema.program()].interface
+        commands = interface.commands
         keyed = keyed_call_in(command) if command.startswith(KEYED_CALL) else None
         call = command if keyed is None else keyed.call
         procedure, arguments = commands.decode(call)
         if procedure is None and command.startswith(TRANSACTION_LABEL):
             return self._apply_transaction(command, commands)
-        context, version = current_context(), None
-        if context is not None:
-            version, self._state.limits = context.application_version, context.limits
-        if procedure is None or procedure.is_internal or (version is not None and procedure.since > version):
-            # A program that does not know the command yet must give the same answer as one that does.
-            raise rejection(ErrorCode.NO_SUCH_COMMAND, self.interface.name, version or self.application_version)
+        if (context := current_context()) is not None:
+            self._state.limits = context.limits
+        if procedure is None or procedure.is_internal:
+            raise rejection(ErrorCode.NO_SUCH_COMMAND, interface.name, interface.version)
         if keyed is not None:
-            admit = partial(self._run_checks, procedure, call) if procedure.name in self.interface.checks else None
+            admit = partial(self._run_checks, procedure, call) if procedure.name in interface.checks else None
             claim = keyed.claim(caller())
             return self.records.apply(claim, command_context(), admit, partial(self._run, procedure, arguments))
-        if procedure.name in self.interface.checks:
+        if procedure.name in interface.checks:
             self._run_checks(procedure, call)
         return self._run(procedure, arguments)
 
@@ -321,13 +430,13 @@ class TypedMachine:
 
     def query(self, request: bytes) -> bytes:
         """Run an encoded query call and return the encoded answer."""
-        binding = self.schema.binding()
+        program = self.schema.program()
         if request == SCHEMA_QUERY:
             return self.schema.encoded()
-        procedure, arguments = binding.queries.decode(request)
+        procedure, arguments = program.queries.decode(request)
         if procedure is None or procedure.is_internal:
             if request.startswith(TRANSACTION_LABEL):
-                return self._check_transaction(request, binding.commands)
+                return self._check_transaction(request, program.commands)
             raise rejection(ErrorCode.NO_SUCH_QUERY, self.interface.name)
         return self._run(procedure, arguments)
 
@@ -346,16 +455,16 @@ class TypedMachine:
         return b""
 
     def _find_command(self, call: bytes) -> tuple[Procedure | None, Any]:
-        return self.schema.binding().commands.decode(call)
+        return self.schema.program().commands.decode(call)
 
     def _genesis(self, arguments: dict[str, Any]) -> None:
-        parts = self.schema.binding().schema.parts
-        methods = [(part.of(self.application), each) for part, each in self.interface.genesis if part.prefix in parts]
-        self._run_hook(partial(call_genesis, methods, values=arguments), self.application)
+        interface, application, _ = self._instances[self.schema.program()]
+        methods = [(part.of(application), each) for part, each in interface.genesis]
+        self._run_hook(partial(call_genesis, methods, values=arguments), application)
 
     def _run_checks(self, procedure: Procedure, call: bytes) -> None:
-        for check in active_checks(self.application, procedure.name):
-            # Each check gets its own copy. Only the active schema decodes a call identically in all programs.
+        for check in active_checks(self._instances[self.schema.selected].application, procedure.name):
+            # Each check gets its own copy.
             _, arguments = self._find_command(call)
             self._state.run(procedure.check, check, arguments, may_write=False)
 
@@ -365,6 +474,7 @@ class TypedMachine:
 
     def due(self, time_ms: int) -> Iterable[Hook]:
         """Expire replay records, advance any backfill, and return the scheduled commands that are due at `time_ms`."""
+        self.schema.program()  # no block runs without the program for its state
         self.records.expire(time_ms)
         if self.schema.has_backfill():
             self.schema.backfill()
@@ -387,10 +497,10 @@ class TypedMachine:
         self._run(procedure, arguments)
 
     def _hooks(self, mark: str) -> list[Hook]:
+        interface, application, _ = self._instances[self.schema.program()]
         return [
-            Hook(part.prefix + name, partial(self._run_hook, hook, part.of(self.application)))
-            for part, name, hook in self.interface.hooks[mark]
-            if part.prefix in self.schema.binding().schema.parts
+            Hook(part.prefix + name, partial(self._run_hook, hook, part.of(application)))
+            for part, name, hook in interface.hooks[mark]
         ]
 
     def _run_hook(self, hook: Callable[..., None], target: Replicated, *arguments: Any) -> None:
@@ -401,7 +511,7 @@ class TypedMachine:
         state: ObjectState = self.application.__dict__[STATE]
         if state is not self._state:
             raise StateFailure(ApplicationError("another node uses the same application instance: create one per node"))
-        target = self._objects[procedure.name]
+        target = self._instances[self.schema.selected].targets[procedure.name]
         return state.run(procedure.execute, target, arguments, state.limits, may_write=not procedure.is_query)
 
     # -- for tests and tools: the node uses `rows` ------------------------------------------------
@@ -435,6 +545,13 @@ def typed_machine_in(machine: StateMachine) -> TypedMachine | None:
     """Return the `TypedMachine` that `machine` is or wraps, or None if the application is not typed."""
     inner = getattr(machine, "__wrapped__", machine)
     return inner if isinstance(inner, TypedMachine) else None
+
+
+def loaded_versions(machine: StateMachine) -> dict[int, bytes]:
+    """Return the versions that a state machine can run, each with the `Change.schema` of an upgrade to it."""
+    if (typed := typed_machine_in(machine)) is None:
+        return dict.fromkeys(range(1, supported_version(machine) + 1), b"")
+    return {version: program.digest for version, program in typed.schema.programs.items()}
 
 
 def state_machine_of(application: Application) -> StateMachine:

@@ -76,8 +76,8 @@ def has_mutable_defaults(method: Any) -> bool:
     return _is_mutable((function.__defaults__, *(function.__kwdefaults__ or {}).values()))
 
 
-def decimal_context_of(classes: Sequence[Any]) -> Context:
-    """Return the decimal context of an application, given its class and those of its parts.
+def require_declared_context(classes: Sequence[Any]) -> None:
+    """Check the decimal context of an application, given its class and those of its parts.
 
     Raises:
         ConfigurationError: A part declares another context, or the program has set one that the class does not declare.
@@ -96,4 +96,3 @@ def decimal_context_of(classes: Sequence[Any]) -> Context:
                     f"declare their context, as in `class {name}(Replicated, "
                     f"decimal_context=Context(prec={ambient.prec}, rounding={ambient.rounding}))`"
                 )
-    return context

@@ -7,7 +7,7 @@ annotations, so no bytes from a client or a peer can create an object that the a
 import inspect
 import re
 from collections.abc import Callable, Iterator
-from copy import copy, deepcopy
+from copy import deepcopy
 from decimal import getcontext
 from functools import cache, cached_property, partial, wraps
 from random import Random
@@ -53,7 +53,6 @@ class _Mark(msgspec.Struct, frozen=True):
     """The options that `@command` or `@query` attaches to a method."""
 
     kind: Literal["command", "query"]
-    since: int
     is_internal: bool = False
     former_name: str = ""
     is_retired: bool = False
@@ -101,7 +100,6 @@ def command(method: Callable[Concatenate[Any, P], R], /) -> CommandMethod[P, R]:
 @overload
 def command(
     *,
-    since: int = 1,
     internal: bool = False,
     open_to_all: bool = False,
     renamed_from: str = "",
@@ -111,7 +109,6 @@ def command(
     method: Callable[..., Any] | None = None,
     /,
     *,
-    since: int = 1,
     internal: bool = False,
     open_to_all: bool = False,
     renamed_from: str = "",
@@ -124,19 +121,17 @@ def command(
 
     Args:
         method: The method, if the decorator is used without arguments.
-        since: The first application version that has the command. A command added to a running cluster does not need
-            this option: it becomes available with the next `bftkit cluster upgrade`.
         internal: Whether the command is available only to `schedule`, and not to clients.
         open_to_all: Whether any Ed25519 key may call the command with a signed transaction. An open command must have a
             check, which should refuse unknown keys.
         renamed_from: The command's original name, which encoded calls and HTTP continue to use.
-        retired: Whether to disable calling and scheduling the command at the next upgrade. A later program may then
+        retired: Whether only the timers of earlier versions may still call the command. A later version may then
             delete it.
 
     Returns:
         The decorated method, or a decorator if `method` is omitted.
     """
-    mark = _Mark("command", since, internal, renamed_from, retired, open_to_all)
+    mark = _Mark("command", internal, renamed_from, retired, open_to_all)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
@@ -150,12 +145,12 @@ def query(method: Callable[..., Any] | None = None, /, *, renamed_from: str = ""
     Args:
         method: The method, if the decorator is used without arguments.
         renamed_from: The query's original name, which encoded calls and HTTP continue to use.
-        retired: Whether to disable the query at the next upgrade. A later program may then delete it.
+        retired: Whether the query is disabled. A later version may then delete it.
 
     Returns:
         The decorated method, or a decorator if `method` is omitted.
     """
-    mark = _Mark("query", 1, False, renamed_from, retired)
+    mark = _Mark("query", False, renamed_from, retired)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
@@ -306,21 +301,10 @@ class Procedure:
         self._needs_wire_form = bool(
             self._defaults or self.layout.has_objects or any(each.max_keys for each in shape.walk())
         )
-        self._use(
-            MethodSchema(
-                mark.kind,
-                shape,
-                self.results.layout.shape,
-                mark.since,
-                mark.is_internal,
-                mark.is_retired,
-                mark.is_open,
-            )
+        schema = MethodSchema(
+            mark.kind, shape, self.results.layout.shape, mark.is_internal, mark.is_retired, mark.is_open
         )
-
-    def _use(self, schema: MethodSchema) -> None:
         self.schema: MethodSchema = schema
-        self.since: int = schema.since
         self.is_internal: bool = schema.is_internal or schema.is_retired
         """Whether the method is unavailable to clients, so that only timers can call it."""
         self.is_open: bool = schema.is_open
@@ -335,16 +319,6 @@ class Procedure:
         return Layout(
             msgspec.defstruct(f"{self.name}_arguments", self._fields, forbid_unknown_fields=True), self._title
         )
-
-    def restricted(self, schema: MethodSchema) -> "Procedure":
-        """Return this procedure restricted to its definition in an earlier schema."""
-        if schema == self.schema:
-            return self
-        procedure = copy(self)
-        procedure._use(schema)
-        procedure.is_plain = False
-        procedure.results = self.results.restricted(schema.result)
-        return procedure
 
     def execute(self, machine: Any, arguments: msgspec.Struct, limits: Limits) -> bytes:
         """Call the method and return its encoded result.

@@ -96,12 +96,18 @@ class Replicated(metaclass=_ConstantClass):
 
     ``class Bank(Replicated, events=[Paid])`` declares the classes that `emit` accepts. The events of base classes and
     of parts are declared too.
+
+    ``class Bank(Replicated, version=2, previous=bank_v1.Bank)`` declares a new version of a deployed application. A
+    node then loads both classes, and runs the previous one until `bftkit cluster upgrade 2`. The default version is 1.
+    A subclass inherits both options unless it declares a version.
     """
 
     __bftkit_decimals__: ClassVar[Context | None] = None
     __bftkit_decimals_at_import__: ClassVar[Context]
     __bftkit_name__: ClassVar[str | None] = None
     __bftkit_events__: ClassVar[tuple[type, ...]] = ()
+    __bftkit_version__: ClassVar[int] = 1
+    __bftkit_previous__: ClassVar[Any] = None
 
     def __init_subclass__(
         cls,
@@ -109,9 +115,13 @@ class Replicated(metaclass=_ConstantClass):
         name: str | None = None,
         events: Iterable[type] = (),
         decimal_context: Context | None = None,
+        version: int | None = None,
+        previous: "type[Replicated] | None" = None,
         **options: Any,
     ) -> None:
         super().__init_subclass__(**options)
+        if version is not None or previous is not None:
+            cls.__bftkit_version__, cls.__bftkit_previous__ = _checked_version(cls, version, previous), previous
         inherited = (each for base in cls.__bases__ for each in getattr(base, "__bftkit_events__", ()))
         cls.__bftkit_events__ = (*inherited, *events)
         if name is not None:
@@ -143,7 +153,8 @@ class Replicated(metaclass=_ConstantClass):
     def __new__(cls, /, *arguments: Any, **options: Any) -> Self:
         """Create an instance with an empty state, even if a subclass overrides `__init__`."""
         application = super().__new__(cls)
-        application.__dict__[STATE] = ObjectState()
+        state = application.__dict__[STATE] = ObjectState()
+        state.arguments = arguments, options
         return application
 
     def __init__(self, /, **fields: Any) -> None:
@@ -164,6 +175,17 @@ class Replicated(metaclass=_ConstantClass):
                 raise TypeError(f"cannot assign to part {type(self).__name__}.{name}: set its fields individually")
             raise AttributeError(undeclared_attribute(self, name))
         super().__setattr__(name, value)
+
+
+def _checked_version(owner: type, version: object, previous: object) -> int:
+    if previous is not None:
+        if not (isinstance(previous, type) and issubclass(previous, Replicated)):
+            raise TypeError(f"`previous` of {owner.__name__} must be a Replicated class, not {previous!r}")
+        if version != (following := previous.__bftkit_version__ + 1):
+            raise TypeError(f"{owner.__name__} must declare version={following}, which follows its previous version")
+    if type(version) is not int or not 0 < version < 1 << 31:
+        raise TypeError(f"the version of {owner.__name__} must be an integer from 1 to 2**31 - 1, not {version!r}")
+    return version
 
 
 def _own_annotations(owner: type) -> dict[str, Any]:

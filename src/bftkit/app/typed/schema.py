@@ -1,10 +1,9 @@
 """The schema of a typed application, and the compatibility rules between schemas (decision 0101).
 
-The active schema is part of the replicated state. A program may run with that state if its own schema *extends* it:
-every value and every call of the old schema means the same in the new one.
+The active schema is part of the replicated state. Only a program with exactly that schema may run with the
+state. The next version must *extend* it: every value and every call of the old schema means the same in the new one.
 """
 
-from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import Literal
 
@@ -45,7 +44,6 @@ class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: Literal["command", "query"]
     arguments: Shape
     result: Shape
-    since: int = 1
     is_internal: bool = False
     is_retired: bool = False
     """Whether the method is retired.
@@ -62,18 +60,20 @@ class Schema(msgspec.Struct, frozen=True):
     fields: dict[str, FieldSchema]
     methods: dict[str, MethodSchema]
     parts: tuple[str, ...]
-    """The field name prefix of each application part.
-
-    Hooks run only for the parts listed here.
-    """
+    """The field name prefix of each application part."""
     events: dict[str, Shape]
     """The shapes of the declared events, by class name."""
+    hooks: tuple[str, ...] = ()
+    """The hooks and checks, each as its decorator and name, such as ``@end_of_block locks.expire``."""
+    version: int = 1
+    decimals: tuple[int | str, ...] = ()
+    """The settings of the decimal context."""
 
     def without_retired(self, in_use: Collection[str] = (), scheduled: Collection[str] = ()) -> "Schema":
         """Return the schema without retired definitions, except the fields `in_use` and the `scheduled` commands."""
         fields = {name: each for name, each in self.fields.items() if not each.is_retired or name in in_use}
         methods = {name: each for name, each in self.methods.items() if not each.is_retired or name in scheduled}
-        return Schema(fields, methods, self.parts, self.events)
+        return replace(self, fields=fields, methods=methods)
 
 
 decode_schema: Callable[[bytes], Schema] = msgspec.msgpack.Decoder(Schema).decode
@@ -136,9 +136,7 @@ def differences(old: Schema, new: Schema) -> Iterator[str]:
             yield subject.missing(advice)
             continue
         yield from method_differences(name, method, present)
-        if present.since > method.since:
-            yield subject.differs("has", f"since={method.since}", f"since={present.since}")
-        if method.is_open and not present.is_open:  # the program might lack the check that the active schema runs
+        if method.is_open and not present.is_open:
             yield subject.differs("has", "open_to_all=True", "open_to_all=False") + " (retire the command instead)"
     for name, shape in old.events.items():
         if name in new.events:
@@ -176,12 +174,6 @@ def method_differences(name: str, old: MethodSchema, new: MethodSchema) -> list[
     if old.kind != new.kind:
         return [_Subject(name).differs("is", f"a {old.kind}", f"a {new.kind}")]
     found = list(_object_differences(_Subject(name), old.arguments, new.arguments, is_call=True))
-    # A shape does not list an open enum's extra values, so a new program could not reject the same ones as the old.
-    open_enums = Counter(each for each in new.arguments.walk() if each.is_open)
-    found += [
-        f"the arguments of {name} have a Flag or an enum with `_missing_`, whose members cannot change"
-        for _ in Counter(each for each in old.arguments.walk() if each.is_open) - open_enums
-    ]
     return found + list(_shape_differences(_Subject(f"the result of {name}"), old.result, new.result))
 
 
@@ -289,10 +281,12 @@ def changes(old: Schema, new: Schema) -> list[str]:
         | {index.title(name): index for name, each in schema.fields.items() for index in each.indexes}
         | {f"the {each.kind} {name}": each for name, each in schema.methods.items()}
         | {f"the event {name}": each for name, each in schema.events.items()}
+        | {f"the part {prefix[:-1]}": prefix for prefix in schema.parts if prefix}
+        | {f"the {name}": name for name in schema.hooks}
         for schema in (old.without_retired(), new.without_retired())
     )
     return [
         f"{'adds' if name not in before else 'retires' if name not in after else 'extends the definition of'} {name}"
         for name in before | after
         if before.get(name) != after.get(name)
-    ]
+    ] + ["changes the decimal context"] * (old.decimals != new.decimals)

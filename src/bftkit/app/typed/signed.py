@@ -140,7 +140,7 @@ def verified_call(
     transaction = SignedTransaction.decode(command)
     require_authentic(transaction, context.cluster_id)
     procedure = commands.open.get(transaction.method)
-    if procedure is None or procedure.since > context.application_version:
+    if procedure is None:
         raise rejection(ErrorCode.NO_SUCH_OPEN_COMMAND, transaction.method)
     call = transaction_call(transaction, procedure)
     if (arguments := commands.decode(call)[1]) is None:

@@ -133,7 +133,7 @@ class Table(MutableMapping[K, V]):
             self._state.run_outside(self.__setitem__, key, value)
             return
         row = self._row_of(key)
-        if len(row) > self._state.limits.max_key_bytes and self._field not in self._state.absent_fields:
+        if len(row) > self._state.limits.max_key_bytes:
             raise rejection(ErrorCode.KEY_TOO_LARGE, len(row), self._state.limits.max_key_bytes, self._field)
         if self._keys.has_literals:
             self._keys.encode(key)  # refuses an undeclared value

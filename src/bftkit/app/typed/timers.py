@@ -3,7 +3,7 @@
 Timers are stored as rows, so commits and snapshots include them.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec
 
@@ -27,9 +27,6 @@ TIMERS_PER_BLOCK = 100
 
 Any others that are due run in the following blocks.
 """
-
-NO_TIMER = 0
-"""The timer number returned when nothing was scheduled."""
 
 LIBRARY_FIELDS = "bftkit."
 """Name prefix reserved for the library's own fields in an application's state."""
@@ -62,9 +59,9 @@ _ZERO = _NUMBER.encode(0)
 class Timers:
     """An application's scheduled commands, ordered by due time and then by timer number."""
 
-    def __init__(self, state: ObjectState, program: Program) -> None:
+    def __init__(self, state: ObjectState, programs: Sequence[Program]) -> None:
         self.state = state
-        self.schema: ActiveSchema = ActiveSchema(program, state, self.names)
+        self.schema: ActiveSchema = ActiveSchema(programs, state, self.names)
         self._by_number: Table[int, Timer] = Table(state, *_BY_NUMBER)
         self._by_time: Table[tuple[int, int], int] = Table(state, *_BY_TIME)
         self._counts: Table[str, int] = Table(state, *_BY_NAME)
@@ -109,11 +106,8 @@ class Timers:
 
         See `schedule` for the errors.
         """
-        if self.schema.awaits_upgrade(procedure.name):
-            return NO_TIMER  # the members with the old program store nothing either
-        call = (commands := self.schema.binding().commands).restrict(procedure, call)
-        context, known = command_context(), commands.decode(call)[0]
-        if procedure.is_query or known is None or known.schema.is_retired or known.since > context.application_version:
+        context, known = command_context(), self.schema.program().commands.decode(call)[0]
+        if procedure.is_query or known is None or known.schema.is_retired:
             raise TypeError(f"{procedure.name} is not a command in the active version of the application")
         require_time(context.limits)
         number: int = next_number(self.state.load(field_key(_COUNT), _NUMBER, _ZERO))
@@ -164,8 +158,7 @@ def schedule(when: datetime, method: Callable[Concatenate[Any, P], Any], /, *arg
 
     Call this in a command or hook: ``schedule(now() + timedelta(days=1), Shop.remind, order)``. The command runs even
     if the cluster is idle or has restarted. It runs before the client commands in its block, with the same `caller()`
-    as the code that scheduled it. If it raises, it is rolled back and logged, but not retried. Scheduling a new command
-    has no effect until the upgrade that adds it.
+    as the code that scheduled it. If it raises, it is rolled back and logged, but not retried.
 
     Args:
         when: The earliest time to run the command, with a time zone.

@@ -7,7 +7,7 @@ like a long-running one.
 Writes reach the tree only when the command succeeds, so failed commands and queries cannot affect its shape.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from threading import get_ident
 from typing import Any, NoReturn, TypeVar
 
@@ -75,22 +75,14 @@ class ObjectState:
         self.report_large_field: ReportLargeField = lambda field, size: None
         self.limits: Limits = Limits()
         """The limits of the current or most recent command."""
-        self.restricted: dict[ValueCodec, tuple[ValueCodec, bytes | None]] = {}
-        """The codec and default to write with, for each field whose type is newer than the active schema.
-
-        The keys are the fields' own codecs.
-        """
-        self.key_checks: dict[ValueCodec, Callable[[bytes], None]] = {}
-        """A function that refuses new enum members in row keys, for those `restricted` tables that have any."""
         self.indexes: dict[bytes, TableIndexes] = {}
         """The indexes to maintain, by the key prefix of their table."""
-        self.absent_fields: dict[str, bool] = {}
-        """The fields absent from the active schema, mapped to True if retired and False if new.
-
-        No size limit applies to them: a write that is never stored must not fail where the old program succeeds.
-        """
-        self.absent_parts: list[str] = []
-        """The prefixes of the parts that are absent from the active schema."""
+        self.removed_fields: Collection[str] = ()
+        """The retired fields that the active schema no longer has."""
+        self.on_access: Callable[[bytes, int], None] | None = None
+        """Receives the key and size of each row that a migration reads or writes."""
+        self.arguments: tuple[tuple[Any, ...], dict[str, Any]] = (), {}
+        """The arguments with which the instance was created."""
         self.thread: int | None = None
         """Identifier of the thread that is running the current transaction, if any."""
         self.tables: dict[object, Any] = {}
@@ -199,8 +191,7 @@ class ObjectState:
         holders: dict[int, bytes] = {}
         for key, (value, codec, default) in opened.items():
             if codec.is_mutable:
-                writer, absent = self.restricted.get(codec, (codec, default)) if self.restricted else (codec, default)
-                self._write(key, data := writer.encode(value), absent)
+                self._write(key, data := codec.encode(value), default)
                 if codec.can_change:
                     require_declared(objects := mutable_objects(value), codec.decode, data)
                     for each in objects:
@@ -211,20 +202,13 @@ class ObjectState:
                                 "`copy.deepcopy` of it"
                             )
                         holders[id(each)] = key
-        if self.absent_fields:
-            self._drop_absent()
+        for key in self._written if self.removed_fields else ():
+            if (field := decode_key(key)[0]) in self.removed_fields:
+                raise RuntimeError(f"cannot write to field {field}: it is retired")
         if self.indexes and self._written:
             self._write_entries(is_saved=opened is self._opened)
         self.rows.put(self._written, self._cleared)
         self._reset()
-
-    def _drop_absent(self) -> None:
-        """Discard writes to fields outside the active schema, to match members that still run the old program."""
-        for key in list(self._written):
-            if (field := decode_key(key)[0]) in self.absent_fields:
-                if self.absent_fields[field]:
-                    raise RuntimeError(f"cannot write to field {field}: it is retired")
-                del self._written[key]
 
     def _reset(self) -> None:
         self._assigned, self.before_commit = [], []
@@ -264,7 +248,7 @@ class ObjectState:
         for key in list(loaded.unsaved):
             if key in self._opened:
                 value, codec, _ = self._opened[key]
-                self._write(key, self.restricted.get(codec, (codec,))[0].encode(value), None)
+                self._write(key, codec.encode(value), None)
                 loaded.follow(key, value)
         loaded.unsaved.clear()
 
@@ -310,6 +294,8 @@ class ObjectState:
                 self._last_read = key, self.rows.get(key)
             except StorageError as error:
                 self.fail(error)
+        if self.on_access is not None:
+            self.on_access(key, len(self._last_read[1] or b""))
         return self._last_read[1]
 
     def page(self, start: bytes, stop: bytes, reverse: bool) -> tuple[list[bytes], list[bytes]]:
@@ -321,9 +307,13 @@ class ObjectState:
         nest(READ_FRAMES)
         try:
             tree = self._updated_scratch() if self._unscanned else self._scratch or self.rows.application
-            return tree.page(start, stop, reverse)
+            page = tree.page(start, stop, reverse)
         except StorageError as error:
             self.fail(error)
+        if self.on_access is not None:
+            for key in page[0]:
+                self.on_access(key, 0)
+        return page
 
     def _updated_scratch(self) -> Tree:
         nest(WRITE_FRAMES)
@@ -389,10 +379,6 @@ class ObjectState:
         """
         self._require_writable()
         opened = value, codec, default
-        if codec in self.restricted:
-            if codec in self.key_checks:
-                self.key_checks[codec](key)
-            codec, default = self.restricted[codec]
         self._write(key, codec.encode(value), default, table)
         if key in self._opened:
             if self._opened[key][0] is value:
@@ -448,7 +434,7 @@ class ObjectState:
         A field equal to its default has no row.
         """
         size = 0 if data is None else len(data)
-        if size > self.limits.max_row_bytes and decode_key(key)[0] not in self.absent_fields:
+        if size > self.limits.max_row_bytes:
             code = ErrorCode.ROW_TOO_LARGE if default is None else ErrorCode.FIELD_TOO_LARGE
             raise rejection(code, size, self.limits.max_row_bytes, decode_key(key)[0])
         if default is not None and data is not None:
@@ -456,6 +442,8 @@ class ObjectState:
                 self._reported.add(key)
                 self._large[key] = size
             data = None if data == default else data
+        if self.on_access is not None:
+            self.on_access(key, size)
         old = self.read(key)
         if data == old:
             return False

@@ -1,7 +1,7 @@
 """Encode rows, fields and results by their annotations, so that equal values have equal bytes on every replica.
 
 Each value makes a round trip through msgspec, which validates it against its annotation and normalizes it. Attributes
-equal to their default are omitted, so a program that adds an attribute writes the same bytes as its predecessor.
+equal to their default are omitted, so the rows of a previous version remain canonical when an attribute is added.
 """
 
 import dataclasses
@@ -9,7 +9,6 @@ import re
 import reprlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from copy import copy as copy_of
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
 from enum import KEEP, Enum, Flag
@@ -113,17 +112,6 @@ class ValueCodec:
         self.decode: Callable[[bytes], Any] = self.layout.decode
         """Decodes a value into a new object, raising one of `DECODE_ERRORS` on a type mismatch."""
         self._decode_wire = self.layout.decode_wire if self.layout.has_objects else None
-
-    def restricted(self, shape: Shape) -> "ValueCodec":
-        """Return a codec that is restricted to an earlier `shape` of the type.
-
-        The codec drops attributes and rejects values that were added since.
-        """
-        if shape == self.layout.shape:
-            return self
-        codec = copy_of(self)
-        codec._simple, codec._decode_wire = None, decoder_for(wire_type(shape))
-        return codec
 
     def decode_newer(self, data: bytes) -> Any:
         """Decode a value like `decode`, but ignore attributes that a newer program has added."""

@@ -82,9 +82,18 @@ def _generation_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
 def _version_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
     """Return a line for each application version and bftkit version in use, listing the replicas that run it."""
     answering = [replica for replica in replicas if isinstance(replica, NodeStatus)]
-    names = grouped((replica.id, f"application version {replica.application_version}") for replica in answering)
+    names = grouped((replica.id, _application_text(replica)) for replica in answering)
     names |= grouped((replica.id, str(replica.versions)) for replica in answering)
     return [f"{', '.join(dict.fromkeys(same))}: {versions}" for versions, same in names.items()]
+
+
+def _application_text(replica: NodeStatus) -> str:
+    text = f"application version {replica.application_version}"
+    if replica.has_failed_migration:
+        text += ", whose migration has failed and was rolled back (see the node's log)"
+    if replica.installed_version > replica.application_version:
+        text += f"; version {replica.installed_version} is installed"
+    return text
 
 
 def _stages_table(replicas: Sequence[dict[str, Any]]) -> str:

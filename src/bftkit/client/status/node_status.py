@@ -1,5 +1,6 @@
 """The node status reported to embedding programs, operator tools and `bftkit cluster status --json`."""
 
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Annotated, Literal
 
@@ -11,7 +12,7 @@ from bftkit.core.ids import MAX_MEMBERS
 from bftkit.core.membership import Names
 from bftkit.core.quorum import FaultModel
 from bftkit.core.votes import Evidence
-from bftkit.errors import Activity
+from bftkit.errors import Activity, ApplicationError
 from bftkit.protocol.reconfig.tolerance import Tolerance
 
 _ENTRIES = Meta(max_length=4_096)
@@ -175,6 +176,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     application: LongText
     """The application's declared name, or else its class name."""
     application_version: Integer
+    installed_version: Integer = 1
+    """The newest version of the application that the node has loaded."""
+    has_failed_migration: bool = False
+    """Whether the active version has started without the effects of its migration."""
     change: LongText | None
     """Phase of a pending reconfiguration."""
     approvals: Annotated[tuple[ApprovedChange, ...], Meta(max_length=MAX_MEMBERS)] = ()
@@ -297,3 +302,13 @@ class SilentNode(msgspec.Struct, frozen=True):
     cause: Silence = Silence.OTHER
     stalled_command: tuple[int, int] | None = None
     """Height and index of the stuck command, if a command caused the stall."""
+
+
+def require_migrated(version: int, statuses: Iterable[NodeStatus | SilentNode], needed: int) -> None:
+    """Raise ApplicationError if at least `needed` nodes run `version` without the effects of its migration."""
+    upgraded = (each for each in statuses if isinstance(each, NodeStatus) and each.application_version == version)
+    if sum(each.has_failed_migration for each in upgraded) >= needed:
+        raise ApplicationError(
+            f"version {version} is active, but its migration has failed and was rolled back; the nodes' logs have the "
+            "exception, and the migration of the next version can repair the state"
+        )

@@ -108,6 +108,16 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
             CLUSTER_CHANGE,
         ),
     ] = ""
+    first_application_version: Annotated[
+        int,
+        key(
+            "Version of the application with which the cluster is founded. An upgrade does not change it, and "
+            "[start] overrides it.",
+            CLUSTER_CHANGE,
+            ge=1,
+            le=(1 << 31) - 1,
+        ),
+    ] = 1
     min_faults: Annotated[
         int | None,
         key(

@@ -35,6 +35,7 @@ from bftkit.host.config.genesis_schema import (
     MemberSection,
     OperatorsSection,
     SlotsSection,
+    StartSection,
 )
 from bftkit.host.config.hosts import address_key
 from bftkit.host.config.node_schema import (
@@ -208,6 +209,8 @@ def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:
 
 def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> EpochConfig:
     """Return the configuration of an epoch with the members and settings of this genesis file."""
+    is_restored = genesis.start != StartSection()
+    version = genesis.start.application_version if is_restored else genesis.cluster.first_application_version
     return EpochConfig(
         cluster=genesis.cluster.id,
         epoch=epoch,
@@ -220,7 +223,7 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
         operators=genesis.operators.operators(),
         authorities=genesis.first_authorities(),
         application=genesis.cluster.required_application(),
-        application_version=genesis.start.application_version,
+        application_version=version,
         governed=Governed(genesis.cluster.min_faults or 0) if genesis.cluster.application_governs else msgspec.UNSET,
     )
 

@@ -187,7 +187,13 @@ def _import(
     reader.max_line_bytes = max(MIN_LINE_BYTES, LINE_EXPANSION * limits.max_row_bytes)
     if machine.interface.genesis or machine.timers.state.initial:
         show("note: the file is the whole state; @genesis methods and `__init__` add nothing to it")
-    version = max(header.application_version, machine.application_version)
+    version = machine.application_version
+    if any(each.migration and each.version > header.application_version for each in machine.interface.versions):
+        raise ConfigurationError(
+            f"the file has version {header.application_version} of {machine.interface.name}, and an import runs no "
+            f"@migration: import it with that version and upgrade, or convert it and set "
+            f'"application_version": {version} in its header'
+        )
     empty = replace(empty, config=replace(empty.config, application_version=version, limits=limits))
     with (
         TemporaryDirectory(dir=directory) as scratch,

@@ -8,7 +8,7 @@ import anyio
 import msgspec
 
 from bftkit.app.execution.requests import STILL_READING, Reason
-from bftkit.app.execution.state_machine import application_name
+from bftkit.app.execution.state_machine import application_name, supported_version
 from bftkit.client import admin_messages
 from bftkit.client.status.node_status import MissingLink, NodeStatus
 from bftkit.core.checkpoint import generation_of
@@ -258,6 +258,14 @@ async def _roots_unless_stalled(node: NodeView) -> tuple[int, bytes, bytes]:
     return roots or (node.apply_loop.executor.height, b"", b"")
 
 
+def _missing_links(node: NodeView) -> dict[str, MissingLink]:
+    return {
+        name: MissingLink(link.last_reason, link.refused)
+        for name, link in node.transport.statistics().items()
+        if link.last_reason and not link.connected
+    }
+
+
 async def status_of(node: NodeView) -> NodeStatus:
     """Collect the status of a node."""
     height, state_root, sessions_root = await _roots_unless_stalled(node)
@@ -273,6 +281,8 @@ async def status_of(node: NodeView) -> NodeStatus:
         epoch=settings.epoch,
         application=application_name(node.apply_loop.executor.application),
         application_version=node.apply_loop.executor.application_version,
+        installed_version=supported_version(node.apply_loop.executor.application),
+        has_failed_migration=node.apply_loop.has_failed_migration,
         change=phase.text if (phase := node.changes.phase()) else None,
         approvals=node.changes.approved(),
         refused_edit=next((each.problem for each in node.engine_watches if each.problem), None),
@@ -293,11 +303,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         waiting_for=DISK_IS_FULL if node.member.disk.is_full else waiting_for,
         waiting_on=tuple(names.name(member) for member in status.waiting_on),
         peers=tuple(names.name(peer) for peer in settings.others if replica.peers.connected[peer]),
-        unconnected={
-            name: MissingLink(link.last_reason, link.refused)
-            for name, link in node.transport.statistics().items()
-            if link.last_reason and not link.connected
-        },
+        unconnected=_missing_links(node),
         awaits_confirmation=replica.incarnations.awaits_marks,
         disk_full=node.member.disk.is_full,
         different_states=divergence or None,

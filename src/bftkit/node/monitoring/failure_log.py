@@ -78,12 +78,13 @@ class FailureLog:
         log_event(_logger, logging.WARNING, self._node, "large_field", text, field=field, bytes=size)
 
     def note_pending_upgrade(self, changes: list[str], version: int) -> None:
-        """Warn that the application's code is newer than the active schema."""
-        text = (
-            f"its program {', '.join(changes)}. Until `bftkit cluster upgrade {version}`, new calls are refused, and "
-            "new fields and attributes are not stored"
-        )
+        """Log that the next version of the application is loaded but not active."""
+        text = f"version {version} is loaded and waits for `bftkit cluster upgrade {version}`: it {', '.join(changes)}"
         log_event(_logger, logging.WARNING, self._node, "upgrade_pending", text)
+
+    def note_missing_program(self, problem: str) -> None:
+        """Warn that the node cannot execute the log of its epoch."""
+        log_event(_logger, logging.WARNING, self._node, "program_missing", problem)
 
     def note_unchecked_results(self) -> None:
         """Warn that replay results are not being compared with those of the previous program."""

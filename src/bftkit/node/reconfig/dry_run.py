@@ -4,13 +4,12 @@ A dry run checks that this node can apply the change and estimates how long the 
 """
 
 import time
-import zlib
 
 import msgspec
 
 from bftkit.app.execution.executor import Executor
-from bftkit.app.typed.machine import typed_machine_in
-from bftkit.core.bounds import Integer, LongText, Payload
+from bftkit.app.typed.machine import loaded_versions
+from bftkit.core.bounds import Integer, LongText, OptionalDigest
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import DECODE_ERRORS
@@ -18,11 +17,13 @@ from bftkit.errors import EngineError
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.monitoring.histograms import Histogram
 from bftkit.node.reconfig.reconfigure import Changes
+from bftkit.node.reconfig.upgrade_trial import try_upgrade
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.change import Change, change_problem
 from bftkit.replication.replica.epochs.readiness import check_engine_builds
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.settings import with_runnable_shares
+from bftkit.replication.replica.sync.commit_log import NO_STATE
 
 ROUNDS = 3
 """Approximate number of consensus rounds for which a reconfiguration pauses the group.
@@ -43,8 +44,8 @@ class DryRun(msgspec.Struct, frozen=True, kw_only=True):
     predicted_pause_ms: Integer
     lacks_key: bool = False
     """Whether the change assigns the node a signing key that is currently unavailable."""
-    schema: Payload | msgspec.UnsetType = msgspec.UNSET
-    """The value that `Change.schema` must have in an upgrade to this node's application version."""
+    schema: OptionalDigest | msgspec.UnsetType = msgspec.UNSET
+    """The value that `Change.schema` must have in an upgrade to the version that the change names."""
 
 
 async def dry_run(changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Histogram, change: Change) -> DryRun:
@@ -62,18 +63,18 @@ async def dry_run(changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Hi
     executor, snapshot = apply_loop.executor, replica.serving.snapshot
     roots_ms = await apply_loop.call(_time_roots, executor)
     state_bytes = (snapshot and snapshot[1].size) or await apply_loop.call(_state_bytes, executor)
-    typed, schema = typed_machine_in(executor.application), b""
-    if typed is not None and change.config.application_version > executor.application_version:
-        schema = await apply_loop.call(typed.schema.proposal)
+    version, problem = change.config.application_version, problem or replica.settings.upgrade_problem(change)
+    if change.schema and not problem:
+        problem = NO_STATE if replica.commits.lacks_state else await apply_loop.call(try_upgrade, executor, version)
     return DryRun(
         engine=name,
         installed=spec is not None,
         version=spec.version if spec is not None else None,
-        problem=problem or replica.settings.upgrade_problem(change) or changes.signer_problem or None,
+        problem=problem or changes.signer_problem or None,
         state_bytes=state_bytes,
         predicted_pause_ms=_pause_ms(changes, finality_delay_ms, roots_ms),
         lacks_key=changes.lacks_key(change.config),
-        schema=schema and zlib.compress(schema),
+        schema=loaded_versions(executor.application).get(version, b""),
     )
 
 

@@ -13,6 +13,7 @@ from bftkit.client.admin_messages import ChangePhase, ChangeStep, OperatorsComma
 from bftkit.client.reconfigure import (
     LODGE_RETRY_S,
     PAUSE_KNOWN_S,
+    ChangeConditions,
     ChangePending,
     EpochRecord,
     SwapRequest,
@@ -235,8 +236,13 @@ class Changes:
             ChangePending: The change needs more approvals or was not ordered in time, but may still take effect.
             NotReady: The node stopped before the outcome was known.
         """
-        keys = keys or self._parts.operators
-        change, replica = await self.plan(request), self.replica
+        return await self.request(await self.plan(request), request, keys, timeout)
+
+    async def request(
+        self, change: Change, request: ChangeConditions, keys: Sequence[PrivateKey], timeout: float | None
+    ) -> EpochRecord:
+        """Request a planned change, and wait for it like `swap`."""
+        keys, replica = keys or self._parts.operators, self.replica
         genesis = replica.settings.genesis
         if 0 < len(keys) < genesis.config.operators.threshold:
             with anyio.move_on_after(timeout):
@@ -268,7 +274,7 @@ class Changes:
                 raise Rejected(f"this node cannot run {spec.name} in the next epoch: {error}") from error
         return change
 
-    def to_approve(self, change: Change, request: SwapRequest) -> Change:
+    def to_approve(self, change: Change, request: ChangeConditions) -> Change:
         """Return the variant of a planned change that all operators approve."""
         variants = approvable(self.replica.settings.genesis.config, change, request)
         return next(each for each in variants if not self.replica.changes.is_closed(each.digest()))

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from bftkit.app.execution.blocks import LastBlock
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.library_rows import LibraryRows, progress_row
+from bftkit.app.execution.library_rows import progress_row
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
@@ -222,9 +222,9 @@ class StateInDatabase:
         if commits.lacks_state and not has_peers:
             reason = self.damage.rpartition(":")[0] if self._saved else "the log's base snapshot is missing"
             raise StorageError(f"cannot recover the state: {reason}, and no other member has a copy; restore a backup")
-        is_first_epoch = LibraryRows.read(self._rows.nodes, self._rows.trees).changes.epoch == 0
-        is_changed = self._program.compare(is_first_epoch=is_first_epoch)
-        if self._versions is None and not self._saved:
+        is_changed = self._program.compare()
+        # Without the first version's class, the initial state was not built, and must not be stored.
+        if self._versions is None and not self._saved and not commits.is_state_lost:
             executor.flush()
             self._load(self._name, self._rows.stream(), None, None)
             self._open(None)

@@ -26,8 +26,6 @@ PROGRAM_FILE = "state/program"
 class _Recorded(msgspec.Struct, frozen=True):
     code: bytes = b""
     """A digest of the application's methods and source files at the last start."""
-    first_schema: bytes = b""
-    """The schema of the initial state, kept in case newer application code has to rebuild that state."""
     skip: tuple[tuple[int, int], ...] = ()
     """The `(height, index)` pairs that `node.skip` listed at the last start."""
 
@@ -45,7 +43,6 @@ class ProgramCheck:
         self._machine = machine
         self._storage = storage
         self._old = self._new = self._read()
-        machine.schema.first = self._old.first_schema or machine.schema.first
         self._skip = tuple(sorted(skip))
         self.has_run: bool = storage.exists(PROGRAM_FILE)
         """Whether an application has previously started in this data directory."""
@@ -64,12 +61,10 @@ class ProgramCheck:
             return _Recorded()
         return msgspec.msgpack.decode(data[DIGEST_BYTES:], type=_Recorded)
 
-    def compare(self, *, is_first_epoch: bool) -> bool:
+    def compare(self) -> bool:
         """Return whether the application may produce different results than it did before the restart."""
-        schema, code = self._machine.schema, code_digest(part.owner for part in self._machine.interface.parts)
-        if is_first_epoch:  # the file may be lost, or the state may come from a backup
-            schema.first = schema.encoded() or schema.first
-        self._new = _Recorded(code, schema.first, self._skip)
+        code = code_digest(part.owner for each in self._machine.interface.versions for part in each.parts)
+        self._new = _Recorded(code, self._skip)
         return self.accepts_other_results or code != self._old.code
 
     def record(self) -> None:
@@ -84,7 +79,7 @@ class ProgramCheck:
         return ConfigurationError(
             f"{self._machine.interface.name} has changed, and replay up to height {height} gives different results "
             "or a different state. Restart the previous program; new behaviour belongs in a new "
-            "command. Only if the members have different states and this program repairs that, set "
+            "version. Only if the members have different states and this program repairs that, set "
             "`accept_other_results = true` in the section [node] for one start"
         )
 

@@ -5,16 +5,14 @@ configuration as a whole. The same request appears in the log, in the signed epo
 proofs.
 """
 
-import zlib
 from collections.abc import Sequence
-from hashlib import sha256
 from typing import Any
 
 import msgspec
 
 from bftkit.core.authority import Authority
 from bftkit.core.batch import MAX_READINGS, TimeMs
-from bftkit.core.bounds import Number, Payload, bounds_problem
+from bftkit.core.bounds import Number, OptionalDigest, bounds_problem
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Operators
@@ -43,9 +41,6 @@ REQUEST_KIND = "requested"
 MAX_CHANGE_BYTES = 48 * 1024
 """Maximum size of a change including its certificates, so that the epoch transition fits in one message."""
 
-MAX_SCHEMA_BYTES = 1 << 20
-"""Maximum size of a typed application's encoded schema."""
-
 _CHANGE_OVERHEAD_BYTES = 1_024
 """Upper bound on the overhead of embedding a change in a batch or a transition, excluding signatures."""
 
@@ -69,8 +64,8 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """Whether the group may go from Byzantine fault tolerance to crash fault tolerance."""
     not_before_ms: TimeMs = 0
     """Earliest batch time at which the end of the epoch may be ordered, as Unix time in milliseconds."""
-    schema: Payload = b""
-    """The zlib-compressed schema that an application upgrade activates, or empty if the schema is unchanged."""
+    schema: OptionalDigest = b""
+    """The digest of the typed program that an upgrade activates, or empty for any other change."""
 
     def digest(self) -> bytes:
         """Compute the identifier of this change.
@@ -89,20 +84,9 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return Statement(CHANGE_KIND, 0, 0, self.digest())
 
 
-def short_schema_digest(encoded: bytes) -> str:
+def short_schema_digest(digest: bytes) -> str:
     """Return a short hexadecimal fingerprint that operators can use to compare schemas."""
-    return sha256(encoded).hexdigest()[:16]
-
-
-def unpack_schema(packed: bytes) -> bytes:
-    """Decompress a change's schema, truncated to `MAX_SCHEMA_BYTES`.
-
-    Malformed input yields empty bytes.
-    """
-    try:
-        return zlib.decompressobj().decompress(packed, MAX_SCHEMA_BYTES)
-    except zlib.error:
-        return b""
+    return digest.hex()[:16]
 
 
 def cancel_statement(change: bytes) -> Statement:

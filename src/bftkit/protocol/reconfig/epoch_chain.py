@@ -266,10 +266,10 @@ def weakest_fault_model(genesis: Genesis, links: Sequence[EpochTransition]) -> F
 
 
 def through_last_upgrade(links: Sequence[EpochTransition]) -> Sequence[EpochTransition]:
-    """Return the epoch transitions up to the last schema change, or no transitions if the schema never changed.
+    """Return the epoch transitions up to the last upgrade of a typed application, if there was one.
 
-    A node builds its initial state with its own program's schema. A node that first starts after an upgrade cannot
-    replay the earlier log with that schema, so it fetches a state from after the upgrade.
+    The members keep a snapshot of the state after an upgrade. A node fetches it if the node lacks the previous class,
+    or has not executed anything yet.
     """
     upgrades = (count for count, link in enumerate(links, 1) if link.request.change.schema)
     return links[: max(upgrades, default=0)]

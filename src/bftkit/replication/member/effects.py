@@ -2,7 +2,8 @@
 
 The driver performs a turn's effects in order, then flushes each peer connection once. Some replica outputs become
 effects unchanged after passing the durability gate: `Append`, `DeleteBodies`, `Execute`, `SaveSnapshot`, `StoreChunk`,
-`StoreNodes`, `InstallSnapshot`, `LoadEngine`, `EnterEpoch` and the reports. A member with a remote signer also emits
+`StoreNodes`, `InstallSnapshot`, `TryUpgrade`, `LoadEngine`, `EnterEpoch` and the reports.
+A member with a remote signer also emits
 `SignRequest`, whose result is a `SignAnswer`.
 """
 
@@ -242,7 +243,7 @@ class BatchAnswers(msgspec.Struct, frozen=True):
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """A full or partial result of `Execute`, `SaveSnapshot`, `StoreNodes` and `InstallSnapshot` outputs."""
+    """A full or partial result of `Execute`, `SaveSnapshot`, `StoreNodes`, `InstallSnapshot` and `TryUpgrade`."""
 
     batches: list[BatchAnswers]
     events: list[Any]

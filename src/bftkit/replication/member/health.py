@@ -191,7 +191,7 @@ class Health:
     def _unusable_state(self) -> str:
         """Return why the state is missing or cannot advance, ignoring the normal short wait for an epoch lease."""
         if self._replica.commits.lacks_state:
-            return NO_STATE
+            return self._replica.settings.missing_program() or NO_STATE
         return self._replica.gate.problem if self._held_ms >= LONGEST_STEP_MS else ""
 
     def _check_peers(self, *, expects_answers: bool) -> None:

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 
 from bftkit.core.skip import READS
 from bftkit.replication.member.context import MemberContext
-from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot, StoreNodes
+from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot, StoreNodes, TryUpgrade
 from bftkit.replication.replica.replica import Replica
 
-ApplyJob = Execute | SaveSnapshot | StoreNodes | InstallSnapshot
+ApplyJob = Execute | SaveSnapshot | StoreNodes | InstallSnapshot | TryUpgrade
 
 
 class SkipGate:

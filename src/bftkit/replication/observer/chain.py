@@ -143,9 +143,11 @@ class ObservedChain:
         """
         self.commits: CommitLog = CommitLog(certificate.checkpoint, self.newest.config.limits.checkpoint_interval)
         self._begin_at(certificate, head, changes)
-        if head is None:
+        if self.halted:
+            raise ConfigurationError(self.halted)
+        if (head is None and certificate.position) or self.settings.missing_program():
             self.commits.lose_state(certificate.position)
-        for record in () if self.halted else records:
+        for record in records:
             try:
                 self._replay(record)
             except DECODE_ERRORS as error:
@@ -283,12 +285,17 @@ class ObservedChain:
 
     def why_unavailable(self) -> str:
         """Return why the state cannot be served to clients or observers, or an empty string if it is available."""
-        return self.halted or (NO_STATE if self.commits.lacks_state else "")
+        return self.halted or ((self.missing_program or NO_STATE) if self.commits.lacks_state else "")
+
+    @property
+    def missing_program(self) -> str:
+        """Return why the observer can use no state until the group is upgraded, or an empty string."""
+        return self.settings.missing_program(self.newest.config.application_version)
 
     @property
     def reached(self) -> Reached:
         """Return the observer's progress, which a source's log or snapshot must exceed to be useful."""
-        position = self.commits.base - 1 if self.commits.lacks_state else self.commits.executing
+        position = max(0, self.commits.base - 1) if self.commits.lacks_state else self.commits.executing
         return Reached(len(self.transitions), position, self.checkpoints.newest)
 
     def request(self) -> FetchSupply:
@@ -427,12 +434,17 @@ class ObservedChain:
     def _advance(self) -> None:
         """Pass all complete and verified positions to the application, entering new epochs as needed."""
         commits = self.commits
+        needs_snapshot = not commits.position or (commits.lacks_state and self.settings.missing_program())
+        if (
+            needs_snapshot
+            and (upgrades := through_last_upgrade(self.transitions))
+            and upgrades[-1].start.position > commits.base
+        ):
+            commits.skip_to_checkpoint(upgrades[-1].start)
         while not (self.halted or commits.lacks_state):
             epoch = self.settings.epoch
             end = self.transitions[epoch].start if epoch < len(self.transitions) else None
-            if not commits.position and (upgrades := through_last_upgrade(self.transitions)):
-                commits.skip_to_checkpoint(upgrades[-1].start)
-            elif end is not None and (self._is_sealed or commits.executing >= end.position):
+            if end is not None and (self._is_sealed or commits.executing >= end.position):
                 self._end_epoch(end)
             elif self._certified is not None and self._certified.is_contradicted:
                 self._discard_invalid_log()

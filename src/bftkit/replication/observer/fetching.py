@@ -92,7 +92,7 @@ class Fetcher:
         if chain.reached.epoch > request.after.epoch:
             for other in self._sources.placed:
                 other.offer = None  # its certificate was judged without the later epochs
-        if not self._lease.is_valid:  # everything except the transitions is fetched again under the next lease
+        if not self._lease.is_valid or chain.missing_program:  # everything except the transitions is fetched again
             return NOT_SUPPLIED if chain.reached.epoch == request.after.epoch < source.announced_epoch else None
         if self._lease.has_other_schema:
             # Replaying the log would produce a different state. Installing a snapshot checks the schemas instead.
@@ -139,7 +139,8 @@ class Fetcher:
     def _can_supply(self, has: Reached, request: FetchSupply) -> bool:
         if has.epoch > request.after.epoch:
             return True
-        return has.exceeds(request.after) and has.position >= request.through and self._lease.is_valid
+        is_usable = self._lease.is_valid and not self._chain.missing_program
+        return is_usable and has.exceeds(request.after) and has.position >= request.through
 
     def ask(self) -> None:
         """Send any block or snapshot chunk requests that are due."""

@@ -83,7 +83,7 @@ class ObserverLease:
                 self._lease.add(message.signer, message.nonce)
                 if self._lease.confirmed[message.signer] != known:
                     self._snapshots[message.signer] = message.snapshots
-                if message.first_schema not in (b"", self._chain.settings.first_schema):
+                if (own := self._chain.settings.first_schema) and message.first_schema not in (b"", own):
                     self._other_schema.add(message.signer)
             else:
                 relayed += [(name, message) for name in self._relay.take_requesters(message.nonce, message.signer)]

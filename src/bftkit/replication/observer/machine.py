@@ -80,8 +80,8 @@ class ObserverMachine:
             return self.why_unavailable() or NO_LEASE
         if self.lease.has_other_schema:
             return (
-                "the observer's schema differs from the group's, so it is waiting for the first snapshot or for "
-                "`bftkit cluster upgrade`; `bftkit check-app --cluster` shows the difference"
+                "the observer's schema differs from the group's, so it is waiting for the first snapshot; "
+                "`bftkit check-app --cluster` shows the difference"
             )
         is_behind = sources.is_behind or self._is_busy or not sources.was_in_sync
         return self.why_unavailable() or ("the observer is catching up" if is_behind else "")

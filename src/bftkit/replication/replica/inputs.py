@@ -163,6 +163,15 @@ class EngineLoaded(msgspec.Struct, frozen=True):
     """Why this node cannot use the engine, or an empty string if the engine was loaded."""
 
 
+class UpgradeTried(msgspec.Struct, frozen=True):
+    """Result of `TryUpgrade`."""
+
+    now: int
+    attempt: int
+    problem: str
+    """Why the new version cannot take over the state, or an empty string."""
+
+
 class GoverningPaused(msgspec.Struct, frozen=True):
     """The member's operator has asked it not to sign the application's reconfiguration requests for a while."""
 
@@ -259,6 +268,7 @@ ReplicaInput = (
     | NodesStored
     | OrderControlCommand
     | EngineLoaded
+    | UpgradeTried
     | ChainProvided
     | GoverningPaused
     | RootWanted

@@ -204,6 +204,16 @@ class LoadEngine(msgspec.Struct, frozen=True):
     name: str
 
 
+class TryUpgrade(msgspec.Struct, frozen=True):
+    """Upgrade a copy of the state to `version`, after the jobs that were queued before.
+
+    The runtime responds with `UpgradeTried`.
+    """
+
+    attempt: int
+    version: int
+
+
 class EnterEpoch(msgspec.Struct, frozen=True):
     """Enter a new epoch.
 
@@ -250,6 +260,7 @@ ReplicaOutput = (
     | SendSnapshotChunk
     | StoreChunk
     | StoreNodes
+    | TryUpgrade
     | InstallSnapshot
     | LoadEngine
     | EnterEpoch

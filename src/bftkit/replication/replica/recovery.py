@@ -94,7 +94,8 @@ def recover(
     first = settings.genesis.config
     settings = _settings_after(settings, history.links, find_engine)
     stable = history.stable(settings)
-    if snapshot is not None and snapshot[1] is None:
+    lacks_program = changes is not None and settings.missing_program(changes.application_version)
+    if lacks_program or (snapshot is not None and snapshot[1] is None):
         history.commits.lose_state(stable.position)
     elif snapshot is not None and snapshot[1] is not None:
         history.restore_served_log(served_bytes(settings.tuning, snapshot[1].size))

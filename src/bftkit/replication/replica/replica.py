@@ -142,7 +142,9 @@ class Replica:
             context, host, commits, bodies, self.tracks, self.mempool, self.serving, budget, self.readings
         )
         self.alarm: Alarm = Alarm(context, commits, self.peers, self.readings, self.dissemination)
-        self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination, self.readings)
+        self.readiness: Readiness = Readiness(
+            context, host, changes, bodies, self.dissemination, self.readings, commits
+        )
         self.governing: Governing = Governing(context, host, commits, changes, bodies, self.dissemination)
         self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)
         pending, roots, batches = self.pending_snapshots, self.requested_roots, self.dissemination
@@ -332,6 +334,7 @@ class Replica:
             inputs.SnapshotInstalled: self._on_snapshot_installed,
             inputs.NodesStored: self.state_transfer.on_nodes_stored,
             inputs.ChunksLost: self.state_transfer.on_chunks_lost,
+            inputs.UpgradeTried: self.readiness.on_upgrade_tried,
             inputs.EngineLoaded: self.next_epoch.on_engine_loaded,
         }
 

@@ -16,7 +16,7 @@ from bftkit.core.leader_schedule import capped_shares
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel
 from bftkit.core.skip import BATCH
-from bftkit.protocol.reconfig.change import Change, unpack_schema
+from bftkit.protocol.reconfig.change import Change
 from bftkit.protocol.reconfig.lease import LEASE_MS
 from bftkit.replication.replica.epochs.learner import LearnerEngine
 from bftkit.replication.replica.messages import LEARNER_MESSAGES
@@ -85,10 +85,7 @@ class InstalledApplication(NamedTuple):
     name: str
     """The application's declared name, which defaults to its class name."""
     version: int
-    """The newest version that the application supports.
-
-    All earlier versions are supported too.
-    """
+    """The newest version that the application supports."""
     is_typed: bool = False
     """Whether the state is stored as database rows.
 
@@ -98,8 +95,11 @@ class InstalledApplication(NamedTuple):
     """The log entries that the application skips (see `bftkit.core.skip`)."""
     needs_equal_offers: bool = False
     """Whether f + 1 members must offer the same snapshot, because checkpoints do not certify the snapshot's bytes."""
-    schema: bytes = b""
-    """The encoded schema of a typed program."""
+    schemas: tuple[bytes, ...] = ()
+    """The digests of a typed application's loaded versions, which are consecutive and end with `version`.
+
+    A byte-level state machine has none, and supports all earlier versions.
+    """
     first_schema: bytes = b""
     """Digest of the initial state's schema, or empty bytes if this node did not build that state itself."""
 
@@ -215,8 +215,7 @@ class ReplicaSettings:
                 f"this cluster runs {config.application}, not {installed.name}: start {self.name} with the cluster's "
                 f"application. {declare_name(config.application)}"
             )
-        # The executor compares a typed program with the schema instead.
-        if installed.version < config.application_version and not installed.schema:
+        if installed.version < config.application_version:
             return f"{self.name} runs version {installed.version} of {installed.name}, not {config.application_version}"
         return None
 
@@ -225,11 +224,25 @@ class ReplicaSettings:
         installed, current = self.application, self.genesis.config.application_version
         if installed is None or (wanted := change.config.application_version) == current:
             return None
-        if change.schema and unpack_schema(change.schema) != (installed.schema or None):
+        if installed.version < wanted:
+            return f"{self.name} runs version {installed.version} of {installed.name}, not {wanted}"
+        if installed.schemas and wanted != current + 1:
+            return f"cannot skip version {current + 1} of {installed.name}: upgrade to it first"
+        if problem := self.missing_program(current):
+            return f"{self.name}: {problem}"
+        if change.schema != (installed.schemas[wanted - installed.version - 1] if installed.schemas else b""):
             return f"{self.name} does not run version {wanted} of {installed.name}: its program has a different schema"
-        # A program with a new schema is the next version, even if it declares none.
-        version = max(installed.version, current + bool(change.schema))
-        return f"{self.name} runs version {version} of {installed.name}, not {wanted}" if version < wanted else None
+        return None
+
+    def missing_program(self, version: int | None = None) -> str:
+        """Return why `version`, by default this epoch's, is too old for the installed classes, or an empty string."""
+        installed, version = self.application, version or self.genesis.config.application_version
+        if installed is None or not installed.schemas or version > installed.version - len(installed.schemas):
+            return ""
+        return (
+            f"the node lacks version {version} of {installed.name}, so it needs a snapshot of a later version; if "
+            "the cluster has not been upgraded, declare the deployed class as `previous`"
+        )
 
     def audience(self, message: Any) -> tuple[ReplicaIndex, ...]:
         """Return the receivers of a broadcast.

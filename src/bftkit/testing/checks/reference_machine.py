@@ -7,6 +7,7 @@ from collections.abc import Callable
 from bftkit.app.execution.blocks import BlockHeader, after_block
 from bftkit.app.execution.executor import state_root_of
 from bftkit.app.execution.governing import Evidence, GroupView, in_group
+from bftkit.app.execution.hooks import AT_ONCE
 from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.app.execution.state_machine import StateMachine
 from bftkit.app.execution.user_code import CommandRunner
@@ -41,7 +42,8 @@ class ReferenceMachine:
         """
         self._limits = limits or Limits()
         self._machine = machine
-        self._runner = CommandRunner(TaggedMachine(machine))
+        self._runner = CommandRunner(TaggedMachine(machine), config=lambda: next(reversed(self._configs.values())))
+        self._version = 0
         self._make_machine = make_machine if hasattr(machine, "query") else None
         self._must_answer = must_answer
         self._states: list[bytes] = []
@@ -72,14 +74,23 @@ class ReferenceMachine:
     def execute(self, batch: CommittedBatch) -> list[Result]:
         """Execute the next batch of tagged commands and return the results."""
         self._note_root()
+        has_backfill = self._runner.next_due_ms() == AT_ONCE
         results = self._runner.run(batch)
         self.raised.update(result.exception for result in results if isinstance(result, CommandFailure))
         self._headers[batch.height] = BlockHeader.of(batch)
         if batch.group is not None:
             self._note_group(batch.height, batch.group)
-        if results or self._runner.hooks_run:
+        if results or self._runner.hooks_run or has_backfill:
             self._heights.append(batch.height)
         return results
+
+    def upgrade(self, version: int, digest: bytes, limits: Limits) -> None:
+        """Switch to a version after the last batch, unless another member has reached the upgrade first."""
+        if version > self._version:
+            self._version, header = version, next(reversed(self._headers.values()))
+            self._runner.upgrade(header, version, digest, limits)
+            if header.height > self.height:
+                self._heights.append(header.height)
 
     def _note_group(self, height: int, group: GroupView) -> None:
         """Record the configuration, outcomes and evidence delivered with a block.

@@ -78,7 +78,7 @@ class SimulatedOperators:
         signatures: Signatures,
         settings: ReplicaSettings,
         engine: str | EngineSpec,
-        newest_version: int,
+        versions: dict[int, bytes],
         tolerated: int,
     ) -> None:
         self._context = context
@@ -87,8 +87,8 @@ class SimulatedOperators:
         self._find_engine = engine_finder(engine)
         self._has_own_engine = isinstance(engine, EngineSpec)
         self._key = SimulatedKey(signatures, signatures.public_key(OPERATOR))
-        self._newest_version = newest_version
-        """The newest version that the application supports."""
+        self._versions = versions
+        """The versions that the application supports, each with its `Change.schema`."""
         self._tolerated = tolerated
         """Maximum number of Byzantine members in the run."""
         self._random = context.choices.random("swap")
@@ -120,14 +120,21 @@ class SimulatedOperators:
             allow_downgrade=True,
             not_before_ms=self._time_ms(),
         )
-        self.request(genesis, change)
+        self.request(genesis, change := self._with_schema(genesis, change))
         if self._random.random() < RIVALS:
             other = msgspec.structs.replace(change, config=self._next_config(genesis.config), at=0, not_before_ms=0)
-            self._context.events.after(self._random.randrange(1, RETRY_US), self._submit_once, genesis, other)
+            self._context.events.after(
+                self._random.randrange(1, RETRY_US), self._submit_once, genesis, self._with_schema(genesis, other)
+            )
         if self._random.random() < CANCELLED:
             authorization = self.signed(genesis, cancel_statement(change.digest()))
             command = CancelChange(genesis.config.epoch, change.digest(), authorization)
             self._context.events.after(self._random.randrange(1, RETRY_US), self._submit_repeatedly, command)
+
+    def _with_schema(self, genesis: Genesis, change: Change) -> Change:
+        version = change.config.application_version
+        is_upgrade = version > genesis.config.application_version
+        return msgspec.structs.replace(change, schema=self._versions[version] if is_upgrade else b"")
 
     def _time_ms(self) -> int:
         """Return a wall-clock time in the near future, or 0 to leave the reconfiguration unscheduled."""
@@ -191,7 +198,7 @@ class SimulatedOperators:
                 return changed
         spec = self._random.choice(self._possible(config))
         options = with_distinct_timeouts(default_options(spec), config.epoch + 1)
-        version = min(config.application_version + 1, self._newest_version)
+        version = min(config.application_version + 1, max(self._versions))
         after = msgspec.structs.replace(config_after(config, spec, options), application_version=version)
         if self._raises.random() < RAISED_LIMITS:
             after = msgspec.structs.replace(after, limits=_raised(config.limits))

@@ -5,6 +5,7 @@ from typing import Any
 
 from bftkit.app.execution.requests import Refusal, Result
 from bftkit.core.batch import CommittedBatch, cost_us, max_commands
+from bftkit.core.epoch import Limits
 from bftkit.core.ids import ReplicaIndex
 from bftkit.node.apply_loop import FULL_DISK_RETRY_S, MAX_JOBS_PER_CALL, ApplyLoop
 from bftkit.node.apply_result import ApplyResult
@@ -142,3 +143,8 @@ class MemberObserver:
         self._context.checkers.applied(self._member, batch, results)
         for watcher in self._context.watchers.executions if results else ():
             watcher(self._member, batch, results)
+
+    def upgraded(self, version: int, digest: bytes, limits: Limits) -> None:
+        """Upgrade the reference machine too."""
+        if (reference := self._context.checkers.reference) is not None:
+            reference.upgrade(version, digest, limits)

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from bftkit.app.execution.budget import bytes_for_sessions
-from bftkit.app.execution.state_machine import supported_version
+from bftkit.app.typed.machine import loaded_versions
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits, Operators
@@ -37,14 +37,15 @@ def make_settings(
     """Return the settings of each member.
 
     Limits set in the profile override the workload's limits. Simulated hot swaps also raise the application version, so
-    a run with swaps starts at version 1 and any other run starts at the newest version.
+    a run with swaps starts at the oldest version, and any other run at the newest version.
 
     Raises:
         ConfigurationError: The engine rejects a group of this size.
     """
     limits = _limits(workload.limits, profile)
     tuning = tuning or _tuning(profile, limits)
-    version = 1 if profile.swaps else supported_version(workload.new_machine())
+    versions = loaded_versions(workload.new_machine())
+    version = min(versions) if profile.swaps else max(versions)
     genesis = _genesis(spec, replicas, options, limits, signatures, version)
     genesis = msgspec.structs.replace(genesis, arguments=encode_arguments(workload.genesis_arguments))
     if workload.application_governs:

@@ -51,6 +51,7 @@ from bftkit.replication.replica.outputs import (
     SaveSnapshot,
     StoreChunk,
     StoreNodes,
+    TryUpgrade,
 )
 from bftkit.replication.replica.recovery import LoggedRecord
 from bftkit.replication.replica.replica import Replica
@@ -558,6 +559,7 @@ class SimulatedNode(SimulatedMemberContext):
             DeleteBodies: lambda output: self._disk.bodies.forget(output.digests),
             Execute: self._execute,
             SaveSnapshot: self.application.put,
+            TryUpgrade: self.application.put,
             StoreNodes: self.application.put,
             InstallSnapshot: self.application.put,
             LoadEngine: self._load_engine,

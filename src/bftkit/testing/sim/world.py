@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.first_state import begin
-from bftkit.app.execution.state_machine import supported_version
+from bftkit.app.typed.machine import loaded_versions
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.errors import ConfigurationError
@@ -239,9 +239,9 @@ class World:
         self.rollbacks: DiskRollbacks = DiskRollbacks(
             context, self.members, self.network, self.atlas.victims, self.tolerated
         )
-        version = supported_version(workload.new_machine())
+        versions = loaded_versions(workload.new_machine())
         self.operators: SimulatedOperators = SimulatedOperators(
-            context, self.nodes, self.signatures, self.settings, engine, version, self.tolerated
+            context, self.nodes, self.signatures, self.settings, engine, versions, self.tolerated
         )
         """Requests reconfigurations during the run."""
 

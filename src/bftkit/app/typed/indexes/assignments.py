@@ -4,15 +4,15 @@ Comparing all loaded rows at each lookup would make a loop of lookups quadratic.
 values, so it is enough to intercept assignments, as an ORM does. The stored index does not depend on this mechanism:
 all loaded rows are encoded again when the command returns.
 
-An intercepted assignment needs more stack. Which classes are wrapped must therefore depend only on the program and the
-active schema, not on the lookups that this process has made.
+An intercepted assignment needs more stack. Which classes are wrapped must therefore depend only on the program, not
+on the lookups that this process has made.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from threading import Lock
 from typing import Any
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 _METHODS = "__setattr__", "__delattr__"
 
@@ -26,30 +26,17 @@ class _Subscription:
 
 
 _SUBSCRIPTIONS: WeakValueDictionary[int, _Subscription] = WeakValueDictionary()
-_REQUESTS: WeakKeyDictionary[type, int] = WeakKeyDictionary()
-"""The number of `report_assignments` calls that are in effect for each class."""
+_WRAPPED: WeakSet[type] = WeakSet()
 _LOCK = Lock()
 
 
 def report_assignments(owner: Any) -> None:
     """Wrap the methods that change the attributes of a class of rows, unless the class is frozen."""
     with _LOCK:
-        _REQUESTS[owner] = _REQUESTS.get(owner, 0) + 1
-        if _REQUESTS[owner] == 1 and not _is_frozen(owner):
+        if owner not in _WRAPPED and not _is_frozen(owner):
+            _WRAPPED.add(owner)
             for method in _METHODS:
                 setattr(owner, method, _reporting(owner, method))
-
-
-def stop_reporting(owner: Any) -> None:
-    """Undo one call to `report_assignments`."""
-    with _LOCK:
-        _REQUESTS[owner] -= 1
-        if not _REQUESTS[owner] and not _is_frozen(owner):
-            for method in _METHODS:
-                if (original := vars(owner)[method].original) is None:
-                    delattr(owner, method)
-                else:
-                    setattr(owner, method, original)
 
 
 def _is_frozen(owner: type) -> bool:
@@ -73,7 +60,6 @@ def _reporting(owner: Any, method: str) -> Callable[..., None]:
         else:
             getattr(super(owner, self), method)(name, *value)
 
-    vars(change)["original"] = original
     return change
 
 

@@ -42,8 +42,6 @@ class Lookup(NamedTuple):
     def usable(self, active: Sequence[IndexSchema], backfills: Sequence[IndexBackfill]) -> list[IndexSchema]:
         """Return the complete indexes that can answer the lookup, shortest first.
 
-        The result depends only on the replicated state, so that old and new programs return rows in the same order.
-
         Raises:
             Rejected: The index awaits an upgrade or is incomplete.
             TypeError: No index fits.
@@ -55,7 +53,7 @@ class Lookup(NamedTuple):
             return sorted(ready, key=lambda each: len(each.attributes))
         if suitable:
             raise rejection(ErrorCode.INDEX_NOT_READY, self.table, ", ".join(suitable[0].attributes))
-        if new := self._served_by(self.declared):
+        if new := self._served_by(self.declared):  # only if an embedding program reads through its newest class
             raise Rejected(f"index not ready: {new[0].title(self.table)} needs `bftkit cluster upgrade`")
         names = ", ".join([*self.equal, *(each.stored_name for each in self.order)])
         raise TypeError(f"missing index on {self.table}({names}): declare an Index that starts with these attributes")

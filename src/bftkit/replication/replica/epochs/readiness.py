@@ -31,14 +31,15 @@ from bftkit.replication.replica.batching.dissemination import Dissemination
 from bftkit.replication.replica.context import ReplicaContext
 from bftkit.replication.replica.engine_io import EngineHost
 from bftkit.replication.replica.epochs.epoch_timer import arm_epoch_timer
-from bftkit.replication.replica.inputs import EngineLoaded, OrderControlCommand
+from bftkit.replication.replica.inputs import EngineLoaded, OrderControlCommand, UpgradeTried
 from bftkit.replication.replica.messages import ReadyVote
-from bftkit.replication.replica.outputs import LoadEngine
+from bftkit.replication.replica.outputs import LoadEngine, TryUpgrade
 from bftkit.replication.replica.reports import (
     ChangeReport,
     UnreadyReport,
 )
 from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.time.readings import ClockReadings
 
 
@@ -52,10 +53,12 @@ class Readiness:
     _bodies: BodyIndex
     _dissemination: Dissemination
     _readings: ClockReadings
+    _commits: CommitLog
 
     def __post_init__(self) -> None:
         self.engines: dict[str, EngineSpec] = {self._context.settings.spec.name: self._context.settings.spec}
         """Engines that the runtime has loaded, by name."""
+        self._trials = 0
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
@@ -68,6 +71,8 @@ class Readiness:
 
         This avoids rebuilding the engine for every repeated ready vote.
         """
+        self._trial: TryUpgrade | UpgradeTried | None = None
+        """The trial of the pending upgrade, or its result."""
         self._ready_votes: list[ReadyVote | None] = [None] * len(membership.replicas)
         """Each replica's latest ready vote."""
         self._submitted: dict[object, bytes] = {}
@@ -91,7 +96,7 @@ class Readiness:
     def begin_change(self) -> None:
         """Prepare for a newly committed reconfiguration request, or report its cancellation or expiry."""
         change = self._changes.open
-        self.problem = ""
+        self.problem, self._trial = "", None
         if change is None:
             self._context.emit(ChangeReport("the reconfiguration was cancelled or has expired"))
             return
@@ -148,8 +153,28 @@ class Readiness:
                 self._report_unready(str(error))
                 return
             self._buildable_change = digest
+        if change.change.schema and not self._has_passed_trial(config.application_version):
+            return
         self.problem = ""
         self._host.broadcast_signed(ReadyVote(change.prepared_at, digest))
+
+    def _has_passed_trial(self, version: int) -> bool:
+        """Return whether the new version has taken over a copy of the state, and start that trial if necessary."""
+        if self._trial is None and not self._commits.lacks_state:
+            self._trials += 1
+            self._trial = TryUpgrade(self._trials, version)
+            self._context.emit(self._trial)
+        return isinstance(self._trial, UpgradeTried) and not self._trial.problem
+
+    def on_upgrade_tried(self, event: UpgradeTried) -> None:
+        """Cast a ready vote if the trial of the pending upgrade has succeeded, and otherwise report why it failed."""
+        change = self._changes.open
+        # A restart starts another trial at the end of the log, so that no result for a replayed state counts.
+        if change is not None and self._trial is not None and event.attempt == self._trial.attempt:
+            self._trial = event
+            if event.problem:
+                self._report_unready(event.problem)
+            self._vote_ready(change)
 
     def _report_unready(self, problem: str) -> None:
         """Report why this replica cannot run the next epoch, unless the same problem was already reported."""

@@ -211,7 +211,7 @@ class NextEpoch:
             self._gate.on_transitions(self.known)
             self._distrust_blocks(self.known)
         if (
-            not self._commits.position
+            (not self._commits.position or context.settings.missing_program())
             and through_last_upgrade(self.known)
             and (path := path_to_certified_state(context.settings, self.known))
         ):

@@ -126,6 +126,8 @@ class CommitLog:
         self.is_snapshot_fetched: bool = False
         """Whether a peer or an operator has fetched a chunk since the last snapshot was scheduled."""
         self._oldest_state = 0
+        self.is_state_lost: bool = False
+        """Whether the state is damaged or has no program. Unlike `executed`, this also applies at position 0."""
         self._snapshot_at_every_checkpoint = False
         self.keep_final_state: bool = False
         """Whether the application must keep the state at the end of the epoch, for replicas that have to fetch it."""
@@ -144,7 +146,7 @@ class CommitLog:
     def lose_state(self, stable: int) -> None:
         """Record that the application has lost its state and needs a snapshot at position `stable` or later."""
         self.executed = self.executing = 0
-        self._oldest_state = stable
+        self._oldest_state, self.is_state_lost = stable, True
 
     @property
     def oldest_useful_state(self) -> int:
@@ -209,7 +211,7 @@ class CommitLog:
     @property
     def lacks_state(self) -> bool:
         """Return whether a snapshot must be installed before any entry can be executed."""
-        return self.executed < self.base
+        return self.executed < self.base or self.is_state_lost
 
     @property
     def complete_through(self) -> int:
@@ -438,12 +440,13 @@ class CommitLog:
         while self._waiting and self._waiting[0].entry.position <= position:
             self._waiting.popleft()
         self.executing = max(self.executing, position)
-        self.executed = max(self.executed, position)
+        self.executed, self.is_state_lost = max(self.executed, position), False
 
     def reset(self, checkpoint: Checkpoint) -> None:
         """Restart the log at an installed snapshot."""
         self.skip_to_checkpoint(checkpoint)
         self.executing = self.executed = checkpoint.position
+        self.is_state_lost = False
         self.certified_height = checkpoint.height
 
     def skip_to_checkpoint(self, checkpoint: Checkpoint) -> tuple[BatchRef, ...]:

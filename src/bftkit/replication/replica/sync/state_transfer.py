@@ -160,6 +160,7 @@ class StateTransfer:
             sender == self._context.settings.own
             or position <= self.untrusted_until[sender]
             or not self.is_useful(position)
+            or self._context.settings.missing_program()
         ):
             return
         head = message.head
