@@ -26,7 +26,7 @@ class SchemaCheck:
             version: Returns the latest known application version.
         """
         self._query = query
-        self._version = version
+        self.version = version
         self._lock = anyio.Lock()
         self._schema: Schema | None = None
         """The cached schema, or None if the application is not typed."""
@@ -47,12 +47,12 @@ class SchemaCheck:
             Rejected: The schemas are incompatible; the message describes the difference.
             NotReady: The schema could not be fetched within `timeout` seconds.
         """
-        if self._read_in == self._version() and (procedure in self._matching or not self._problem(procedure, call)):
+        if self._read_in == self.version() and (procedure in self._matching or not self._problem(procedure, call)):
             return
         begun = self._reads
         async with self._locked(timeout) as remaining:
             # Only a read that has begun after this call proves that there was no upgrade before it.
-            if self._last_read <= begun and (self._read_in != self._version() or self._problem(procedure, call)):
+            if self._last_read <= begun and (self._read_in != self.version() or self._problem(procedure, call)):
                 await self._read(remaining, stale_ok)
         if problem := self._problem(procedure, call):
             raise Rejected(problem)
@@ -71,9 +71,9 @@ class SchemaCheck:
         Raises:
             NotReady: The schema could not be fetched within `timeout` seconds.
         """
-        if self._read_in != self._version():
+        if self._read_in != self.version():
             async with self._locked(timeout) as remaining:
-                if self._read_in != self._version():
+                if self._read_in != self.version():
                     await self._read(remaining, False)
         return self._schema
 
@@ -90,7 +90,7 @@ class SchemaCheck:
             self._lock.release()
 
     async def _read(self, timeout: float, stale_ok: bool) -> None:
-        self._reads, version = self._reads + 1, self._version()
+        self._reads, version = self._reads + 1, self.version()
         data = await self._query(SCHEMA_QUERY, timeout=timeout, stale_ok=stale_ok)
         try:
             self._schema = decode_schema(data) if data else None

@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from bftkit.app.execution.blocks import milliseconds_of
 from bftkit.app.typed.json_values import value_as_json
-from bftkit.app.typed.machine import Interface
+from bftkit.app.typed.procedures import Procedure
 from bftkit.app.typed.replay import SKEW_MS, ClaimOutcome, ClaimState, KeyedCall, decode_outcome
 from bftkit.app.typed.samples import key_from_words
 from bftkit.app.typed.signed import NO_ROOM_S, require_authentic, require_few_values
@@ -28,7 +28,7 @@ from bftkit.host.clock import SystemClock
 from bftkit.protocol.error_codes import ErrorCode
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 from bftkit.web.clients import TokenClients
-from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
+from bftkit.web.documents import ActiveVersion, BlockDocuments, JsonCalls, result_json
 from bftkit.web.guard import ADMISSION, Admission, require
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.settings import GatewaySettings
@@ -72,15 +72,13 @@ class CallRoutes:
     def __init__(
         self,
         client: Client,
-        interface: Interface | None,
-        calls: Mapping[str, JsonCalls],
+        active: ActiveVersion,
         documents: BlockDocuments,
         settings: GatewaySettings,
     ) -> None:
         self.clients: TokenClients = TokenClients(client, settings)
         self._client = client
-        self._tables = {name: each for name, each in (interface.fields if interface else {}).items() if each.keys}
-        self._calls = calls
+        self._active = active
         self._documents = documents
         self._settings = settings
         self._newest = 0
@@ -91,7 +89,10 @@ class CallRoutes:
         admission = require(request, Right.WRITE)
         if (token := admission.token) is None:
             raise HttpProblem(ProblemCode.UNAUTHORIZED, "missing token: commands require `Authorization: Bearer TOKEN`")
-        calls, keys = named_call(self._calls, request, is_query=False), request.headers.getlist("idempotency-key")
+        calls, keys = (
+            named_call(await self._active.calls(), request, is_query=False),
+            request.headers.getlist("idempotency-key"),
+        )
         if len(keys) > 1 or not all(re.fullmatch(KEY_PATTERN, key) for key in keys):
             raise HttpProblem(
                 ProblemCode.MALFORMED, "Idempotency-Key must be a single value of 1 to 255 visible ASCII characters"
@@ -104,7 +105,9 @@ class CallRoutes:
         with self._traced(request):
             receipt = await self.clients.submit(admission.user, token, call)
         await admission.user.await_time()
-        return _command_response(calls, decode_outcome(receipt.result, receipt.height))
+        return _command_response(
+            await self._active.answering(calls.procedure), decode_outcome(receipt.result, receipt.height)
+        )
 
     async def relay(self, request: Request) -> Response:
         """Relay the signed transaction in the request body.
@@ -120,7 +123,7 @@ class CallRoutes:
             require_few_values(transaction)
         except Rejected as error:
             raise HttpProblem(ProblemCode.MALFORMED, error.reason, error=error.code) from None
-        calls = self._calls.get(transaction.method)
+        calls = (await self._active.calls()).get(transaction.method)
         if calls is None or not calls.procedure.is_open:
             raise HttpProblem(ProblemCode.NOT_FOUND, f"no such open command: {transaction.method!r}")
         call = calls.from_body(transaction.arguments.encode())
@@ -133,7 +136,7 @@ class CallRoutes:
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise outcome.error()
         await admission.user.await_time()
-        return _command_response(calls, outcome, hash=transaction.hash.hex())
+        return _command_response(await self._active.answering(calls.procedure), outcome, hash=transaction.hash.hex())
 
     async def _check_and_submit(
         self, admission: Admission, transaction: SignedTransaction, data: bytes
@@ -185,7 +188,7 @@ class CallRoutes:
     async def query(self, request: Request) -> Response:
         """Run a linearizable query."""
         admission = require(request, Right.READ, () if request.method == "POST" else None)
-        calls = named_call(self._calls, request, is_query=True)
+        calls = named_call(await self._active.calls(), request, is_query=True)
         if request.method == "POST":
             call = calls.from_body(await self._body(request))
         else:
@@ -195,7 +198,9 @@ class CallRoutes:
             await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
             async with admission.user.reading(self._settings.timeout_s):
                 found = await self._client.read(call, timeout=self._settings.timeout_s)
-        return json_response({"result": result_json(calls.procedure, found.answer), "height": found.height})
+        return json_response(
+            {"result": result_json(await self._active.answering(calls.procedure), found.answer), "height": found.height}
+        )
 
     async def block(self, request: Request) -> Response:
         """Return the block at the height given in the request path."""
@@ -225,8 +230,10 @@ class CallRoutes:
         """Return a row with a proof of its inclusion or absence, for `bftkit verify`."""
         admission = require(request, Right.BLOCKS)
         name, text = request.path_params["table"], request.path_params["key"]
-        if (field := self._tables.get(name)) is None:
-            known = ", ".join(self._tables) or "none"
+        interface = await self._active.interface()
+        tables = {each.name: each for each in (interface.fields if interface else {}).values() if each.keys}
+        if (field := tables.get(name)) is None:
+            known = ", ".join(tables) or "none"
             raise HttpProblem(ProblemCode.NOT_FOUND, f"unknown table {name!r}; available: {known}")
         kind = get_args(field.annotation)[0]
         try:
@@ -322,7 +329,7 @@ def _segments(request: Request, tail: str) -> list[str]:
     return next((each for each in endings if sum(map(len, each)) + len(each) > len(tail)), tail.split("/"))
 
 
-def _command_response(calls: JsonCalls, outcome: ClaimOutcome, **members: str) -> Response:
+def _command_response(procedure: Procedure, outcome: ClaimOutcome, **members: str) -> Response:
     match outcome.state:
         case ClaimState.REUSED:
             raise HttpProblem(
@@ -344,7 +351,7 @@ def _command_response(calls: JsonCalls, outcome: ClaimOutcome, **members: str) -
             height=outcome.height,
         )
     try:
-        result = result_json(calls.procedure, value_of(outcome.result))
+        result = result_json(procedure, value_of(outcome.result))
         response = json_response({"result": result, "height": outcome.height} | members)
     except ClientError as error:
         response = problem_of(error).response()

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import msgspec
@@ -26,12 +26,15 @@ from bftkit.app.typed.replay import keyed_call_in
 from bftkit.app.typed.schema import Schema, method_conflicts
 from bftkit.app.typed.shapes import decode_shape, fill_defaults
 from bftkit.app.typed.signed import transaction_call
+from bftkit.client.client import Client
 from bftkit.client.following.subscriptions import Block
+from bftkit.client.internals import ClientInternals
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.errors import Rejected
+from bftkit.errors import NotReady, Rejected
 from bftkit.protocol.wire.sanitize import printable
 from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL, SignedTransaction
 from bftkit.web.problems import HttpProblem, ProblemCode
+from bftkit.web.versions import Versions
 
 _COMPOSITE = (
     types.AnyType,
@@ -147,6 +150,42 @@ def json_calls_of(interface: Interface | None) -> dict[str, JsonCalls]:
     return found
 
 
+class ActiveVersion:
+    """Follows the version of the application that the cluster runs."""
+
+    def __init__(self, client: Client, versions: Versions | None, timeout_s: float) -> None:
+        self._schema_check = ClientInternals(client).schema_check
+        self._versions = versions
+        self._timeout_s = timeout_s
+        self.calls_of: Callable[[Interface | None], dict[str, JsonCalls]] = cache(json_calls_of)
+        if versions is not None:
+            self.calls_of(versions.known[max(versions.known)])  # log unsupported methods at startup
+
+    async def interface(self) -> Interface | None:
+        """Return the active version, or None if the application is not typed.
+
+        Raises:
+            NotReady: The version is new, and its schema could not be read.
+        """
+        if (versions := self._versions) is None:
+            return None
+        if (known := versions.known.get(self._schema_check.version())) is not None:
+            return known
+        schema = await self._schema_check.schema(self._timeout_s)
+        return None if schema is None else versions.with_schema(schema)
+
+    async def calls(self) -> dict[str, JsonCalls]:
+        """Return the converters of the active version by name, with the same errors as `interface`."""
+        return self.calls_of(await self.interface())
+
+    async def answering(self, procedure: Procedure) -> Procedure:
+        """Return the definition for decoding a result, because an upgrade may have overtaken the call."""
+        with suppress(NotReady):  # the call was executed, so it must not be reported as unavailable
+            if (interface := await self.interface()) is not None:
+                return interface.procedures.get(procedure.name, procedure)
+        return procedure
+
+
 class CommandDocument(msgspec.Struct, omit_defaults=True):
     """A command in a block, with its result or error.
 
@@ -199,7 +238,7 @@ class BlockDocuments:
     """Converts blocks to JSON documents, decoding the contents whose types are known."""
 
     def __init__(self, interface: Interface | None) -> None:
-        self._interface = interface
+        self.versions: Versions | None = None if interface is None else Versions(interface)
 
     def block(self, block: Block, schema: Schema | None) -> BlockDocument:
         """Convert a block to a JSON document, using the group's schema."""
@@ -236,10 +275,11 @@ class BlockDocuments:
             document.error, document.reason = result.code, result.reason or None
         else:
             document.result = result.hex()
-        if self._interface is None or schema is None:
+        if self.versions is None or schema is None:
             return document
-        call, document.transaction = _unwrapped(command, caller, self._interface)
-        procedure, arguments = self._interface.commands.decode(call)
+        interface = self.versions.with_schema(schema)
+        call, document.transaction = _unwrapped(command, caller, interface)
+        procedure, arguments = interface.commands.decode(call)
         if procedure is not None:
             theirs = schema.methods.get(procedure.name, procedure.schema)
             if found := method_conflicts(procedure.name, theirs, procedure.schema):

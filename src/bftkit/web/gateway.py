@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import cache
 from typing import Any, cast
 
 import anyio
@@ -24,7 +25,7 @@ from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.node.load_application import DEFAULT_APPLICATION, import_application
 from bftkit.web.calls import CallRoutes, json_response
 from bftkit.web.description import API, describe
-from bftkit.web.documents import BlockDocuments, json_calls_of
+from bftkit.web.documents import ActiveVersion, BlockDocuments
 from bftkit.web.guard import ADMISSION, Admission, Guard, check_head, is_among_origins, require
 from bftkit.web.metrics import NO_ROUTE, GatewayMetrics
 from bftkit.web.page.owner import ClusterOwner
@@ -74,13 +75,13 @@ class Gateway:
         """
         self.settings: GatewaySettings = settings
         self._guard = Guard(tokens, settings)
-        calls, documents = json_calls_of(interface), BlockDocuments(interface)
-        self._calls = CallRoutes(client, interface, calls, documents, settings)
+        documents = BlockDocuments(interface)
+        active = self._active = ActiveVersion(client, documents.versions, settings.timeout_s)
+        self._calls = CallRoutes(client, active, documents, settings)
         problems = Counter[ProblemCode]()
-        self._streams = StreamRoutes(client, calls, documents, tokens, settings, problems)
-        self._description = describe(
-            interface, calls, is_open=not settings.require_token, open_relay=settings.open_relay
-        )
+        self._streams = StreamRoutes(client, active, documents, tokens, settings, problems)
+        options = {"is_open": not settings.require_token, "open_relay": settings.open_relay}
+        self._description_of = cache(lambda version: describe(version, active.calls_of(version), **options))
         self._page = PageRoutes(client, documents, owner)
         self._quotas = [self._guard.calls, self._guard.anonymous_calls, *self._streams.quotas]
         self.metrics: GatewayMetrics = GatewayMetrics(
@@ -187,7 +188,8 @@ class Gateway:
 
     async def _describe(self, request: Request) -> Response:
         require(request, Right.READ)
-        return json_response(self._description | {"servers": [{"url": request.scope.get("root_path") or "/"}]})
+        description = self._description_of(await self._active.interface())
+        return json_response(description | {"servers": [{"url": request.scope.get("root_path") or "/"}]})
 
     async def _scrape(self, request: Request) -> Response:
         require(request, Right.READ)

@@ -3,7 +3,7 @@
 import logging
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
 from typing import NamedTuple
@@ -20,7 +20,7 @@ from bftkit.client.internals import ClientInternals
 from bftkit.errors import BftkitError
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.calls import check_call_size, named_call
-from bftkit.web.documents import BlockDocuments, JsonCalls
+from bftkit.web.documents import ActiveVersion, BlockDocuments
 from bftkit.web.guard import TOKEN_PARAMETER, Admission, check_parameters, require
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
@@ -189,14 +189,14 @@ class StreamRoutes:
     def __init__(
         self,
         client: Client,
-        calls: Mapping[str, JsonCalls],
+        active: ActiveVersion,
         documents: BlockDocuments,
         tokens: Tokens,
         settings: GatewaySettings,
         problems: Counter[ProblemCode],
     ) -> None:
         self._client = client
-        self._calls = calls
+        self._active = active
         self._documents = documents
         self._tokens = tokens
         self._timeout_s = settings.timeout_s
@@ -249,7 +249,10 @@ class StreamRoutes:
 
     async def watch(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
         """Stream a query's current answer and its later changes."""
-        admission, calls = require(request, Right.READ, None), named_call(self._calls, request, is_query=True)
+        admission, calls = (
+            require(request, Right.READ, None),
+            named_call(await self._active.calls(), request, is_query=True),
+        )
         own = {"after", TOKEN_PARAMETER} - calls.fields.keys()
         check_parameters(request, [*calls.fields, *sorted(own)])
         query = calls.from_parameters(each for each in request.query_params.multi_items() if each[0] not in own)
@@ -263,7 +266,9 @@ class StreamRoutes:
             except HttpProblem as refusal:
                 await self._refuse_watch(reader, calls.procedure, query, refusal)
                 return
-        make = partial(WatchUpstream, self._client, calls.procedure, query, self._timeout_s, admission.user)
+        make = partial(
+            WatchUpstream, self._client, self._active, calls.procedure, query, self._timeout_s, admission.user
+        )
         async with self._reading(reader, receive), self._joined(topic, make, "answer") as joined:
             if known == joined[1].top:  # at any other height, the answer may have differed
                 reader.cursor = joined[1].top

@@ -23,7 +23,7 @@ from bftkit.client.following.subscriptions import FIRST_PAUSE_S, LONGEST_PAUSE_S
 from bftkit.client.internals import ClientInternals
 from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady, Overloaded
 from bftkit.host.embedding.background import BackgroundTask
-from bftkit.web.documents import BlockDocuments, result_json
+from bftkit.web.documents import ActiveVersion, BlockDocuments, result_json
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.users import User
 
@@ -285,8 +285,11 @@ class WatchUpstream(Upstream):
 
     problem: HttpProblem | None
 
-    def __init__(self, client: Client, procedure: Procedure, query: bytes, timeout_s: float, payer: User) -> None:
+    def __init__(
+        self, client: Client, active: ActiveVersion, procedure: Procedure, query: bytes, timeout_s: float, payer: User
+    ) -> None:
         super().__init__(client)
+        self._active = active
         self._procedure = procedure
         self._query = query
         self._payer = payer
@@ -349,6 +352,7 @@ class WatchUpstream(Upstream):
                 )
                 found = await self._timeout.repeat(lambda wait: client.read(self._query, timeout=wait), internals.feed)
         if found.answer != last:
+            self._procedure = await self._active.answering(self._procedure)
             height = max(found.height or 0, self._backlog.top[0] + 1)
             self._backlog.replace(height, answer_message(self._procedure, found.answer, height))
         return found.answer

@@ -292,6 +292,12 @@ def require_bounded_decimals(value: Any) -> None:
             require_bounded_decimals(item)
 
 
+def has_computed_default(annotation: Any) -> bool:
+    """Return whether a type has an attribute with a default factory that its shape cannot describe."""
+    fields = (field for part in _parts(annotation) for field in getattr(part, "fields", ()))
+    return any(each.default_factory not in (msgspec.NODEFAULT, list, dict) for each in fields)
+
+
 def equality_is_whole(annotation: Any) -> bool:
     """Return whether `==` compares every attribute of this type, including those of nested objects."""
     return not any(map(_may_ignore_attributes, _parts(annotation)))
