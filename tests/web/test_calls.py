@@ -88,7 +88,7 @@ async def test_every_route_refuses_an_unknown_parameter(site, directory):
     routes = [each for each in site.gateway._routes.routes if isinstance(each, Route)]
     for route in (each for each in routes if each.path_format not in ("/", "/page/{name}")):
         path = route.path_format.format_map(dict.fromkeys(route.param_convertors, "page"))
-        for method in route.methods - {"HEAD"}:
+        for method in set(route.methods or ()) - {"HEAD"}:
             response = await site.http.request(method, f"{site.url}{path}?height=1", headers=headers)
             assert code_of(response) == (400, "malformed"), path
             assert "parameter 'height'" in response.json()["detail"]

@@ -204,8 +204,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
     except ValueError as error:
         return str(error)
     problem = _names_problem(new) or operators_problem(new.operators) or _ownership_problem(old, new)
-    if not problem and (error := faults_error(old, new, change, len(membership))):
-        return error.reason
+    if not problem and (refusal := faults_error(old, new, change, len(membership))):
+        return refusal.reason
     return problem or state_problem(old, new) or _batch_problem(old, change)
 
 
