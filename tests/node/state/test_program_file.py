@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from bftkit import Cluster, Replicated, Table, command, query
+from bftkit import Cluster, CommandFailed, Replicated, Table, command, query
 from bftkit.cli.main import run
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.node.state.program_file import PROGRAM_FILE
@@ -275,8 +275,9 @@ class Users(Replicated):
     by_name: dict[str, Account] = {}
 
     @command
-    def register(self, number: int, name: str) -> None:
-        self.by_number[number] = self.by_name[name] = Account(name)
+    def register(self, number: int, name: str, shares: bool) -> None:
+        self.by_number[number] = account = Account(name)
+        self.by_name[name] = account if shares else Account(name)
 
     @command
     def pay(self, number: int, fails: bool) -> None:
@@ -289,10 +290,12 @@ class Users(Replicated):
         return self.by_number[1].balance, self.by_name["eve"].balance
 
 
-async def test_checkpoints_and_restarts_do_not_change_what_a_shared_object_means(tmp_path):
+async def test_fields_share_no_object_before_or_after_checkpoints_and_restarts(tmp_path):
     async with OnDisk(tmp_path, 1, "raft", Users).cluster as cluster:
         calls = cluster.within(PATIENCE_S)
-        await calls.call(Users.register, 1, "eve")
+        with pytest.raises(CommandFailed, match="TypeError"):
+            await calls.call(Users.register, 1, "eve", True)
+        await calls.call(Users.register, 1, "eve", False)
         for paid in range(1, 2 * INTERVAL):
             await calls.call(Users.pay, 1, False)
             with pytest.raises(Rejected):
