@@ -237,7 +237,7 @@ class Wallet(Replicated):
 def test_every_entrance_refuses_an_unbounded_decimal_before_application_code_sees_it(text):
     pay = procedure_of(Wallet.pay)
     for arguments in ({"price": {"amount": text}, "coins": {}}, {"price": None, "coins": {text: 1}}):
-        assert execute(Wallet, [[dump(("pay", *arguments.values()))]])[0].exception == "Rejected"
+        assert interface_of(Wallet).procedure_in(dump(("pay", *arguments.values()))) is None
         with pytest.raises(ValueError, match="a Decimal argument"):
             call_from_json(pay, arguments)
         with pytest.raises(TypeError, match="a Decimal argument"):

@@ -289,7 +289,7 @@ MUTANTS = (
         _forgetting,
         _by(
             test_transaction.test_user_code_cannot_turn_an_error_of_the_database_into_a_result,
-            test_transaction.replace_error,
+            test_transaction.CATCHING[0],
         ),
     ),
     _mutant(

@@ -47,6 +47,15 @@ def _look_at_memory() -> str | None:
         return None
 
 
+def _look_at_zones() -> str | None:
+    """An invalid zone name fails only its command."""
+    try:
+        test_user_code.test_every_invalid_zone_name_has_the_same_result()
+    except ApplicationError as error:
+        return str(error)
+    return None
+
+
 def _results_from_deeper() -> list[Result]:
     return _results(b"depth")
 
@@ -119,7 +128,7 @@ MUTANTS = (
         "The name of a time zone cannot stop a member.",
         "bftkit.app.execution.user_code:_is_unknown_zone",
         lambda original: lambda error: False,
-        fails(test_user_code.test_every_invalid_zone_name_has_the_same_result),
+        (DirectCheck(_look_at_zones),),
     ),
     Mutant(
         "user code: commands share their context",
