@@ -68,7 +68,7 @@ EXTREMES: dict[Any, list[Any]] = {
     UUID: [UUID(int=0), UUID(int=2**128 - 1), bytes(16)],
     Color: ["red", ""],
     Rights: INTEGERS,
-    Literal[1]: INTEGERS,
+    Literal[0]: INTEGERS,
     Raw: NESTED,
     Ext: [Ext(127, bytes(5_000))],
     Any: [*NESTED, *TIMESTAMPS, math.nan, 2**256 - 1, {n * (2**61 - 1): 0 for n in range(300)}],
