@@ -11,7 +11,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
-from contextvars import Context as Variables, copy_context
+from contextvars import copy_context
 from decimal import Context, setcontext
 from functools import partial
 from traceback import walk_stack, walk_tb
@@ -250,8 +250,8 @@ class CommandRunner:
             if self._apply_batch is None:
                 self._run_each(commands, room, height, limits, results)
             else:
-                variables = isolated(hooks.decimal_context)
-                variables.run(self._run_portions, self._apply_batch, commands, room, height, limits, results)
+                run = isolated(hooks.decimal_context)
+                run(self._run_portions, self._apply_batch, commands, room, height, limits, results)
             if self.timer:
                 self.spent_s[holder] += self.timer() - began
         hooks.after_commands()
@@ -293,7 +293,7 @@ class CommandRunner:
         set_context(CommandContext(hook.client, version, limits))
         self._hook, began = index, self.timer() if self.timer else 0
         try:
-            isolated(self._hooks.decimal_context).run(hook.call)
+            isolated(self._hooks.decimal_context)(hook.call)
         except BaseException as error:
             self.hook_failures.append((hook.name, self._failure(error, height, index)))
         finally:
@@ -315,7 +315,7 @@ class CommandRunner:
                 try:
                     variables = copy_context()  # `isolated`, inlined for speed
                     variables.run(setcontext, decimals.copy())
-                    result = variables.run(apply, command)
+                    result = partial(variables.run)(apply, command)
                     if type(result) is not bytes:
                         raise TypeError(f"apply() must return bytes, not {type(result).__name__}")
                 except BaseException as error:
@@ -419,7 +419,7 @@ class CommandRunner:
         try:
             try:
                 self.running_query = running
-                answer = isolated(self._hooks.decimal_context).run(query, request)
+                answer = isolated(self._hooks.decimal_context)(query, request)
             finally:
                 running.thread = self.running_query = None
                 if self.timer:
@@ -549,18 +549,20 @@ def call(what: str, function: Callable[P, T], /, *arguments: P.args, **options: 
         raise ApplicationError(f"{what}: {shown(error)}") from error
 
 
-def isolated(decimals: Context) -> Variables:
-    """Return private copies of the context variables and of a decimal context, in which to run one call."""
+def isolated(decimals: Context) -> Callable[..., Any]:
+    """Return the `run` method of a private copy of the context variables, which has a copy of `decimals`."""
     variables = copy_context()
     variables.run(setcontext, decimals.copy())
-    return variables
+    # Python 3.11 counts a direct call to `run` as a frame only until it optimizes the caller.
+    return partial(variables.run)
 
 
 def call_in(context: CommandContext, decimals: Context, function: Callable[[A], T], argument: A) -> T:
     """Call a function outside a block, in `context` and with the stack depth and decimal settings of a command."""
-    variables = isolated(decimals)
-    variables.run(set_context, context)
-    return variables.run(at_fixed_depth, function, argument)
+    run = isolated(decimals)
+    run(set_context, context)
+    result: T = run(at_fixed_depth, function, argument)
+    return result
 
 
 def shown(error: BaseException) -> str:

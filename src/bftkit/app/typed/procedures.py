@@ -198,11 +198,11 @@ def _marked(mark: _Mark, method: F) -> F:
             return result
 
         part = application.__dict__.get(PART)
-        variables = isolated((application if part is None else part.classes[0]).__bftkit_decimals__ or getcontext())
+        run = isolated((application if part is None else part.classes[0]).__bftkit_decimals__ or getcontext())
         try:
             if is_command:
-                variables.run(run_checks, application, arguments, options)
-            return variables.run(state.run, checked, may_write=is_command)
+                run(run_checks, application, arguments, options)
+            return run(state.run, checked, may_write=is_command)
         except StateFailure as failure:
             raise failure.error from None
 
