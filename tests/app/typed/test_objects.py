@@ -1,7 +1,9 @@
 """A command leaves the state that it would leave in plain dicts and lists, or fails with the reason."""
 
+from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from dataclasses import dataclass, field
+from threading import Event
 from types import SimpleNamespace
 from typing import Annotated, Any
 
@@ -50,6 +52,7 @@ class Bank(Replicated):
     people: Table[int, Person]
     last: Account | None = None
     anything: Any = None
+    pair: tuple[int, ...] = ()
 
     @command
     def run(self, script: str) -> str:
@@ -143,3 +146,34 @@ def test_a_refused_assignment_outside_a_command_leaves_no_row():
     with pytest.raises(Rejected):
         bank.cards[1] = Card(7)
     assert bank.cards.get(1) is None
+
+
+def test_members_in_one_process_do_not_see_the_changes_to_a_shared_constant():
+    changed, finished = Event(), Event()
+    script = "self.rows.setdefault(0, TEMPLATE).money += 1; "
+    banks = Bank(), Bank()
+    first, second = map(Sandbox, banks)
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as threads:
+        for name, value in {"TEMPLATE": Account(), "CHANGED": changed, "FINISHED": finished}.items():
+            patch.setitem(globals(), name, value)
+        slow = threads.submit(first.call, Bank.run, script + "CHANGED.set(); FINISHED.wait(0.2)")
+        assert changed.wait(60)
+        second.call(Bank.run, script + "FINISHED.set()")
+        slow.result()
+    assert [each.rows[0].money for each in banks] == [1, 1]
+
+
+def test_an_unchanged_constant_is_never_written():
+    class ReadOnly(dict[str, int]):
+        def clear(self):
+            raise AssertionError
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(globals(), "LIMITS", ReadOnly(day=5))
+        Sandbox(bank := Bank()).call(Bank.run, "self.cards[0] = Card(0, LIMITS)")
+    assert bank.cards[0].limits == {"day": 5}
+
+
+def test_a_list_that_is_stored_as_a_tuple_keeps_its_later_changes():
+    Sandbox(bank := Bank()).call(Bank.run, "self.pair = seen; seen.append(1)")
+    assert bank.pair == (1,)

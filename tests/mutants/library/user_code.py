@@ -141,7 +141,7 @@ MUTANTS = (
         "user code: an assignment stores a copy",
         "A change to a row is saved even after the row was assigned.",
         "bftkit.app.typed.transaction:ObjectState.store",
-        rewriting("codec.can_change", "False"),
+        rewriting("if can_change:", "if False:"),
         fails(test_objects.assert_like_plain_objects, [test_objects.DEPOSIT]),
     ),
     Mutant(

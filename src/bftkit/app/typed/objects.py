@@ -4,6 +4,7 @@ import dataclasses
 from collections.abc import Callable
 from enum import Enum
 from functools import cache, cached_property
+from operator import is_
 from typing import Any
 
 import msgspec
@@ -50,6 +51,9 @@ def restorer(part: Any) -> Callable[[], None]:
     attributes = [(name, getattr(part, name)) for name in _structure(part.__class__)[0] if hasattr(part, name)]
 
     def restore() -> None:
+        # Never touch an unchanged object: another thread may be reading it.
+        if _has_same_items(items, saved) and all(getattr(part, name, restore) is value for name, value in attributes):
+            return
         assign = msgspec.structs.force_setattr if isinstance(part, msgspec.Struct) else object.__setattr__
         for name, value in attributes:
             assign(part, name, value)
@@ -60,6 +64,12 @@ def restorer(part: Any) -> Callable[[], None]:
             items[:] = saved
 
     return restore
+
+
+def _has_same_items(items: Any, saved: Any) -> bool:
+    if len(items) != len(saved) or not all(map(is_, items, saved)):
+        return False
+    return not isinstance(items, dict) or all(map(is_, items.values(), saved.values()))
 
 
 def require_declared(objects: list[Any], decode: Callable[[bytes], Any], data: bytes) -> None:

@@ -8,7 +8,7 @@ Writes reach the tree only when the command succeeds, so failed commands and que
 """
 
 from collections.abc import Callable, Collection
-from threading import get_ident
+from threading import RLock, get_ident
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
@@ -58,6 +58,13 @@ ReportLargeField = Callable[[str, int], None]
 
 _Opened = tuple[Any, ValueCodec, bytes | None]
 """A decoded value, its codec, and its encoded default (None for a table row)."""
+_CONVERTED = list, bytearray
+"""Mutable types that may be assigned where the annotation has an immutable one."""
+_ASSIGNING = RLock()
+"""Held from a transaction's first assignment of a mutable object until its objects are restored.
+
+The object may be a constant of a module, which all nodes in this process share.
+"""
 _NOTHING_READ = b"", None
 _NO_KEY = None, None, b""
 
@@ -190,7 +197,7 @@ class ObjectState:
     def _save(self, opened: dict[bytes, _Opened]) -> None:
         holders: dict[int, bytes] = {}
         for key, (value, codec, default) in opened.items():
-            if codec.is_mutable:
+            if codec.is_mutable or type(value) in _CONVERTED:
                 self._write(key, data := codec.encode(value), default)
                 if codec.can_change:
                     require_declared(objects := mutable_objects(value), codec.decode, data)
@@ -378,20 +385,23 @@ class ObjectState:
             TypeError: The value has the wrong type.
         """
         self._require_writable()
-        opened = value, codec, default
+        can_change = codec.can_change or type(value) in _CONVERTED
+        if can_change and self.initial is not None and id(_ASSIGNING) not in self.cleanups:
+            _ASSIGNING.acquire()
+            self.cleanups[id(_ASSIGNING)] = _ASSIGNING.release  # cleanups run in reverse order
         self._write(key, codec.encode(value), default, table)
         if key in self._opened:
             if self._opened[key][0] is value:
                 return
             del self._opened[key]
-        if codec.can_change:
+        if can_change:
             # The value may be a constant of its module, which must be the same in the next call as after a restart.
             for each in () if self.initial is None else mutable_objects(value):
                 if id(each) not in self.cleanups:
                     self.cleanups[id(each)] = restorer(each)
             if self._loaded and (loaded := self._loaded.get(_table_of(key))):
                 loaded.unsaved[key] = None
-            self._opened[key] = opened
+            self._opened[key] = value, codec, default
             self._assigned.append(key)
 
     def delete(self, key: bytes, table: bytes) -> bool:
