@@ -3,7 +3,7 @@
 from collections import deque
 from contextvars import ContextVar
 from dataclasses import dataclass
-from decimal import ROUND_DOWN, Context, Decimal, getcontext, localcontext
+from decimal import MAX_PREC, ROUND_DOWN, Context, Decimal, getcontext, localcontext
 from functools import cache, cached_property
 from itertools import count
 from types import MappingProxyType
@@ -11,7 +11,17 @@ from typing import ClassVar, Protocol
 
 import pytest
 
-from bftkit import CommandFailed, Replicated, command, encode_call, end_of_block, genesis, now, query, schedule
+from bftkit import (
+    CommandFailed,
+    Replicated,
+    command,
+    encode_call,
+    end_of_block,
+    genesis,
+    now,
+    query,
+    schedule,
+)
 from bftkit.app.execution.user_code import CommandRunner
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.batteries.counter import Counter
@@ -184,3 +194,13 @@ def test_each_call_gets_its_own_default_arguments():
     sandbox = Sandbox(Leaky())
     sandbox.call(Leaky.run, "assert self.collect() == self.collect() == 1")
     assert sandbox.call(Leaky.collect) == sandbox.call(Leaky.collect) == 1
+
+
+def test_a_precision_with_which_a_division_exhausts_the_memory_is_refused():
+    with pytest.raises(TypeError, match="at most 10,000 digits"):
+        type("Exact", (Savings,), {}, decimal_context=Context(prec=MAX_PREC))
+
+
+def test_the_applications_own_os_error_with_two_arguments_does_not_stop_the_node():
+    with pytest.raises(CommandFailed, match="PermissionError"):
+        Sandbox(Leaky()).call(Leaky.run, "raise PermissionError('not the owner', 'eve')")

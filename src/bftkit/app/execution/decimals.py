@@ -8,11 +8,15 @@ MAX_EXPONENT = 9_999
 Repeated multiplication would otherwise reach a million digits, which take many seconds to convert to an integer.
 """
 
+MAX_PRECISION = 10_000
+"""Maximum declared precision. Any inexact division computes that many digits."""
+
 
 def bounded_copy(context: Context) -> Context:
     """Return a copy of a context without flags, which raises Overflow beyond `MAX_EXPONENT`."""
     copy = context.copy()
     copy.clear_flags()
+    copy.Emin = max(copy.Emin, DEFAULT_DECIMALS.Emin)
     if copy.Emax > MAX_EXPONENT:
         copy.Emax, copy.traps[Overflow] = MAX_EXPONENT, True
     return copy

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, Self, get_
 
 import msgspec
 
-from bftkit.app.execution.decimals import bounded_copy
+from bftkit.app.execution.decimals import MAX_PRECISION, bounded_copy
 from bftkit.app.typed.indexes.declaration import Columns, Index, declare
 from bftkit.app.typed.indexes.entries import TableIndexes
 from bftkit.app.typed.indexes.lookup import Lookup
@@ -50,7 +50,9 @@ class _ConstantClass(_ProtocolClass):
 
     def __setattr__(self, name: str, value: Any) -> None:
         # Python and `__init_subclass__` set the exempt attributes, also if a call imports a class.
-        if is_replicated.get() and not (name.startswith(("__", "_abc_")) or isinstance(value, StateField)):
+        if is_replicated.get() and not (
+            name.startswith(("__", "_abc_", "_is_protocol")) or isinstance(value, StateField)
+        ):
             raise AttributeError(
                 f"cannot assign {self.__name__}.{name}: class attributes are not replicated; use a field"
             )
@@ -130,8 +132,10 @@ class Replicated(metaclass=_ConstantClass):
             cls.__bftkit_name__ = name
         cls.__bftkit_decimals_at_import__ = getcontext().copy()
         if decimal_context is not None:
-            if type(decimal_context) is not Context:
-                raise TypeError(f"the decimal_context of {cls.__name__} must be a decimal.Context")
+            if type(decimal_context) is not Context or decimal_context.prec > MAX_PRECISION:
+                raise TypeError(
+                    f"the decimal_context of {cls.__name__} must be a Context of at most {MAX_PRECISION:,} digits"
+                )
             cls.__bftkit_decimals__ = bounded_copy(decimal_context)
         annotations = _own_annotations(cls)
         for attribute, value in cls.__dict__.items():
@@ -139,7 +143,7 @@ class Replicated(metaclass=_ConstantClass):
                 raise _misplaced_index(f"{cls.__name__}.{attribute}")
             if (
                 isinstance(value, _VALUES)
-                and not attribute.startswith(("__", "_abc_"))
+                and not attribute.startswith(("__", "_abc_", "_is_protocol"))
                 and attribute not in annotations
             ):
                 raise TypeError(
