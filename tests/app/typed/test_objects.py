@@ -29,6 +29,15 @@ class Person:
         self.initial = self.name[0]
 
 
+@dataclass
+class Voucher:
+    total: int
+    left: int = field(init=False)
+
+    def __post_init__(self):
+        self.left = self.total
+
+
 class Card(msgspec.Struct):
     number: int
     limits: dict[str, int] = {}
@@ -51,6 +60,7 @@ class Bank(Replicated):
     cards: Annotated[Table[int, Card], Index("number", unique=True)]
     people: Table[int, Person]
     last: Account | None = None
+    vouchers: Table[int, Voucher]
     anything: Any = None
     pair: tuple[int, ...] = ()
 
@@ -119,6 +129,7 @@ def test_commands_compute_what_plain_objects_compute(scripts):
         ("self.people[0].initial = 'x'", "undeclared attribute Person.initial"),
         ("self.rows = rows = {}; rows[0] = x", "changed after it was assigned"),
         ("old = self.people; self.people = {}; len(old)", "was replaced"),
+        ("self.vouchers.setdefault(0, Voucher(9)).left -= 1", "would overwrite an attribute"),
         ("self.people = self.rows", "cannot share a table"),
     ],
 )

@@ -130,6 +130,8 @@ def with_attribute(value):
         [],
         deque(),
         count(),
+        Context(),
+        type("Ids", (), {})(),
         (MappingProxyType({1: {}}),),
         cached_property(lambda self: self.balance),
         property(cache(lambda self: self.balance)),
@@ -204,3 +206,22 @@ def test_a_precision_with_which_a_division_exhausts_the_memory_is_refused():
 def test_the_applications_own_os_error_with_two_arguments_does_not_stop_the_node():
     with pytest.raises(CommandFailed, match="PermissionError"):
         Sandbox(Leaky()).call(Leaky.run, "raise PermissionError('not the owner', 'eve')")
+
+
+class Numbered:
+    last = 0
+
+
+@dataclass
+class Ticket:
+    issued: ClassVar[int] = 0
+
+
+@pytest.mark.parametrize("script", ["Numbered.last += 1", "Ticket.issued += 1"])
+def test_a_call_cannot_count_in_the_class_of_a_row_or_a_mixin(script):
+    class Office(Numbered, Leaky):
+        ticket: Ticket | None = None
+
+    with pytest.raises(CommandFailed, match="AttributeError"):
+        Sandbox(Office()).call(Leaky.run, script)
+    assert (Numbered.last, Ticket.issued) == (0, 0)

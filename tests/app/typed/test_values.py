@@ -235,8 +235,7 @@ def test_a_new_attribute_changes_no_bytes_of_a_class_that_normalises_its_values(
     found = []
     for more in ((), (("new", int, {"default": 0}),)):
         kind = as_dataclass(("name", str), *more, namespace={"__post_init__": lower})
-        row = kind(name="")
-        row.name = "EVE"
+        row = kind(name="EVE")
         found.append(codec(kind).encode(row))
     assert found[0] == found[1]
 

@@ -19,6 +19,7 @@ from bftkit.app.typed.encoding import decoder_for, dump, require_bounded
 from bftkit.app.typed.indexes.backfill import BACKFILL_ROW, change_indexes, fill_some
 from bftkit.app.typed.indexes.entries import TableIndexes
 from bftkit.app.typed.keys import field_key
+from bftkit.app.typed.outside_state import class_variables
 from bftkit.app.typed.procedures import Procedure
 from bftkit.app.typed.replicated import Part, StateField
 from bftkit.app.typed.schema import (
@@ -113,6 +114,8 @@ class Program:
         self.version: int = owner.__bftkit_version__
         self.decimal_context: Context = owner.__bftkit_decimals__ or DEFAULT_DECIMALS
         self.fields = fields
+        rows = (each for field in fields.values() for each in field.values.classes)
+        self.class_variables: list[tuple[type, str]] = class_variables([*(part.owner for part in parts), *rows])
         self.commands: Calls = Calls(procedures, "command")
         self.queries: Calls = Calls(procedures, "query")
         self.events: dict[type, tuple[ValueCodec, bytes]] = {
@@ -203,6 +206,7 @@ class ActiveSchema:
             self.selected = self.program_for(schema)
         except ConfigurationError as error:
             state.fail(error)
+        state.class_variables = self.selected.class_variables
         state.removed_fields = self.selected.fields.keys() - schema.fields.keys()
         state.indexes = _indexes_of(self.selected.schema.fields)
         for field in schema.fields.values():

@@ -78,7 +78,7 @@ class Interface:
             raise ConfigurationError(f"reserved part name in {owner.__name__}: bftkit; rename the part")
         for field in self.fields.values():
             _ = field.values, field.default  # accessing these properties validates the field
-        rows = (each for field in self.fields.values() for each in field.values.classes)
+        rows = [each for field in self.fields.values() for each in field.values.classes]
         require_stateless((part.owner for part in self.parts), rows)
         self.part_of: dict[Procedure, Part] = _place_procedures(self.parts)
         """The part that implements each command and query."""

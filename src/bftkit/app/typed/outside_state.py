@@ -8,7 +8,7 @@ from decimal import Context, getcontext
 from enum import Enum
 from functools import cached_property
 from random import Random
-from types import MemberDescriptorType, SimpleNamespace
+from types import MemberDescriptorType
 from typing import Any
 
 from bftkit.app.execution.decimals import DEFAULT_DECIMALS, have_equal_settings
@@ -17,7 +17,7 @@ from bftkit.app.typed.shapes import contents_of
 from bftkit.app.typed.values import class_attributes
 from bftkit.errors import ConfigurationError
 
-_MUTABLE = MutableMapping, MutableSequence, MutableSet, Iterator, Random, SimpleNamespace
+_MUTABLE = MutableMapping, MutableSequence, MutableSet, Iterator, Random, Context
 _ASSIGNS_GLOBAL = dis.opmap["STORE_GLOBAL"]
 
 
@@ -47,7 +47,9 @@ def _problem_with(attribute: Any) -> str | None:
     if isinstance(value, MemberDescriptorType):
         return "replace the slot with a field"
     if _is_mutable(value):
-        return "make it a field, or an immutable constant such as a tuple, a frozenset or a MappingProxyType"
+        return (
+            "make it a field; a constant belongs in the module, unless it is a tuple, a frozenset or a MappingProxyType"
+        )
     # A static method cannot read the fields, so it may have a cache.
     is_static = isinstance(value, staticmethod | classmethod)
     method = inspect.unwrap(value, stop=lambda each: hasattr(each, "cache_info") and not is_static)
@@ -67,7 +69,31 @@ def _is_mutable(value: Any) -> bool:
         return False
     if isinstance(value, _MUTABLE) or is_mutable_class(type(value)):
         return True
+    if _is_plain_object(value):
+        return True
     return any(map(_is_mutable, value.values() if isinstance(value, Mapping) else contents_of(value)))
+
+
+def _is_plain_object(value: Any) -> bool:
+    """Return whether a value is an ordinary instance, whose methods could change its attributes."""
+    is_code = callable(value) or hasattr(type(value), "__get__") or inspect.ismodule(value)
+    is_library = type(value).__module__.partition(".")[0] in ("bftkit", "logging", "typing")
+    return hasattr(value, "__dict__") and not (
+        is_code or is_library or is_dataclass(value) or isinstance(value, tuple | str | bytes | int)
+    )
+
+
+def class_variables(classes: Iterable[type]) -> list[tuple[type, str]]:
+    """Return the data attributes of rows and mixins, which Python lets a call assign, unlike those of a typed class."""
+    bases = dict.fromkeys(base for each in classes for base in each.__mro__ if not hasattr(base, "__bftkit_name__"))
+    return [
+        (base, name)
+        for base in bases
+        for name, value in vars(base).items()
+        if not (
+            name.startswith(("__", "_abc_")) or hasattr(type(value), "__get__") or _belongs_to_row(base, name, value)
+        )
+    ]
 
 
 def has_mutable_defaults(method: Any) -> bool:

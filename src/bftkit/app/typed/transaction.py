@@ -96,6 +96,8 @@ class ObjectState:
         """The `Table` object of each field that has been accessed."""
         self.instances: dict[object, Any] = {}
         """The instance of the application and of each accessed part, by `Part`."""
+        self.class_variables: list[tuple[type, str]] = []
+        """The attributes of plain classes that a call must not assign."""
         self.last_key: tuple[object, object, bytes] = _NO_KEY
         """The table, key and encoded key of the transaction's latest row access."""
         self.page_version: int = 0
@@ -144,9 +146,12 @@ class ObjectState:
                     self._save(self._opened)
                     self._opened, self._loaded = {}, {}
                 self.may_write = may_write
+                constants = [(*each, getattr(*each)) for each in self.class_variables] if self.class_variables else None
                 try:
                     result = function(*arguments)
                 finally:
+                    if constants:
+                        _require_constant(constants)
                     for instance in self.instances.values():
                         if not instance.__dict__.keys() <= LIBRARY_ATTRIBUTES:
                             self._refuse_attributes()
@@ -472,6 +477,14 @@ class ObjectState:
     def _require_writable(self) -> None:
         if not self.may_write:
             raise RuntimeError("the state is read-only outside a command that the cluster has ordered")
+
+
+def _require_constant(constants: list[tuple[type, str, Any]]) -> None:
+    """Undo a call's assignments to class attributes, and fail the call if there were any."""
+    if changed := [each for each in constants if getattr(each[0], each[1], MISSING) is not each[2]]:
+        for owner, name, value in changed:
+            setattr(owner, name, value)
+        raise AttributeError(f"cannot assign {owner.__name__}.{name}: class attributes are not replicated; use a field")
 
 
 def _table_of(key: bytes) -> bytes:

@@ -127,7 +127,7 @@ class ValueCodec:
         """
         encode = self.layout.encode
         try:
-            data = encode(value)
+            data = given = encode(value)
             if type(value) is self._simple:
                 return data
             if self._may_nest and is_nested_too_deep(data):
@@ -144,6 +144,11 @@ class ValueCodec:
                     )
             if self._has_post_init and self._is_stored:
                 self.decode(data := encode(copy))  # `__post_init__` may have left another type, such as 1.0 for 1
+                if data != given and dump(self.layout.decode_wire(data)) != dump(self.layout.decode_wire(given)):
+                    raise ValueError(
+                        "`__post_init__` runs again when the value is read, and would overwrite an attribute: compute "
+                        "it in a property, or set it only where the object is created"
+                    )
             return dump(copy if self._decode_wire is None else self._decode_wire(data))
         except Exception as error:
             if is_local(error):
