@@ -13,6 +13,7 @@ import pytest
 
 from bftkit import (
     CommandFailed,
+    Rejected,
     Replicated,
     command,
     encode_call,
@@ -225,3 +226,15 @@ def test_a_call_cannot_count_in_the_class_of_a_row_or_a_mixin(script):
     with pytest.raises(CommandFailed, match="AttributeError"):
         Sandbox(Office()).call(Leaky.run, script)
     assert (Numbered.last, Ticket.issued) == (0, 0)
+
+
+class BadCoupon(Rejected):
+    def __init__(self, code):
+        super().__init__("unknown coupon")
+        self.code = code
+
+
+def test_an_attribute_of_an_error_does_not_choose_its_class():
+    with pytest.raises(BadCoupon) as raised:
+        Sandbox(Leaky()).call(Leaky.run, "raise BadCoupon('Rejected')")
+    assert raised.value.code == "BadCoupon"
