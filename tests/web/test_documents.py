@@ -2,12 +2,13 @@
 
 import json
 from dataclasses import dataclass
+from decimal import ROUND_DOWN, Context, Decimal
 from typing import Annotated, NamedTuple, TypedDict
 
 import msgspec
 import pytest
 
-from bftkit import Rejected, Replicated, SignedTransaction, command
+from bftkit import CommandStatus, Rejected, Replicated, SignedTransaction, command
 from bftkit.app.export.exact_json import encoded_to_json, from_json
 from bftkit.app.typed.encoding import dump
 from bftkit.app.typed.json_values import value_as_json, value_from_json
@@ -17,7 +18,7 @@ from bftkit.app.typed.signed import transaction_call
 from bftkit.app.typed.values import Layout
 from bftkit.cli.options import as_plain
 from bftkit.web.description import describe
-from bftkit.web.documents import json_calls_of
+from bftkit.web.documents import BlockDocuments, json_calls_of, result_json
 from bftkit.web.problems import HttpProblem
 
 Address = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
@@ -123,3 +124,27 @@ def test_openapi_has_the_lengths_and_defaults_of_hexadecimal_digits():
         assert (address["minLength"], address["maxLength"]) == (64, 64)
     assert "maxLength" not in cash["owner"]
     assert card["memo"]["default"] == "ff"
+
+
+@dataclass
+class Money:
+    amount: Decimal
+
+    def __post_init__(self):
+        self.amount = self.amount.quantize(Decimal("0.01"))
+
+
+class Mint(Replicated, decimal_context=Context(prec=60, rounding=ROUND_DOWN)):
+    @command
+    def mint(self, money: Money) -> Money:
+        return money
+
+
+def test_values_are_converted_in_the_declared_decimal_context():
+    interface, sent, exact = interface_of(Mint), {"amount": f"{10**40}.019"}, {"amount": f"{10**40}.01"}
+    call, result = msgspec.msgpack.encode(["mint", sent]), msgspec.msgpack.encode(exact)
+    calls = json_calls_of(interface)["mint"]
+    assert msgspec.msgpack.decode(calls.from_body(msgspec.json.encode({"money": sent}))) == ["mint", exact]
+    assert msgspec.json.decode(result_json(calls.procedure, result)) == exact
+    shown = BlockDocuments(interface).command(interface.program.schema, KEY, call, result, CommandStatus.EXECUTED)
+    assert msgspec.json.decode(msgspec.json.encode([shown.arguments, shown.result])) == [{"money": exact}, exact]

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
+from decimal import localcontext
 from typing import Any, TypeVar, get_args, get_origin
 from urllib.parse import unquote
 
@@ -249,7 +250,8 @@ class CallRoutes:
         data, height = evidence.value(), evidence.checkpoint.checkpoint.height
         if problem := evidence.schema_problem(field):
             raise Rejected(problem)
-        value = None if data is None else value_as_json(field.values.decode_newer(data), field.values.layout)
+        with localcontext(interface.program.decimal_context if interface else None):
+            value = None if data is None else value_as_json(field.values.decode_newer(data), field.values.layout)
         return json_response({"exists": data is not None, "row": value, "height": height, "proof": evidence})
 
     async def close(self) -> None:

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
+from decimal import localcontext
 from functools import cache, partial
 from typing import Any
 
@@ -96,7 +97,9 @@ class JsonCalls:
 
     def _encode(self, arguments: Callable[[], Any]) -> bytes:
         try:
-            call = call_from_json(self.procedure, arguments())
+            with localcontext(self._interface.program.decimal_context):
+                call = call_from_json(self.procedure, arguments())
+                is_valid = self._interface.procedure_in(call) is not None
         except ValueError as error:
             raise HttpProblem(ProblemCode.MALFORMED, f"{self.procedure.name}: {printable(str(error))}") from None
         except Exception as error:  # raised by the application's `__post_init__`
@@ -104,7 +107,7 @@ class JsonCalls:
             raise HttpProblem(
                 ProblemCode.MALFORMED, f"{self.procedure.name}: {failure.reason or failure.code}", error=failure.code
             ) from None
-        if self._interface.procedure_in(call) is None:
+        if not is_valid:
             raise HttpProblem(
                 ProblemCode.MALFORMED, f"invalid arguments for {self.procedure.name}: the members cannot decode them"
             )
@@ -278,6 +281,17 @@ class BlockDocuments:
         if self.versions is None or schema is None:
             return document
         interface = self.versions.with_schema(schema)
+        with localcontext(interface.program.decimal_context):
+            return self._decoded(document, interface, schema, (caller, command, result))
+
+    def _decoded(
+        self,
+        document: CommandDocument,
+        interface: Interface,
+        schema: Schema,
+        raw: tuple[bytes, bytes, bytes | CommandFailure],
+    ) -> CommandDocument:
+        caller, command, result = raw
         call, document.transaction = _unwrapped(command, caller, interface)
         procedure, arguments = interface.commands.decode(call)
         if procedure is not None:
@@ -287,7 +301,7 @@ class BlockDocuments:
                 return document
         # These bytes are untrusted. Values that JSON cannot represent stay raw bytes, so that one client cannot break
         # other clients' streams.
-        with suppress(ValueError, TypeError, RecursionError):
+        with suppress(Exception):  # a `__post_init__` may raise anything
             if procedure is not None:
                 document.arguments = msgspec.json.decode(
                     value_as_json(msgspec.structs.asdict(arguments), procedure.by_name), type=dict[str, msgspec.Raw]

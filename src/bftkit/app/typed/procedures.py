@@ -20,6 +20,7 @@ from bftkit.app.execution.user_code import isolated, run_check
 from bftkit.app.typed.checks import active_checks, declare_check
 from bftkit.app.typed.encoding import dump, require_bounded
 from bftkit.app.typed.outside_state import has_mutable_defaults
+from bftkit.app.typed.replicated import METHOD_DECIMALS
 from bftkit.app.typed.schema import MethodSchema
 from bftkit.app.typed.transaction import PART, STATE, ObjectState
 from bftkit.app.typed.values import (
@@ -256,6 +257,7 @@ class Procedure:
             ConfigurationError: The method's arguments or result cannot be serialized.
         """
         self.method = method
+        self._decimals = METHOD_DECIMALS.get(inspect.unwrap(method))
         self.name: str = mark.former_name or method.__name__
         """The name that identifies the method in encoded calls."""
         self.is_query: bool = mark.kind == "query"
@@ -348,6 +350,8 @@ class Procedure:
         Raises:
             DECODE_ERRORS: The result does not match the return annotation.
         """
+        if self._decimals is not None:  # a `__post_init__` may compute
+            return isolated(self._decimals).run(self.results.decode_newer, data)
         return self.results.decode_newer(data)
 
     def encode(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> bytes:
