@@ -92,6 +92,25 @@ def test_a_derived_version_converts_calls_like_the_class(owner):
             assert calls[name].from_body(text) == own[name].from_body(text)
 
 
+class Fee(msgspec.Struct, frozen=True):
+    cents: int
+
+
+class Unusual(Replicated):
+    @command
+    def send(self, sender: Annotated[int, renamed_from("from")]) -> None: ...
+
+    @command
+    def charge(self, fee: Any = Fee(3)) -> None: ...  # noqa: B008
+
+
+def test_a_method_that_cannot_be_derived_does_not_disable_the_others(caplog):
+    schema = msgspec.structs.replace(interface_of(Unusual).program.schema, version=2)
+    calls = json_calls_of(Versions(interface_of(Bar)).with_schema(schema))
+    assert calls["send"].from_body(b'{"from": 5}') == encode_call(Unusual.send, 5)
+    assert "does not offer charge" in caplog.text
+
+
 @dataclass
 class Guest:
     name: str

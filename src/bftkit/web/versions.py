@@ -5,10 +5,13 @@ an upgrade, it serves a class without code that is derived from the schema.
 """
 
 import inspect
+import logging
 import operator
 from collections import namedtuple
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial, reduce
+from keyword import iskeyword
 from types import GenericAlias
 from typing import Annotated, Any, cast
 
@@ -22,6 +25,9 @@ from bftkit.app.typed.schema import MethodSchema, Schema
 from bftkit.app.typed.shapes import Attribute, Shape, renamed_from, wire_type
 from bftkit.app.typed.table import Table
 from bftkit.app.typed.values import has_computed_default
+from bftkit.errors import ConfigurationError
+
+_log = logging.getLogger("bftkit")
 
 
 class _Types:
@@ -53,6 +59,12 @@ class _Types:
     def trailing_defaults(self, shape: Shape) -> list[Any]:
         return list(map(self.default_of, shape.attributes[len(shape.attributes) - len(shape.trailing_defaults) :]))
 
+    def _field_of(self, attribute: Attribute) -> Any:
+        default = self.default_of(attribute)
+        if isinstance(default, dict) and default:  # an object that was declared as Any
+            return msgspec.field(name=attribute.name, default_factory=default.copy)
+        return msgspec.field(name=attribute.name, default=default)
+
     def _class_of(self, shape: Shape) -> Any:
         kinds = {f"item{number}": self.of(each.shape) for number, each in enumerate(shape.attributes)}
         name, (tag_field, tag) = f"Type{len(self._classes) + 1}", shape.tag or (None, None)
@@ -60,10 +72,7 @@ class _Types:
             array = cast(Any, namedtuple)(name, kinds, defaults=self.trailing_defaults(shape))
             array.__annotations__ = kinds
             return array
-        fields = [
-            (*item, msgspec.field(name=each.name, default=self.default_of(each)))
-            for item, each in zip(kinds.items(), shape.attributes, strict=True)
-        ]
+        fields = [(*item, self._field_of(each)) for item, each in zip(kinds.items(), shape.attributes, strict=True)]
         return msgspec.defstruct(
             name,
             fields,
@@ -93,6 +102,12 @@ def _declaration(name: str, schema: MethodSchema, types: _Types, known: Procedur
     ):
         if old in attributes and old.default is None and has_computed_default(field.type):
             hints[old.name] = field.type
+    hints = dict(
+        (key, hint)
+        if key.isidentifier() and not iskeyword(key)
+        else (f"_argument{number}", Annotated[hint, renamed_from(key)])
+        for number, (key, hint) in enumerate(hints.items())
+    )
     parameter = partial(inspect.Parameter, kind=inspect.Parameter.POSITIONAL_OR_KEYWORD)
     defaults[:0] = [inspect.Parameter.empty] * (len(attributes) - len(defaults))
     parameters = [parameter(each, default=default) for each, default in zip(hints, defaults, strict=True)]
@@ -105,19 +120,37 @@ def _declaration(name: str, schema: MethodSchema, types: _Types, known: Procedur
     return declared
 
 
+@contextmanager
+def _unless_unsupported(name: str) -> Iterator[None]:
+    """Keep one definition that cannot be derived from disabling the others."""
+    try:
+        yield
+    except (ConfigurationError, TypeError, ValueError) as error:
+        _log.warning("the gateway does not offer %s until it is restarted with the new class: %s", name, error)
+
+
 def _derived(known: Interface, schema: Schema) -> Interface:
-    types, tables = _Types(), dict[str, Any]()
+    types, tables, methods = _Types(), dict[str, Any](), dict[str, Any]()
     for name, field in schema.fields.items():
         if field.keys is not None:
-            table = cast(Any, Table)[types.of(field.keys), types.of(field.values)]
-            tables[f"table{len(tables)}"] = Annotated[table, renamed_from(name)]
-    methods = {
-        f"method{number}": _declaration(name, each, types, known.procedures.get(name))
-        for number, (name, each) in enumerate(schema.methods.items())
-        if not (each.is_internal or each.is_retired)
-    }
+            with _unless_unsupported(name):
+                table = cast(Any, Table)[types.of(field.keys), types.of(field.values)]
+                tables[f"table{len(tables)}"] = Annotated[table, renamed_from(name)]
+    for name, method in schema.methods.items():
+        if not (method.is_internal or method.is_retired):
+            with _unless_unsupported(name):
+                methods[f"method{len(methods)}"] = _declaration(name, method, types, known.procedures.get(name))
     body = methods | {"__annotations__": tables, "__module__": __name__}
-    interface = Interface(type("Deployed", (Replicated,), body, name=known.name, version=schema.version))
+    interface = Interface(
+        type(
+            "Deployed",
+            (Replicated,),
+            body,
+            name=known.name,
+            version=schema.version,
+            decimal_context=known.program.decimal_context,
+        )
+    )
     for procedure in interface.procedures.values():
         procedure.is_open = procedure.schema.is_open  # only the members have its check
     for name, each in interface.fields.items():
