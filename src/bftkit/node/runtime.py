@@ -367,7 +367,8 @@ class NodeRuntime(NodeTasks):
         refuse_rolled_back(self.replica)
         first_schema = typed.schema.first(parts.first_genesis.config.application_version) if typed else b""
         parts.present_program(application_name(self._application), first_schema)
-        if missing := self.replica.settings.missing_program():
+        version = None if state.is_empty else executor.application_version
+        if missing := self.replica.settings.missing_program(version):
             failures.note_missing_program(missing)
         elif typed is not None and (pending := typed.pending_changes()):
             failures.note_pending_upgrade(pending, executor.application_version + 1)

@@ -341,6 +341,7 @@ def test_an_object_outside_the_schema_does_not_leave_a_command(load, edit, expec
     ("edit", "expected"),
     [
         (("city: str", "city: Annotated[str, retired()]"), "city cannot be retired"),
+        (("Table[int, int]", "Table[int, dict[bytearray, int]]"), "unsupported dict key type"),
         (("[Changed]", "[Kind]"), "invalid `events` of Bank"),
         (("[Changed]", "[Changed, type('Changed', (Address,), {})]"), "duplicate event class name: Changed"),
     ],

@@ -344,7 +344,7 @@ async def test_forgetting_the_previous_class_loses_nothing(tmp_path, caplog, mem
         else:
             node = await restart(disks, "n0", Alone)
             await disks.deposit(20, disks["n1"])
-            assert "declare the deployed class as `previous`" in caplog.text
+            assert "declare the old class as `previous`" in caplog.text
             assert (node.runtime.failure, node.runtime.apply_loop.executor.applied) == (None, 0)
         await restart(disks, "n0", Converting)
         await disks.check("n0")

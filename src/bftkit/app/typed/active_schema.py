@@ -305,11 +305,14 @@ class ActiveSchema:
         """Discard all changes that a `with` block makes to the application's rows, including the schema."""
         rows = self._state.rows
         with rows.lock:
+            failure = rows.failure
             original, rows.application = rows.application, rows.application.fork()
             try:
                 yield
             finally:
                 rows.application, self._generation, self._has_backfill = original, None, None
+                if isinstance(rows.failure, ConfigurationError):  # the new program's fault, unlike a damaged database
+                    rows.failure = failure
 
     def _write(self, schema: Schema) -> None:
         rows = self._state.rows

@@ -382,7 +382,7 @@ def require_encodable(annotation: Any, title: str) -> None:
                     f"unsupported recursive type in {title}: store the items in a Table and refer to them by key"
                 )
             if isinstance(part, types.DictType) and isinstance(
-                part.key_type, _OBJECTS | types.DictType | types.ListType
+                part.key_type, _OBJECTS | types.DictType | types.ListType | types.ByteArrayType
             ):
                 raise ConfigurationError(
                     f"unsupported dict key type in {title}: use strings, numbers or tuples instead of objects"

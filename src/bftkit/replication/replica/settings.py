@@ -241,7 +241,7 @@ class ReplicaSettings:
             return ""
         return (
             f"the node lacks version {version} of {installed.name}, so it needs a snapshot of a later version; if "
-            "the cluster has not been upgraded, declare the deployed class as `previous`"
+            "no member has one yet, declare the old class as `previous`"
         )
 
     def audience(self, message: Any) -> tuple[ReplicaIndex, ...]:
