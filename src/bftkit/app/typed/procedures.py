@@ -351,7 +351,7 @@ class Procedure:
             DECODE_ERRORS: The result does not match the return annotation.
         """
         if self._decimals is not None:  # a `__post_init__` may compute
-            return isolated(self._decimals).run(self.results.decode_newer, data)
+            return isolated(self._decimals)(self.results.decode_newer, data)
         return self.results.decode_newer(data)
 
     def encode(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> bytes:
