@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from bftkit import Replicated, blocking, command, genesis
+from bftkit import Replicated, blocking, command, emit, genesis
 from bftkit.admin.backup.compare_program import compare_program
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.app.typed.machine import TypedMachine
@@ -89,6 +89,7 @@ class Stock(Replicated):
     @command
     def add(self) -> None:
         self.count += 1
+        emit(b"added")  # a restart between two commands must not lose it
 
 
 @pytest.mark.full
@@ -99,4 +100,4 @@ def test_the_genesis_arguments_are_those_of_the_cluster(tmp_path):
         net, NewCluster(replicas=1, engine="raft", base_port=0, application=name, genesis_arguments={"first": 5})
     )
     with blocking.Node.open(net / "n0", Stock()):
-        assert run(["check-app", name, "--cluster", str(net), "--count", "2"]) == 0
+        assert run(["check-app", name, "--cluster", str(net), "--count", "20"]) == 0

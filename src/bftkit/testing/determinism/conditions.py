@@ -89,7 +89,9 @@ class Laboratory:
             trace = self._execute(run, variant if "hash seed" in changed else 0, in_utf8="locale" not in changed)
             if whole.steps and trace.start is not None:
                 last = whole.steps[-1]
-                whole.steps[-1] = msgspec.structs.replace(trace.start, results=last.results, requests=last.requests)
+                whole.steps[-1] = msgspec.structs.replace(
+                    trace.start, results=last.results, events=last.events, requests=last.requests
+                )
             whole.start = whole.start or trace.start
             whole.steps += trace.steps
             whole.large_fields |= trace.large_fields
