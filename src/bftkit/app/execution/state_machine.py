@@ -58,8 +58,8 @@ class StateMachine(Protocol):
 
         An exception becomes the command's result on every replica. The client receives `bftkit.Rejected` with its
         reason, or `bftkit.CommandFailed` with the type name of any other exception. A result longer than
-        `max_result_bytes` becomes a `CommandFailed` of kind "ResultTooLarge". State changes are not rolled back in any
-        of these cases.
+        `max_result_bytes` becomes a `CommandFailed` of kind `ErrorCode.RESULT_DROPPED`. State changes are not rolled
+        back in any of these cases.
 
         The node stops only on exceptions that may be specific to this machine, such as `MemoryError`, `ImportError`,
         `SystemExit` and an `OSError` with `errno` set. Raise such an `OSError` if your own database fails.

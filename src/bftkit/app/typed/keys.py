@@ -221,7 +221,7 @@ def scalar_encoder(kind: types.Type, fault: str, *, is_search: bool) -> Encode |
     """Return a function that checks the type of a scalar and encodes it, or None if `kind` is unsupported.
 
     The function raises a TypeError whose message starts with `fault`. If `is_search` is true, a Literal accepts any
-    string or integer: a newer program may declare more values, and both programs must find that no row has them.
+    string or integer, so that looking up an undeclared value finds no row, as in a dict.
     """
     if isinstance(kind, types.LiteralType):
         return _literal_encoder(kind.values, (int, str) if is_search else (), fault)
@@ -244,7 +244,6 @@ def scalar_encoder(kind: types.Type, fault: str, *, is_search: bool) -> Encode |
 def _literal_encoder(values: tuple[Any, ...], open_classes: tuple[type, ...], fault: str) -> Encode:
     def encode(value: Any) -> bytes:
         if type(value) not in open_classes and not any(type(value) is type(each) and value == each for each in values):
-            # The message omits the values, because a compatible program may have more of them.
             raise TypeError(f"{fault}: expected one of the values of its Literal")
         return encode_value(value)
 

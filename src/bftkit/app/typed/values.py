@@ -220,7 +220,7 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
         if is_strict and len(inner) != len(inner_copy):
             raise TypeError("the value has undeclared keys: remove them, or add them to its type")
         if _is_object(other) or (isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys()):
-            # By name: the order and the number of attributes differ among compatible programs.
+            # By name: a dict may have the attributes in another order, or omit some.
             given, found = (_attributes_of(each) if _is_object(each) else each for each in (one, other))
             if isinstance(given, dict):
                 keys = {key: key for key in found}

@@ -5,7 +5,7 @@
     key of an entry      bftkit.index 00 | hash of the index's name 00 | value of each attribute | key of the row
     value of an entry    key of the row
 
-No application code runs here, so all programs that extend a schema write the same entries.
+No application code runs here, so a backfill cannot fail because of a row.
 """
 
 from collections.abc import Callable, Iterable, Iterator
