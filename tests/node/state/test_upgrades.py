@@ -25,6 +25,7 @@ from enum import Enum
 from typing import Annotated, Literal
 from bftkit import *
 from bftkit.batteries.locks import Locks
+from bftkit.batteries.counter import Counter
 
 class Rank(Enum):
     LOW = 0
@@ -42,6 +43,7 @@ class Joined:
 class Club(Replicated, name="club", events=[Joined]):
     users: Annotated[Table[int, User], Index("age")]
     drafts: Table[int, int]
+    tally: Counter
     visits: int = 0
     state: Literal["open"] = "open"
 
@@ -49,6 +51,7 @@ class Club(Replicated, name="club", events=[Joined]):
     def visit(self, key: int) -> int:
         self.users[key % 9] = User(city="Bern", age=key % 5)
         emit(Joined(key))
+        self.tally.add(1)
         emit(str(Decimal(key) / 7).encode())
         schedule(now() + timedelta(milliseconds=20), Club.remind, key % 9)
         self.visits += 1
@@ -64,6 +67,10 @@ class Club(Replicated, name="club", events=[Joined]):
     def remind(self, whom: int) -> None:
         self.users[whom].age += 1
 
+    @remind.check
+    def is_present(self, whom: int) -> None:
+        assert whom % 4
+
     @end_of_block
     def settle(self) -> None:
         emit(Joined(10 // (self.visits % 3)))
@@ -71,6 +78,10 @@ class Club(Replicated, name="club", events=[Joined]):
     @query
     def size(self) -> int:
         return len(self.users)
+
+    @query
+    def first(self) -> User | None:
+        return self.users.get(0)
 """
 
 
@@ -118,6 +129,19 @@ CHANGES = {
     "retired command": ("internal=True", "retired=True", "schedule(", "max(0, 1) or ("),
     "retired query": ("@query\n    def size", "@query(retired=True)\n    def size"),
     "renamed argument": ("whom", "user", "user: int", "user: Annotated[int, renamed_from('whom')]"),
+    "dropped check": ("    @remind.check\n", ""),
+    "opened command": (
+        "@command\n    def look",
+        "@command(open_to_all=True)\n    def look",
+        "    @query\n    def first",
+        "    @look.check\n    def anyone(self, way: int) -> None: ...\n    @query\n    def first",
+    ),
+    "renamed command": ("@command\n    def visit", "@command(renamed_from='visit')\n    def enter"),
+    "renamed query": ("@query\n    def first", "@query(renamed_from='first')\n    def founder"),
+    "renamed attribute": ("city", "town", "town: str", "town: Annotated[str, renamed_from('city')]"),
+    "renamed part": ("tally", "score", "score: Counter", "score: Annotated[Counter, renamed_from('tally')]"),
+    "renamed member": ("LOW = 0", "BASIC = 0\n    LOW = BASIC"),
+    "renamed class": ("User", "Guest"),
     "renamed field": ("visits", "calls", "calls: int", "calls: Annotated[int, renamed_from('visits')]"),
 }
 """Each allowed change, as pairs of old and new text, in the order in which they must be applied."""
@@ -224,7 +248,7 @@ CLUSTERS = settings(deadline=None, suppress_health_check=list(HealthCheck))
 @pytest.mark.parametrize("fate", FATES)
 def test_an_upgrade_with_every_change(fate):
     number = FATES.index(fate)
-    anyio.run(upgrade_under_load, CHANGES, fate, ENGINES[number % 2], number % 2 == 0)
+    anyio.run(upgrade_under_load, CHANGES, fate, ENGINES[number % 3], number % 2 == 0)
 
 
 @pytest.mark.full
