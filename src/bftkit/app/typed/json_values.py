@@ -125,7 +125,7 @@ def call_from_json(procedure: Procedure, arguments: Any) -> bytes:
 
 
 def call_for_shape(name: str, shape: Shape, arguments: Mapping[str, Any]) -> bytes:
-    """Encode a call from JSON arguments using only its schema, so that no default factory or other application code runs.
+    """Encode a call from JSON arguments using only its schema, so that no application code runs.
 
     Raises:
         ValueError, TypeError: A name is unknown or missing, or a value cannot be converted losslessly.
