@@ -71,7 +71,9 @@ async def test_a_member_that_was_left_behind_stops_before_the_version_that_it_ca
                 lambda config: with_application_version(config, 2), ChangeConditions(allow_missing=True)
             )
         for _ in range(2):
-            with pytest.raises(ApplicationError, match="cannot run epoch 1: n3 runs version 1 of KeyValue, not 2"):
+            with pytest.raises(
+                ApplicationError, match="cannot run epoch 1: this node runs version 1 of KeyValue, not 2"
+            ):
                 await run_old_program(net, "n3")
         net.machines["n3"] = Newer
         node = await net.start("n3")

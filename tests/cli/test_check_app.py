@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from bftkit import Replicated, blocking, command, emit, genesis
+from bftkit import Replicated, blocking, command, emit, genesis, migration
 from bftkit.admin.backup.compare_program import compare_program
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.app.typed.machine import TypedMachine
@@ -101,3 +101,15 @@ def test_the_genesis_arguments_are_those_of_the_cluster(tmp_path):
     )
     with blocking.Node.open(net / "n0", Stock()):
         assert run(["check-app", name, "--cluster", str(net), "--count", "20"]) == 0
+
+
+class Recounted(Stock, name="Stock", version=2, previous=Stock):
+    @migration
+    def recount(self) -> None:
+        self.count = hash("tea")
+
+
+@pytest.mark.full
+def test_a_nondeterministic_migration_is_found(capsys):
+    assert run(["check-app", f"{__name__}:Recounted", "--genesis-argument", "first=1", "--count", "2"]) == CHECK_FAILED
+    assert "the @migration" in capsys.readouterr().out

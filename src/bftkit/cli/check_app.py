@@ -21,6 +21,7 @@ EFFECTS = {
     "result": "has different results",
     "event": "emits different events",
     "state": "leads to different states",
+    "migration": "the @migration, or a command of the previous version, leads to different states",
     "exception": "stops its node in some runs only",
     "overflow": "exceeds the recursion limit, which members reach at different depths",
     "raises": "stops its node: any client can submit it, and every member that executes it stops",
@@ -145,6 +146,8 @@ def _text(verdict: "ApplicationVerdict") -> str:
         lines.append(UNCHANGED)
     if found is None:
         return "\n".join([f"{name} is deterministic for {count} commands in all tested environments", *lines])
+    if found.effect == "migration":
+        return "\n".join([*lines, f"{name}: {EFFECTS[found.effect]}", f"  hint:    {_hint(found)}"])
     which = (
         f"command {found.number}"
         if found.batch == 1
@@ -161,6 +164,8 @@ def _text(verdict: "ApplicationVerdict") -> str:
 def _hint(found: "ApplicationFinding") -> str:
     from bftkit.testing.determinism.conditions import CAUSES
 
+    if found.effect == "migration":
+        return "do not use the clock, random numbers or the order of a set"
     if found.effect == "overflow":
         return "count the depth and raise `Rejected` well below the limit, or use a loop"
     if found.effect == "raises":

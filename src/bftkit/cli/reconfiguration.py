@@ -122,7 +122,7 @@ change_timeout_option: Decorator = click.option(
     default=30.0,
     show_default=True,
     type=SECONDS,
-    help="Cancel the reconfiguration if it is not live after this many seconds.",
+    help="Cancel the reconfiguration if it is not live after this many seconds. A lodged approval remains.",
 )
 
 _OPTIONS = (

@@ -1,8 +1,11 @@
 """Declaring versions, and the migration with which a version takes over."""
 
+import runpy
 from contextlib import suppress
 from datetime import timedelta
 from decimal import Context
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -194,3 +197,16 @@ def test_the_previous_class_builds_the_initial_state_with_the_same_constructor_a
 def test_an_invalid_declaration_is_refused(options, body, problem):
     with pytest.raises((TypeError, ConfigurationError), match=problem):
         TypedMachine(type("Wallet", (Francs,), body, **options)())
+
+
+def test_an_edit_of_the_migrations_file_changes_what_members_compare():
+    source = "class New(Francs, version=2):\n    @migration\n    def convert(self): self.money[0] = RATE\nRATE = "
+    with TemporaryDirectory() as directory:
+        programs = []
+        for name, rate in {"a": "1", "b": "1", "c": "2"}.items():
+            (file := Path(directory, f"{name}.py")).write_text(source + rate)
+            programs.append(
+                interface_of(runpy.run_path(str(file), {"Francs": Francs, "migration": migration})["New"]).program
+            )
+    assert programs[0].digest == programs[1].digest != programs[2].digest
+    assert programs[2].can_replay(programs[0].digest)

@@ -340,7 +340,7 @@ async def test_an_upgrade_needs_its_schema_on_every_member():
             change = await operator.plan(lambda config: with_application_version(config, 2), ChangeConditions())
             change = replace(change, schema=interface_of(LockedRooms).program.digest)
             problems = [node.runtime.replica.settings.upgrade_problem(change) for node in net.nodes.values()]
-    assert problems == [None, "n1 does not run version 2 of rooms: its program has a different schema"]
+    assert problems == [None, "n1 does not run version 2 of rooms: its schema or migration file differs"]
 
 
 class CountedRooms(Replicated, name="rooms"):

@@ -61,8 +61,15 @@ MUTANTS = (
         "upgrade: any class takes over",
         "A node executes an upgrade only with the program that the members have checked.",
         "bftkit.app.typed.machine:TypedMachine.upgrade",
-        rewriting("program.digest != digest", "False"),
+        rewriting("not program.can_replay(digest)", "False"),
         fails(test_migration.test_a_program_without_the_migration_cannot_replay_the_upgrade_but_can_follow_it),
+    ),
+    Mutant(
+        "upgrade: migrations are not compared",
+        "Members with different migrations do not become ready for the same upgrade.",
+        "bftkit.app.typed.migration:source_of",
+        answering(""),
+        fails(test_migration.test_an_edit_of_the_migrations_file_changes_what_members_compare),
     ),
     Mutant(
         "upgrade: a migration catches its bound",

@@ -4,6 +4,7 @@ import sys
 from contextlib import aclosing, suppress
 from itertools import count
 from pathlib import Path
+from random import random
 from tempfile import TemporaryDirectory
 from types import ModuleType
 
@@ -372,3 +373,27 @@ async def test_forgetting_the_previous_class_loses_nothing(tmp_path, caplog, mem
             assert (node.runtime.failure, node.runtime.apply_loop.executor.applied) == (None, 0)
         await restart(disks, "n0", Converting)
         await disks.check("n0")
+
+
+class Erratic(Bank, version=2, previous=Bank):
+    @migration
+    def convert(self) -> None:
+        self.accounts[0].note = str(random())
+
+
+@pytest.mark.anyio
+async def test_members_that_have_signed_different_handoffs_still_report_it_after_a_restart(tmp_path):
+    disks = OnDisk(tmp_path, 2, "raft")
+    async with disks.cluster as cluster:
+        await disks.open(1)
+        for name in ("n0", "n1"):
+            node = await restart(disks, name, Erratic)
+        await disks.deposit()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(upgrade, node, 2)
+            await until(lambda: all(each.runtime.replica.checkpoints.divergence for each in cluster.nodes))
+            tasks.cancel_scope.cancel()
+        await cluster.stop("n1")
+        disks.settings = {"accept_other_results": True}
+        replica = (await restart(disks, "n0", Erratic)).runtime.replica
+        await until(lambda: replica.checkpoints.divergence)

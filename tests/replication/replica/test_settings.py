@@ -28,7 +28,7 @@ def test_shares_with_which_one_silent_member_stops_the_others_are_refused(succes
     [
         (InstalledApplication("Bank", 3), None),
         (InstalledApplication("Bank", 2), None),
-        (InstalledApplication("Bank", 1), "n0 runs version 1 of Bank, not 2"),
+        (InstalledApplication("Bank", 1), "this node runs version 1 of Bank, not 2"),
         (InstalledApplication("Store", 2), "this cluster runs Bank, not Store: start n0 with the cluster's"),
     ],
 )

@@ -27,7 +27,7 @@ from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_me
 from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key, shown_key
-from bftkit.app.typed.migration import migration_of, run_migration
+from bftkit.app.typed.migration import migration_of, run_migration, source_of
 from bftkit.app.typed.outside_state import require_declared_context, require_stateless
 from bftkit.app.typed.procedures import Procedure, procedures_of, sampler_of, validate_check
 from bftkit.app.typed.replay import KEYED_CALL, ClaimOutcome, ClaimState, ReplayRecords, keyed_call_in
@@ -98,7 +98,12 @@ class Interface:
         }
         self.migration: Callable[..., None] | None = migration_of(self.parts)
         self.program: Program = Program(
-            self.parts, self.fields, procedures, self.events, self._hook_names(), has_migration=bool(self.migration)
+            self.parts,
+            self.fields,
+            procedures,
+            self.events,
+            self._hook_names(),
+            migration_source=source_of(self.migration) if self.migration else None,
         )
         self.commands: Calls = self.program.commands
         self.queries: Calls = self.program.queries
@@ -345,7 +350,7 @@ class TypedMachine:
     def upgrade(self, version: int, digest: bytes, run: Callable[[Hook], bool]) -> None:
         """Switch to the next version (see `ReplicatedSchema`)."""
         program = self.schema.programs.get(version)
-        if program is None or program.digest != digest:
+        if program is None or not program.can_replay(digest):
             problem = "lacks that version" if program is None else "has another schema or migration in that version"
             raise self.rows.fail(
                 ConfigurationError(

@@ -1,6 +1,8 @@
 """The method that a new version of a typed class runs once, when it takes over (decision 0138)."""
 
+import inspect
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from bftkit.app.typed.hooks import MIGRATION, marked_hooks
@@ -55,6 +57,13 @@ def migration_of(parts: Sequence[Part]) -> Callable[..., None] | None:
     if own and owner.__bftkit_version__ == 1:
         raise ConfigurationError(f"{owner.__name__} has a @migration, so it must declare `version` and `previous`")
     return own[0] if own else None
+
+
+def source_of(method: Callable[..., None]) -> str:
+    """Return the text of the file that defines a migration, or an empty string if it has no source file."""
+    with suppress(OSError, TypeError):
+        return "".join(inspect.findsource(inspect.unwrap(method))[0])
+    return ""
 
 
 class MigrationTooLarge(RuntimeError):

@@ -28,7 +28,7 @@ def upgrade(version: int) -> EpochChange:
     """Activate VERSION of the application once every member supports it.
 
     First restart each node with a class that declares VERSION and its `previous` class. All members switch to the new
-    class at the same height. Use --dry-run to see which members still run different code.
+    class at the same height. Use --dry-run to try the migration, and to see which members lack the new schema.
     """
     from bftkit.client.reconfigure import with_application_version
 

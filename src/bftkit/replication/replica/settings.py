@@ -216,7 +216,7 @@ class ReplicaSettings:
                 f"application. {declare_name(config.application)}"
             )
         if installed.version < config.application_version:
-            return f"{self.name} runs version {installed.version} of {installed.name}, not {config.application_version}"
+            return f"this node runs version {installed.version} of {installed.name}, not {config.application_version}"
         return None
 
     def upgrade_problem(self, change: Change) -> str | None:
@@ -231,7 +231,9 @@ class ReplicaSettings:
         if problem := self.missing_program(current):
             return f"{self.name}: {problem}"
         if change.schema != (installed.schemas[wanted - installed.version - 1] if installed.schemas else b""):
-            return f"{self.name} does not run version {wanted} of {installed.name}: its program has a different schema"
+            return (
+                f"{self.name} does not run version {wanted} of {installed.name}: its schema or migration file differs"
+            )
         return None
 
     def missing_program(self, version: int | None = None) -> str:

@@ -50,6 +50,7 @@ class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
     """The kind of difference: "result", "event", "state" or "exception".
 
     The value is "raises" if the command halts every node instead, and "overflow" if it raises RecursionError.
+    It is "migration" if an upgrade from the previous version gives different states; there is no command then.
     """
     number: int
     """The command's position in the sequence, counting from 1."""
@@ -196,6 +197,10 @@ def _find(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace) 
             cause = _cause(laboratory, batches, usual)
             return _show(laboratory, batches[: place + 1], variant, cause) or _describe(
                 batches, usual, other, place, cause
+            )
+        if other.migrated != usual.migrated:
+            return ApplicationFinding(
+                effect="migration", number=0, command=b"", batch=0, detail="different state roots"
             )
     if not usual.steps[-1].error:
         return _first_overflow(batches, usual)

@@ -29,7 +29,7 @@ from bftkit.app.execution.user_code import CommandRunner
 from bftkit.app.typed.machine import TypedMachine, state_machine_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import EpochConfig, Limits
-from bftkit.core.genesis_arguments import EncodedArguments
+from bftkit.core.genesis_arguments import EncodedArguments, decode_arguments, encode_arguments
 from bftkit.protocol.reconfig.governance import RequestedChange
 from bftkit.testing.determinism.group import first_config, next_view
 
@@ -94,6 +94,8 @@ class Trace(msgspec.Struct):
     """The group's configuration at the end of the run."""
     digests: dict[bytes, bytes] | None = None
     """Digests of the parts of the state at the end, if the state machine has `digests`."""
+    migrated: bytes = b""
+    """The state root after a rehearsal of the migration, if the run began with the genesis and the class has one."""
     large_fields: dict[str, int] = {}
     """Plain fields of a typed class that have become large, with their sizes in bytes."""
 
@@ -107,6 +109,7 @@ def execute_run(run: ApplicationRun) -> Trace:
             machine.restore(run.state)
         else:
             run_genesis(machine, run.arguments, supported_version(machine), Limits(), config)
+            trace.migrated = _rehearse_migration(run, machine)
         trace.start = BatchResult(root=_digest(machine, run.height))
         callers = iter(run.callers)
         for place, commands in enumerate(run.batches):
@@ -134,6 +137,22 @@ def execute_run(run: ApplicationRun) -> Trace:
         else:
             trace.steps.append(failure)
     return trace
+
+
+def _rehearse_migration(run: ApplicationRun, newest: StateMachine) -> bytes:
+    """Run random commands on the previous version, upgrade it, and return the state root."""
+    if not isinstance(newest, TypedMachine) or not newest.interface.migration or len(newest.interface.versions) == 1:
+        return b""
+    machine, (previous, current) = TypedMachine(type(newest.application)()), newest.interface.versions[-2:]
+    known = {name for _, method in previous.genesis for name in method.parameters}
+    arguments = {name: value for name, value in decode_arguments(run.arguments).items() if name in known}
+    run_genesis(machine, encode_arguments(arguments), previous.version, Limits(), run.config)
+    source, runner = random.Random(0), CommandRunner(machine, config=lambda: run.config)
+    commands = [previous.make_command(source) for _ in run.callers]
+    batch = _block(1, commands, iter(run.callers), previous.version, next_view(run.config, (), 1))
+    runner.run(batch)
+    runner.upgrade(BlockHeader.of(batch), current.version, current.program.digest, batch.limits)
+    return machine.state_root()
 
 
 def _digest(machine: StateMachine, height: int) -> bytes:

@@ -158,6 +158,8 @@ class NextEpoch:
         vote = TransitionVote(genesis.digest())
         if not self._host.guard.contradicts(vote.statement()):
             self._host.broadcast_signed(vote)
+        else:  # an earlier run ended the epoch in another state
+            report_divergence(self._context, self._checkpoints, genesis.start.height)
 
     def on_transition_vote(self, sender: ReplicaIndex, message: TransitionVote) -> None:
         """Count a vote for the next epoch's genesis, and enter that epoch if there are now enough votes."""
