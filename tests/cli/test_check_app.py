@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from decimal import Decimal
 
 import pytest
 
@@ -113,3 +114,23 @@ class Recounted(Stock, name="Stock", version=2, previous=Stock):
 def test_a_nondeterministic_migration_is_found(capsys):
     assert run(["check-app", f"{__name__}:Recounted", "--genesis-argument", "first=1", "--count", "2"]) == CHECK_FAILED
     assert "the @migration" in capsys.readouterr().out
+
+
+class Treasury(Stock):
+    supply: Decimal = Decimal(0)
+
+    @genesis
+    def mint(self, supply: Decimal) -> None:
+        self.supply = supply
+
+
+@pytest.mark.full
+@pytest.mark.network
+def test_a_decimal_genesis_argument_keeps_its_digits(tmp_path):
+    net, digits = tmp_path / "net", "1000000.123456789012345678"
+    options = f"--replicas 1 --engine raft --base-port 0 --application {__name__}:Treasury --genesis-argument first=1"
+    assert run(["testnet", "new", str(net), *options.split(), "--genesis-argument", f"supply={digits}"]) == FINE
+    for file in net.rglob("genesis.toml"):
+        file.write_text(file.read_text().replace(f'"{digits}"', digits))  # as if written by hand
+    with blocking.Node.open(net / "n0", treasury := Treasury()):
+        assert treasury.supply == Decimal(digits)

@@ -77,10 +77,12 @@ def _genesis_arguments(context: click.Context, parameter: click.Parameter, texts
     """
     import tomllib
 
+    from bftkit.core.genesis_arguments import exact_float
+
     arguments: dict[str, Any] = {}
     for name, value in named_values(context, parameter, texts):
         try:
-            arguments[name] = tomllib.loads(f"value = {value}")["value"]
+            arguments[name] = tomllib.loads(f"value = {value}", parse_float=exact_float)["value"]
         except tomllib.TOMLDecodeError:
             arguments[name] = value
     return arguments
@@ -92,7 +94,8 @@ genesis_argument_option: Callable[[Any], Any] = click.option(
     multiple=True,
     metavar="NAME=VALUE",
     callback=_genesis_arguments,
-    help="An argument for the application's @genesis method. VALUE is TOML or a plain string. May be repeated.",
+    help="An argument for the application's @genesis method. VALUE is TOML or a plain string; put hexadecimal "
+    "bytes in double quotes. May be repeated.",
 )
 
 

@@ -28,6 +28,7 @@ from bftkit.client.opening import SessionHolder
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.authority import Grant
 from bftkit.core.epoch import Genesis, Limits
+from bftkit.core.genesis_arguments import exact_float
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, Rejected
@@ -209,7 +210,7 @@ def read_client_file(path: Path) -> ClientFile:
         ConfigurationError: The file is missing or malformed.
     """
     try:
-        content = tomllib.loads(path.read_text(encoding="utf-8"))
+        content = tomllib.loads(path.read_text(encoding="utf-8"), parse_float=exact_float)
         if problem := toml_format_problem(content):
             raise ConfigurationError(f"{path}: {problem}")
         content.pop(FORMAT_KEY, None)

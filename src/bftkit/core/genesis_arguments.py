@@ -1,6 +1,8 @@
 """Encode and decode the arguments for the application's `genesis` method."""
 
 from collections.abc import Mapping
+from contextlib import suppress
+from decimal import Decimal, InvalidOperation
 from typing import Any
 
 import msgspec
@@ -13,6 +15,14 @@ MAX_ARGUMENTS_BYTES = 65_536
 
 EncodedArguments = bytes | msgspec.UnsetType
 """The type of `Genesis.arguments`."""
+
+
+def exact_float(text: str) -> float | str:
+    """Parse a TOML float, but keep its text if a float would lose digits that a `Decimal` argument needs."""
+    with suppress(InvalidOperation):  # the exponent is too large even for a Decimal
+        if (exact := Decimal(text)).is_nan() or exact == Decimal(repr(float(text))):
+            return float(text)
+    return text
 
 
 def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:

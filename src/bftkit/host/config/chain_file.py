@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from bftkit.core.bounds import Name, Text
 from bftkit.core.epoch import Genesis
+from bftkit.core.genesis_arguments import exact_float
 from bftkit.core.membership import sorted_by_name
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.file_format import has_kind, read_json_file, toml_format_problem
@@ -218,7 +219,7 @@ def first_genesis_problem(genesis: Genesis, path: Path | None) -> str | None:
         return problem
     try:
         # `load_genesis` would require the cluster's engine to be installed here.
-        content = tomllib.loads(path.read_text(encoding="utf-8"))
+        content = tomllib.loads(path.read_text(encoding="utf-8"), parse_float=exact_float)
         if unreadable := toml_format_problem(content):
             raise ConfigurationError(f"{path}: {unreadable}")
         file = msgspec.convert(content, GenesisConfig)

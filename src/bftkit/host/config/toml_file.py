@@ -8,6 +8,7 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
+from bftkit.core.genesis_arguments import exact_float
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.environment import apply_environment, misspelled_variables
 from bftkit.host.config.errors import Problem, Severity, did_you_mean
@@ -40,7 +41,7 @@ class ConfigFile:
             problems.append(Problem(file=str(path), message=f"the file cannot be read: {reason}"))
             return
         try:
-            self.content = tomllib.loads(text)
+            self.content = tomllib.loads(text, parse_float=exact_float)
         except (tomllib.TOMLDecodeError, RecursionError) as error:
             self._note_syntax(text, str(error))
             return
