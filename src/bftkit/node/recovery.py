@@ -103,6 +103,7 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
         raise ConfigurationError(
             f"incompatible program: the stored state has version {executor.application_version} of "
             f"{application_name(application)}, and no other member has a snapshot; declare its class as `previous`"
+            + ("" if executor.height else ", or set `first_application_version` if the cluster is new")
         )
     state.resume(replica.commits, replica.checkpoints.stable.checkpoint, has_peers=bool(replica.settings.others))
     replica.alarm.recovered(executor.time_ms, executor.next_due_ms)

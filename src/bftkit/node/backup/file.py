@@ -189,6 +189,8 @@ class BackupFile:
         """Return the manifest and the file offset at which the state begins."""
         with self.path.open("rb") as file:
             size, preamble = os.fstat(file.fileno()).st_size, file.read(PREAMBLE_BYTES)
+            if not file.seekable():
+                raise self._unusable("a backup cannot be read from a pipe; write it to a file first")
             if not check_preamble(preamble, MAGIC, VERSION, str(self.path)):
                 raise self._unusable("unknown or damaged header; expected a file written by `bftkit snapshot save`")
             length = int.from_bytes(file.read(_LENGTH_BYTES), "big")
