@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from bftkit.admin.operator import Operator
+from bftkit.admin.operator import Operator, next_engine
 from bftkit.client.reconfigure import ApprovalsMissing, ChangePending, SwapRequest
 from bftkit.client.status.approvals import approvals_in
 from bftkit.errors import Rejected
@@ -59,3 +59,13 @@ async def test_operators_proceed_without_a_member_that_is_never_ready(tmp_path):
         with pytest.raises(ApprovalsMissing, match="with --allow-missing"):
             await first.swap(replace(HOTSTUFF, allow_missing=True))
         assert (await second.swap(replace(HOTSTUFF, allow_missing=True))).engine == "hotstuff"
+
+
+async def test_a_signed_request_proceeds_while_an_approved_change_is_stuck(tmp_path):
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        await net.stop("n3")
+        changes = net.nodes["n0"].runtime.changes
+        await changes.lodge(await changes.plan(HOTSTUFF), operator._signing_keys())
+        await net.until_changing()
+        request = await operator.draft(next_engine(HOTSTUFF), replace(HOTSTUFF, allow_missing=True))
+        assert (await operator.carry_out(request.command())).epoch == 1

@@ -42,12 +42,12 @@ def is_in_progress(config: EpochConfig, reports: Collection[EpochHistory]) -> bo
 
 
 def require_idle(config: EpochConfig, change: Change, histories: Collection[EpochHistory]) -> None:
-    """Raise Rejected if operators have another change pending.
+    """Raise Rejected if another signed request of the operators is pending.
 
     In that case the signed request must not be sent, because a Byzantine member could keep the request and submit
     it when the operator no longer expects it.
     """
-    if pending_change(config, [each for each in histories if not each.is_from_application]) not in (
+    if pending_change(config, [each for each in histories if not each.is_displaceable]) not in (
         b"",
         change.digest(),
     ):

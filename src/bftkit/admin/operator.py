@@ -588,15 +588,13 @@ class Operator:
             timeout: Seconds to wait.
 
         Raises:
-            Rejected: A change is still in progress after the timeout, unless the application requested it.
+            Rejected: A change is still in progress after the timeout, unless a signed request would displace it.
         """
         with anyio.move_on_after(timeout):
             while await self.is_changing():
                 await anyio.sleep(POLL_S)
             return
-        if is_in_progress(
-            self._config, [each for each in (await self.refresh()).values() if not each.is_from_application]
-        ):
+        if is_in_progress(self._config, [each for each in (await self.refresh()).values() if not each.is_displaceable]):
             raise Rejected(
                 "another change is in progress; `bftkit engine cancel` can cancel it until its epoch is sealed"
             )
@@ -711,7 +709,8 @@ class Operator:
             other_first = not is_cancelled and pending_change(self._config, reports) not in (b"", change.digest())
             if histories and is_over and (is_cancelled or not is_in_progress(self._config, reports)):
                 return None
-            unready = sum(is_at(each, ChangeStep.NOT_READY) for each in reports if not each.is_from_application)
+            relevant = [each for each in reports if each in own or not each.is_displaceable]
+            unready = sum(is_at(each, ChangeStep.NOT_READY) for each in relevant)
             is_unready = unready > (change.config.quorum.faults if change.allow_missing else 0) and not is_cancelled
             unready_since = min(unready_since, now) if is_unready else math.inf
             ends_at = confirmed_value(self._config, [history.ends_at for history in own]) if not is_cancelled else 0
@@ -719,7 +718,7 @@ class Operator:
                 confirmed_value(self._config, [is_at(each, ChangeStep.WAITS_FOR_TIME) for each in own])
                 and not is_cancelled
             )
-            is_later = any(is_at(history, ChangeStep.WAITS_FOR_TIME, ChangeStep.END_ORDERED) for history in reports)
+            is_later = any(is_at(history, ChangeStep.WAITS_FOR_TIME, ChangeStep.END_ORDERED) for history in relevant)
             if (change.at and ends_at) or is_waiting or (other_first and is_later):
                 deadline = min(deadline, now + SCHEDULED_S)
             if now > deadline or now - unready_since > UNREADY_S:

@@ -383,8 +383,8 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """
     nonce: OptionalDigest = b""
     """The nonce of the request, if the node confirms that it is a member of `epoch`."""
-    is_from_application: bool = False
-    """Whether the application requested the pending reconfiguration, so that operators can displace it."""
+    is_displaceable: bool = False
+    """Whether a request that enough operators have signed would displace the pending reconfiguration."""
     approvals: Approvals = ()
     """The operators' approvals in this epoch."""
 

@@ -31,8 +31,22 @@ MUTANTS = (
         "approvals: withdrawal ignored",
         "A change takes effect although too few operators still want it.",
         f"{COMMANDS}:ChangeStateMachine._approve",
-        rewriting("pending if is_approved else None", "pending"),
+        rewriting("pending if pending.request in approved else None", "pending"),
         fails(tests.test_a_change_is_pending_exactly_while_enough_operators_approve_it),
+    ),
+    Mutant(
+        "approvals: close a signed request",
+        "One operator completes a threshold just in time to rule out its own removal.",
+        f"{COMMANDS}:ChangeStateMachine._apply",
+        rewriting("is_displaceable", "is_from_application"),
+        fails(tests.test_a_signed_request_suspends_an_approved_change),
+    ),
+    Mutant(
+        "approvals: a waiting change is not recounted",
+        "A change opens although its approvals were withdrawn while it waited.",
+        f"{COMMANDS}:ChangeStateMachine._approve",
+        rewriting(">= command.threshold", ">= command.threshold or each in self.state.approved"),
+        fails(tests.test_a_waiting_change_opens_only_if_it_is_still_wanted),
     ),
     Mutant(
         "approvals: threshold unchecked",

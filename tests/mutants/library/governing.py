@@ -210,7 +210,7 @@ MUTANTS = (
             (
                 "the application blocks operators",
                 "A stuck change keeps operators out.",
-                "not pending.request.is_from_application",
+                "not pending.request.is_displaceable",
                 "True",
             ),
             (

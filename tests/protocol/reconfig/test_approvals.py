@@ -8,6 +8,8 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import EpochConfig, Genesis, Operators
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
+from bftkit.node.audit.entry import AuditAction
+from bftkit.node.audit.events import log_events
 from bftkit.protocol.reconfig import commands
 from bftkit.protocol.reconfig.approvals import MAX_APPROVALS, Approval
 from bftkit.protocol.reconfig.change import Change
@@ -79,9 +81,34 @@ def test_approvals_neither_displace_a_proposal_nor_revive_a_cancelled_change():
     log.take(1, prepare(GENESIS, UPGRADE, KEYS))
     assert lodge(log, SWAP, A, B, C) == UPGRADE
     log.take(1, cancel(GENESIS, UPGRADE.digest(), KEYS))
-    assert lodge(log, SWAP, A) == SWAP
+    assert lodge(log, None) == SWAP
     log.take(1, cancel(GENESIS, SWAP.digest(), KEYS))
     assert lodge(log, SWAP, D) is None
+
+
+def test_a_signed_request_suspends_an_approved_change():
+    log, request = ChangeStateMachine(), replace(UPGRADE, expires=5)
+    assert lodge(log, SWAP, A, B, D) == SWAP
+    log.take(1, prepare(GENESIS, request, [A, B, C]))
+    for hostile in (None, SWAP):
+        assert lodge(log, hostile, D) == request
+    before = log.state
+    log.take(5, None)
+    assert log.open is not None
+    assert (log.open.change, log.open.prepared_at) == (SWAP, 5)
+    events = log_events(CONFIG, commands.Followed(5, None, before, log.state))
+    assert [each.action for each in events] == [AuditAction.CHANGE_EXPIRED, AuditAction.CHANGE_ORDERED]
+
+
+def test_a_waiting_change_opens_only_if_it_is_still_wanted():
+    for is_cancelled in (False, True):
+        log = ChangeStateMachine()
+        log.take(1, prepare(GENESIS, UPGRADE, KEYS))
+        lodge(log, SWAP, A, B, C)
+        withdrawal = approve(GENESIS, None, A, log.state.approvals)
+        log.take(2, cancel(GENESIS, SWAP.digest(), KEYS) if is_cancelled else withdrawal)
+        log.take(3, cancel(GENESIS, UPGRADE.digest(), KEYS))
+        assert log.open is None
 
 
 def test_no_field_of_an_approval_can_be_altered():

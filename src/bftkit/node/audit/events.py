@@ -56,6 +56,20 @@ def epoch_begun(before: EpochConfig, link: EpochTransition) -> Event:
     return Event(AuditAction.EPOCH_BEGUN, subject, operators_of(before, link.request.authorization), details=details)
 
 
+def log_events(config: EpochConfig, followed: Followed) -> list[Event]:
+    """Return the audit events for one height: that of `log_followed`, and the opening of an approved change."""
+    after, steps = followed.after, [followed]
+    if after.open is not None and after.open.request.is_from_approvals and after.open.prepared_at == followed.height:
+        before, opening = followed.before, ProposeChange(after.epoch, after.open.request)
+        between = msgspec.structs.replace(after, open=None)
+        displaces = before.open is not None and before.open.request.is_from_application
+        steps = [
+            followed._replace(after=between),
+            Followed(followed.height, opening, before if displaces else between, after),
+        ]
+    return [event for step in steps if (event := log_followed(config, step)) is not None]
+
+
 def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
     """Return the event for a reconfiguration command in the log, or None if the command had no effect.
 
@@ -81,8 +95,6 @@ def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
                 None if _is_known(before, request.change.digest()) else event._replace(outcome="refused", reason=reason)
             )
         case ApproveChange():
-            if after.open is not None and after.open.prepared_at == height:
-                return log_followed(config, followed._replace(command=ProposeChange(command.epoch, after.open.request)))
             if after.approvals == before.approvals:
                 return log_followed(config, followed._replace(command=None))
             return request_event(AuditAction.APPROVAL_LODGED, config, command)

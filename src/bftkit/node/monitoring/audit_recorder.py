@@ -26,7 +26,7 @@ from bftkit.node.audit.entry import Actor, Anchor, AuditAction, AuditEntry, Even
 from bftkit.node.audit.events import (
     batch_invalid,
     epoch_begun,
-    log_followed,
+    log_events,
     member_accused,
     request_event,
     start_anchor,
@@ -138,10 +138,11 @@ class AuditRecorder:
     def executed(self, result: ApplyResult) -> None:
         """Record the reconfiguration commands and invalid batches in an execution result."""
         for followed in result.followed:
-            event = log_followed(self._config_of(followed.before.epoch), followed)
-            if event is not None and followed.height > self._recorded:
+            if followed.height <= self._recorded:
+                continue
+            for each in log_events(self._config_of(followed.before.epoch), followed):
                 self._executed = followed.height
-                event = event._replace(details={"height": followed.height, **event.details})
+                event = each._replace(details={"height": followed.height, **each.details})
                 # A Byzantine member may propose refused commands indefinitely, so they are throttled.
                 (self._record_once if event.outcome == "refused" else self._record)(event)
         for height, body in result.invalid:

@@ -34,7 +34,7 @@ def epoch_history(changes: Changes, height: int, after: int, nonce: bytes = b"")
         links=links_after(replica.transitions, after),
         pauses_ms=changes.pauses(after),
         nonce=nonce if replica.confirmations.may_confirm else b"",
-        is_from_application=pending is not None and pending.request.is_from_application,
+        is_displaceable=pending is not None and pending.request.is_displaceable,
         approvals=() if nonce else replica.changes.state.approvals,  # a lease renewal does not need them
     )
 

@@ -253,7 +253,7 @@ class Changes:
             raise ChangePending("timed out waiting for the approved change; it may still take effect")
         pending = replica.changes.open
         # If another operator has requested the same change, wait for that one.
-        if pending is not None and pending.change != change and self.blocking_phase():
+        if pending is not None and pending.change != change and not pending.request.is_displaceable:
             raise Rejected(f"a change to {pending.change.config.engine} is in progress: wait for it or cancel it")
         self.order(prepare(genesis, change, keys))
         return await self._outcome(change, keys, timeout)
@@ -292,9 +292,7 @@ class Changes:
         genesis, log = self.replica.settings.genesis, self.replica.changes
         for key in keys:
             command = approve(genesis, change, key, log.state.approvals)
-            signers = signatures_for(log.state.approvals, command.approval().change)
-            # A repetition only helps to open a change that reached the threshold while another one was pending.
-            if command.operator in signers and (log.open is not None or len(signers) < command.threshold):
+            if change is not None and command.operator in signatures_for(log.state.approvals, change.digest()):
                 continue
             while log.state.epoch == command.epoch and not log.is_redundant(0, command):
                 if self._has_stopped:
@@ -401,7 +399,7 @@ class Changes:
         return tolerance_of(configs, sightings, self._parts.clock.now_ms())
 
     def blocking_phase(self) -> ChangePhase | None:
-        """Return the phase of the pending reconfiguration, unless an operator's request would displace it."""
+        """Return the phase of the pending reconfiguration, unless the application has requested it."""
         pending = self.replica.changes.open
         return None if pending is not None and pending.request.is_from_application else self.phase()
 

@@ -124,6 +124,11 @@ class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
         """Whether the log collected the operators' signatures."""
         return self.authorization.statement.kind == APPROVAL_KIND
 
+    @property
+    def is_displaceable(self) -> bool:
+        """Whether a request that enough operators have signed takes precedence over this one."""
+        return self.is_from_application or self.is_from_approvals
+
 
 def config_after(config: EpochConfig, spec: EngineSpec, options: Any) -> EpochConfig:
     """Return a copy of `config` for the next epoch, with the given engine and options."""

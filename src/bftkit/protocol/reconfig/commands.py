@@ -16,7 +16,7 @@ from bftkit.core.bounds import Digest, Number, PublicKey, Signature
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.checkpoint import ROOT_KIND
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
-from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex, canonical
+from bftkit.core.ids import LARGEST_NUMBER, MAX_MEMBERS, ReplicaIndex, canonical
 from bftkit.core.membership import Names
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import Statement, statement_bytes
@@ -334,6 +334,8 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """
     approvals: Approvals = ()
     """The latest approval of each operator that has lodged one in this epoch."""
+    approved: Annotated[tuple[ChangeRequest, ...], Meta(max_length=MAX_MEMBERS)] = ()
+    """The changes that enough operators approve, oldest first. No operator counts towards two of them."""
 
     def is_closed(self, change: bytes) -> bool:
         """Return whether the change with this digest can no longer be proposed."""
@@ -381,8 +383,8 @@ class ChangeStateMachine:
     told that it was rejected, so no member may be able to replay it later. As an exception, the operators' change
     displaces the application's, because clients could otherwise block the operators with changes that never complete.
 
-    An `ApproveChange` that completes the threshold opens its change in the same way. Such a change is pending only for
-    as long as enough operators approve it.
+    A change is also pending while enough operators approve it and no other change of the operators is pending. Their
+    `ProposeChange` suspends it, because the last approver could otherwise open it just in time to close their request.
 
     The first `CommitChange` for the pending change ends the epoch, at the height in `Change.at` or at the command's own
     height, whichever is later. No replica acts on the change before that height, so it can be cancelled until then.
@@ -415,15 +417,16 @@ class ChangeStateMachine:
         if command is not None and command.epoch == self.state.epoch:
             self._apply(height, command)
         change = self.state.open
-        if change is None:
-            return False
-        if change.ends_at == height:
+        if change is not None and change.ends_at == height:
             # `over` starts empty: all its requests were for the epoch that starts now, so none can be valid again.
             self.state = ChangeState.at_start(change.change.config)
             return True
         # Once the end is ordered, the change cannot expire, even if the epoch ends at a later height.
-        if not change.ends_at and height >= change.change.expires:
+        if change is not None and not change.ends_at and height >= change.change.expires:
             self._close(height)
+        for request in self.state.approved:
+            if self.open is None or self.open.request.is_from_application:
+                self._apply(height, ProposeChange(self.state.epoch, request))
         return False
 
     def _apply(self, height: int, command: AnyControl) -> None:
@@ -433,10 +436,11 @@ class ChangeStateMachine:
                 change, pending = request.change, state.open
                 if pending is not None and pending.change == change:
                     return  # two members may order the same request
-                if pending is not None and (request.is_from_application or not pending.request.is_from_application):
+                if pending is not None and (request.is_from_application or not pending.request.is_displaceable):
                     self._rule_out(height, change.digest(), change.expires)
                 elif not self.is_closed(change.digest()) and height < change.expires:
-                    self._close(height)
+                    if pending is not None and not pending.request.is_from_approvals:
+                        self._close(height)
                     self.state = msgspec.structs.replace(self.state, open=OpenChange(request, height))
             case ApproveChange():
                 self._approve(height, command)
@@ -462,16 +466,18 @@ class ChangeStateMachine:
             return
         pending, change = self.state.open, command.change
         approvals = (*(each for each in self.state.approvals if each.operator != command.operator), command.approval())
+        requests = {each.change.digest(): each for each in self.state.approved}
+        if change is not None and change.digest() not in requests:
+            signatures = signatures_for(approvals, change.digest())
+            certificate = QuorumCertificate.of(approval_statement(change.digest()), signatures, command.operators)
+            requests[change.digest()] = ChangeRequest(change, certificate)
+        approved = tuple(
+            each for digest, each in requests.items() if len(signatures_for(approvals, digest)) >= command.threshold
+        )
         if pending is not None and pending.request.is_from_approvals:
             # The change is not ruled out, because one operator could then block it by approving and withdrawing.
-            is_approved = len(signatures_for(approvals, pending.change.digest())) >= command.threshold
-            pending = pending if is_approved else None
-        self.state = msgspec.structs.replace(self.state, open=pending, approvals=approvals)
-        if change is None or (pending is not None and not pending.request.is_from_application):
-            return
-        if len(signatures := signatures_for(approvals, change.digest())) >= command.threshold:
-            certificate = QuorumCertificate.of(approval_statement(change.digest()), signatures, command.operators)
-            self._apply(height, ProposeChange(command.epoch, ChangeRequest(change, certificate)))
+            pending = pending if pending.request in approved else None
+        self.state = msgspec.structs.replace(self.state, open=pending, approvals=approvals, approved=approved)
 
     def _close(self, height: int) -> None:
         change = self.state.open
