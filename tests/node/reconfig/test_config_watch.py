@@ -165,7 +165,7 @@ async def test_a_setup_approves_the_engine_with_which_it_restarts(tmp_path, monk
         node = await restart("hotstuff hotstuff hotstuff pbft")
         assert (await node.status()).engine == "hotstuff"
         assert await node.call(Counter.add, 1) == 2
-        with pytest.raises(ApprovalsMissing, match="engine raft: approved by a;"):
+        with pytest.raises(ApprovalsMissing, match="engine raft with --allow-downgrade: approved by a;"):
             await swap_engine(node, SwapRequest(engine="raft", allow_downgrade=True))
     late = replace(setups[0], data=tmp_path / "late", engine="hotstuff", first_engine=("pbft", {}))
     assert late.components().first_genesis == setups[0].components().first_genesis

@@ -4,8 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.client.reconfigure import approve, cancel, prepare
+from bftkit.client.status.approvals import approved_changes
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import EpochConfig, Genesis, Operators
+from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
 from bftkit.node.audit.entry import AuditAction
@@ -133,3 +135,26 @@ def test_no_field_of_an_approval_can_be_altered():
 )
 def test_an_operator_has_a_bounded_number_of_commands_and_can_withdraw_the_last(extra, change, expected):
     assert is_valid(approve(GENESIS, change, A, (Approval(0, MAX_APPROVALS + extra),))) == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "conditions", "expected"),
+    [
+        ({"members": MEMBERS[::-1]}, {}, "hotstuff"),
+        ({"operators": replace(OPERATORS, threshold=1)}, {}, "hotstuff and a change of operators or their threshold"),
+        (
+            {"members": MEMBERS[1:], "learners": MEMBERS[:1]},
+            {},
+            "hotstuff and a change of members and a change of learners",
+        ),
+        ({"limits": replace(CONFIG.limits, max_batch_bytes=1 << 22)}, {}, "hotstuff and a change of limits"),
+        ({}, {"at": 7, "not_before_ms": 9_000}, "hotstuff at height 7 not before Unix time 9"),
+        ({"engine": "x: approved by a\n\x1b"}, {}, "x??approved?by?a??"),
+        ({"engine": "pbft", "options": canonical({"a: b": "c\nd"})}, {}, "options a??b=c?d"),
+        ({"engine": "pbft", "options": canonical({"a": "b" * 600})}, {}, "options"),
+    ],
+)
+def test_an_operator_cannot_disguise_its_approval_in_the_status(fields, conditions, expected):
+    change = replace(SWAP, config=replace(SWAP.config, **fields), **conditions)
+    (shown,) = approved_changes(CONFIG, (approve(GENESIS, change, D, ()).approval(),))
+    assert shown.what == f"engine {expected}"

@@ -1,5 +1,6 @@
 """Report which operators have approved which reconfiguration, and which operators are missing."""
 
+import re
 from collections.abc import Sequence
 
 import msgspec
@@ -37,20 +38,35 @@ def _name(config: EpochConfig, key: bytes) -> str:
     return next((each.name for each in config.members if each.public_key == key), key.hex()[:16])
 
 
+def _word(value: object) -> str:
+    """Reduce a value that one operator has chosen to a single word, which cannot imitate other parts of the status."""
+    return re.sub(r"[^A-Za-z0-9_.+-]", "?", str(value))
+
+
 def _describe(config: EpochConfig, approval: Approval) -> str:
-    parts = []
+    parts, changed = [], approval.changed_parts(config)
     if approval.engine != config.engine:
-        parts.append(f"engine {approval.engine}")
-    elif approval.options and approval.options != config.options:
-        try:
-            changed = sorted(_options.decode(approval.options).items() - _options.decode(config.options).items())
-        except DECODE_ERRORS:  # options may be nested
-            changed = []
-        parts.append(" ".join(["engine options", *(f"{name}={value}" for name, value in changed)]))
+        parts.append(f"engine {_word(approval.engine)}")
+    else:
+        if "engine_version" in changed:
+            parts.append("another engine version")
+        if "options" in changed:
+            try:
+                options = sorted(_options.decode(approval.options).items() - _options.decode(config.options).items())
+            except DECODE_ERRORS:  # options may be nested or too large
+                options = []
+            parts.append(" ".join(["engine options", *(f"{_word(name)}={_word(value)}" for name, value in options)]))
     if approval.application_version != config.application_version:
         parts.append(f"application version {approval.application_version}")
-    what = " and ".join(parts) or "a change of members, operators or limits"
-    return what + " with --allow-missing" * (approval.allow_missing and bool(parts))
+    names = {"operators": "operators or their threshold"}
+    parts += [f"a change of {names.get(name, name)}" for name in changed if name not in ("engine_version", "options")]
+    conditions = (
+        (approval.at, f" at height {approval.at}"),
+        (approval.not_before_ms, f" not before Unix time {approval.not_before_ms // 1_000}"),
+        (approval.allow_missing, " with --allow-missing"),
+        (approval.allow_downgrade, " with --allow-downgrade"),
+    )
+    return (" and ".join(parts) or "another change") + "".join(text for is_set, text in conditions if is_set)
 
 
 def approvals_in(statuses: Sequence[NodeStatus | SilentNode], config: EpochConfig) -> list[ApprovedChange]:

@@ -9,8 +9,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from bftkit.core.bounds import Name, Number, OptionalDigest, Signature
-from bftkit.core.ids import MAX_MEMBERS
+from bftkit.core.batch import TimeMs
+from bftkit.core.bounds import Digest, Name, Number, OptionalDigest, Signature
+from bftkit.core.epoch import EpochConfig
+from bftkit.core.ids import MAX_MEMBERS, digest_of
 
 LODGE_KIND = "lodge"
 """Statement kind with which an operator replaces or withdraws its approval."""
@@ -20,6 +22,9 @@ MAX_APPROVALS = 256
 
 SHOWN_OPTIONS_BYTES = 512
 """Maximum size of the engine options that an approval keeps for the status."""
+
+PARTS = ("engine_version", "options", "members", "learners", "operators", "authorities", "limits")
+"""The fields of a configuration of which an approval keeps a digest, so that the status can tell if they change."""
 
 
 class Approval(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -37,6 +42,20 @@ class Approval(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     """The engine's options, or empty if they are too large."""
     application_version: Number = 0
     allow_missing: bool = False
+    allow_downgrade: bool = False
+    at: Number = 0
+    not_before_ms: TimeMs = 0
+    parts: Annotated[tuple[Digest, ...], Meta(max_length=len(PARTS))] = ()
+
+    def changed_parts(self, config: EpochConfig) -> list[str]:
+        """Return the names of the `PARTS` in which the approved configuration differs from `config`."""
+        return [name for name, old, new in zip(PARTS, part_digests(config), self.parts, strict=False) if old != new]
+
+
+def part_digests(config: EpochConfig) -> tuple[bytes, ...]:
+    """Return the digest of each of the `PARTS` of a configuration."""
+    config = config.in_order()
+    return tuple(digest_of("config part", getattr(config, name)) for name in PARTS)
 
 
 Approvals = Annotated[tuple[Approval, ...], Meta(max_length=MAX_MEMBERS)]

@@ -28,6 +28,7 @@ from bftkit.protocol.reconfig.approvals import (
     Approval,
     Approvals,
     approval_of,
+    part_digests,
     signatures_for,
 )
 from bftkit.protocol.reconfig.change import (
@@ -111,8 +112,20 @@ class ApproveChange(ControlCommand, frozen=True, tag="approve"):
             return Approval(self.operator, self.number)
         config = change.config
         options = config.options if len(config.options) <= SHOWN_OPTIONS_BYTES else b""
-        shown = config.engine, options, config.application_version, change.allow_missing
-        return Approval(self.operator, self.number, change.digest(), self.change_signature, *shown)
+        return Approval(
+            self.operator,
+            self.number,
+            change.digest(),
+            self.change_signature,
+            config.engine,
+            options,
+            config.application_version,
+            change.allow_missing,
+            change.allow_downgrade,
+            change.at,
+            change.not_before_ms,
+            part_digests(config),
+        )
 
 
 class CommitChange(ControlCommand, frozen=True, tag="seal"):
