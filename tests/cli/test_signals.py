@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+from contextlib import suppress
 
 import anyio
 import pytest
@@ -81,3 +82,16 @@ def test_a_hangup_stays_ignored_under_nohup():
             assert signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     finally:
         signal.signal(signal.SIGHUP, before)
+
+
+def test_a_signal_during_startup_cancels_the_wait_instead_of_raising_inside_a_task(tmp_path, monkeypatch):
+    async def wait(*_) -> None:
+        with suppress(KeyboardInterrupt):  # as in a finalizer
+            signal.raise_signal(signal.SIGTERM)
+        with anyio.fail_after(60):
+            await anyio.sleep_forever()
+
+    write_testnet(tmp_path, NewCluster(base_port=0))
+    monkeypatch.setattr("bftkit.admin.processes.cluster.NodeProcess.start", lambda _: None)
+    monkeypatch.setattr("bftkit.admin.processes.joining.wait_until_joined", wait)
+    assert run(["up", str(tmp_path), "--detach"]) == 128 + signal.SIGTERM

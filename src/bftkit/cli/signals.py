@@ -5,9 +5,12 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from threading import current_thread, main_thread
 from types import FrameType
+from typing import TypeVar
 
 from bftkit.errors import BftkitError
 from bftkit.host.platform import STOP_SIGNALS
+
+_T = TypeVar("_T")
 
 CHANGE_INTERRUPTED = "the cluster may still make the requested change; `bftkit engine cancel` cancels it"
 """Message shown when a reconfiguration command is interrupted."""
@@ -54,7 +57,7 @@ def until_signal() -> Iterator[None]:
         yield
 
 
-def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
+def run_until_signal(function: Callable[[], Awaitable[_T]]) -> _T:
     """Run an async function until it returns or a termination signal arrives.
 
     Call this inside `ends_on_signals`. On a signal, the function is cancelled before `KeyboardInterrupt` is raised,
@@ -62,17 +65,21 @@ def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
     """
     import anyio  # imported here so that `bftkit --help` does not load an event loop
 
+    if current_thread() is not main_thread():
+        return anyio.run(function)
     received: list[int] = []
+    results: list[_T] = []
+    handlers = {number: signal.getsignal(number) for number in _handled_signals()}
 
     async def run() -> None:
         async def cancel_on_signal() -> None:
             received.append(await anext(signals))
             tasks.cancel_scope.cancel()
 
-        with anyio.open_signal_receiver(*_handled_signals()) as signals:
+        with anyio.open_signal_receiver(*handlers) as signals:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(cancel_on_signal)
-                await function()
+                results.append(await function())
                 tasks.cancel_scope.cancel()
 
     try:
@@ -82,8 +89,12 @@ def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
         while isinstance(error, ExceptionGroup):
             error = error.exceptions[0]  # the first one caused the others
         raise error from None
+    finally:
+        for number, handler in handlers.items():  # the event loop resets them to the defaults
+            signal.signal(number, handler)
     if received:
         _interrupt(received[0], None)
+    return results[0]
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:

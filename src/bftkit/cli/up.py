@@ -225,7 +225,7 @@ def _report_start(
     from bftkit.admin.retirement import retired_dirs
     from bftkit.host.config.chain_file import GENESIS_FILE
 
-    outcome = anyio.run(wait_until_joined, _cluster_around(directory), nodes)
+    outcome = run_until_signal(partial(wait_until_joined, _cluster_around(directory), nodes))
     stop_nodes([node for node in nodes if node.name in outcome.removed])
     nodes[:] = [node for node in nodes if node.name not in outcome.removed]
     retired = sorted({*outcome.removed, *(path.name for path in retired_dirs(directory))})
