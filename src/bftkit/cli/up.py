@@ -209,7 +209,7 @@ async def _swap_outcome(directory: Path, choice: "ConfiguredEngine", previous_en
                 return f"{choice.engine} is live after height {operator.genesis.start.height}"
     except BftkitError as error:
         return f"the engine was not swapped: {error}"
-    return f"{choice.engine} is not live yet: `bftkit cluster status` shows what the swap is waiting for"
+    return f"{choice.engine} is not live: `bftkit cluster status` shows whether a swap is pending"
 
 
 def _report_start(

@@ -684,6 +684,9 @@ class NodeRuntime(NodeTasks):
     def _on_applied(self, result: ApplyResult) -> None:
         """Pass the results of executed batches to clients and the replica."""
         self.audit.executed(result)
+        for followed in result.followed:
+            for watch in self._view.engine_watches:
+                watch.on_followed(followed)
         self._revocations.on_applied()
         self._view.blocks.on_applied()
         self._view.watches.on_applied()

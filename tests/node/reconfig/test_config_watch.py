@@ -16,10 +16,12 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.batteries.counter import Counter
 from bftkit.client.config import client_parts
-from bftkit.client.reconfigure import ApprovalsMissing, SwapRequest
+from bftkit.client.reconfigure import ApprovalsMissing, SwapRequest, cancel
 from bftkit.host.config.engine_source import read_configured_engine
+from bftkit.host.network.credentials import read_signing_key
 from bftkit.node.from_files import node_parts
 from bftkit.node.reconfig import config_watch
+from bftkit.protocol.reconfig.change import Change
 from tests.host.network.loopback_net import LoopbackNet, loopback_net
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full]
@@ -44,10 +46,13 @@ async def until(is_so: Callable[[], object]) -> None:
 
 
 def is_settled(node: Node) -> bool:
-    """Return whether a node has finished with the current content of its configuration."""
+    """Return whether a node has approved, or finished with, the current content of its configuration."""
     watches = node.runtime.parts().engine_watches
     return all(
-        each._stored and each._stored.is_settled and each._stored.choice == each._source.read() for each in watches
+        each._stored
+        and (each._stored.is_settled or each._stored.operators)
+        and each._stored.choice == each._source.read()
+        for each in watches
     )
 
 
@@ -117,6 +122,51 @@ async def test_a_downgrade_is_refused_and_withdraws_the_earlier_edit(tmp_path):
         status = await net.nodes["n0"].status()
         assert "--allow-downgrade" in str(status.refused_edit)
         assert not status.approvals
+
+
+async def test_undoing_edits_that_never_took_effect_requests_nothing(tmp_path):
+    async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
+        await operator.swap(SwapRequest(engine="hotstuff"))
+        await net.until_epoch(1)
+        for refused in ("raft", "typo"):
+            edit(net.directory, refused)
+            await net.until_all(lambda node, name=refused: name in node.runtime.parts().engine_watches[1].problem)
+        for engine in ("pbft", "hotstuff"):
+            edit(net.directory, engine)
+            assert await engines_of(net) == ["pbft", "hotstuff"]
+        edit(net.directory, "pbft")
+        await net.until_epoch(2)
+
+
+@pytest.mark.parametrize("then", ["nothing", "withdraw", "cancel", "approve another swap", "swap"])
+async def test_an_edit_outlasts_other_changes_until_its_operator_decides_otherwise(tmp_path, then):
+    async with loopback_net(tmp_path, operators=2) as net:
+        keys = [read_signing_key(net.directory / name / "signing.key") for name in ("operator", "operator-2")]
+        node, other = net.nodes["n0"], SwapRequest(engine="pbft", options={"view_timeout_ms": 900})
+        changes, watch = node.runtime.changes, node.runtime.parts().engine_watches[1]
+        edit(net.directory, "hotstuff")
+        await net.until_all(is_settled)
+        if then == "withdraw":
+            await changes.lodge(None, keys[:1])
+        elif then == "cancel":
+            changes.order(cancel(changes.replica.settings.genesis, bytes.fromhex(changes.approved()[0].change), keys))
+            await until(lambda: not changes.approved())
+        elif then == "approve another swap":
+            await changes.lodge(await changes.plan(other), keys[:1])
+        elif then == "swap":
+            await changes.swap(other, keys)
+        config = changes.replica.settings.genesis.config
+        lower = Change(replace(config, epoch=config.epoch + 1, operators=replace(config.operators, threshold=1)), 10**6)
+        await changes.lodge(lower, keys[:1])
+        if then == "nothing":
+            await until(lambda: "waits for another change" in watch.problem)
+            await net.stop("n1")
+            await (await net.start("n1")).ready()
+        await changes.lodge(lower, keys[1:])
+        await until(lambda: changes.replica.settings.epoch > config.epoch)
+        await until(lambda: watch._stored and watch._stored.is_settled)
+        assert ("hotstuff" in await engines_of(net)) == (then == "nothing")
+        assert not watch.problem
 
 
 async def test_the_tool_for_helm_requests_an_edit_once_because_pods_hold_no_key(tmp_path, monkeypatch):

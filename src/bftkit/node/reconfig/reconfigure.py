@@ -247,7 +247,8 @@ class Changes:
         if 0 < len(keys) < genesis.config.operators.threshold:
             with anyio.move_on_after(timeout):
                 change = self.to_approve(change, request)
-                if await self.lodge(change, keys):
+                # The renewal of an edit may take the number of the first attempt. Otherwise, the second does nothing.
+                if await self.lodge(change, keys) and await self.lodge(change, keys):
                     require_approved(genesis.config, replica.changes.state.approvals, change)
                 return await self._outcome(change, keys, None)
             raise ChangePending("timed out waiting for the approved change; it may still take effect")
