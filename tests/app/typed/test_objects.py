@@ -1,10 +1,8 @@
 """A command leaves the state that it would leave in plain dicts and lists, or fails with the reason."""
 
-from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from dataclasses import dataclass, field
-from threading import Event
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Annotated, Any
 
 import msgspec
@@ -140,16 +138,24 @@ def test_what_cannot_be_stored_fails_with_the_reason(script, reason):
     assert (people, bank.people[0].initial, bank.rows) == ({0: Person("eve")}, "e", {})
 
 
-def test_a_constant_that_becomes_a_row_carries_nothing_into_the_next_call():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(globals(), "TEMPLATES", templates := (Account(), Card(0)))
-        sandbox = Sandbox(bank := Bank())
-        sandbox.call(
-            Bank.run,
-            "x, y = self.rows[0], self.cards[0] = TEMPLATES; x.money = y.number = y.limits[''] = 1; x.notes += [1]",
-        )
-    assert (bank.rows[0], bank.cards[0]) == (Account(1, [1]), Card(1, {"": 1}))
-    assert templates == (Account(), Card(0))
+TEMPLATES = MappingProxyType({"empty": Account()})
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "self.rows.setdefault(0, TEMPLATES['empty']).money += 1",
+        "self.last = Account(1, TEMPLATES['empty'].notes); self.last.notes.append(1)",
+        "self.rows.setdefault(0, x).notes = TEMPLATES['empty'].notes",
+    ],
+)
+def test_a_constant_cannot_become_part_of_a_row(script):
+    sandbox = Sandbox(Bank())
+    with pytest.raises(CommandFailed) as failure:
+        sandbox.call(Bank.run, script)
+    assert "of the global TEMPLATES" in str(failure.value.__cause__)
+    sandbox.call(Bank.run, script.replace("TEMPLATES['empty']", "deepcopy(TEMPLATES['empty'])"))
+    assert TEMPLATES["empty"] == Account()
 
 
 def test_a_refused_assignment_outside_a_command_leaves_no_row():
@@ -157,32 +163,6 @@ def test_a_refused_assignment_outside_a_command_leaves_no_row():
     with pytest.raises(Rejected):
         bank.cards[1] = Card(7)
     assert bank.cards.get(1) is None
-
-
-def test_members_in_one_process_do_not_see_the_changes_to_a_shared_constant():
-    changed, finished = Event(), Event()
-    script = "self.rows.setdefault(0, TEMPLATE).money += 1; "
-    banks = Bank(), Bank()
-    first, second = map(Sandbox, banks)
-    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as threads:
-        for name, value in {"TEMPLATE": Account(), "CHANGED": changed, "FINISHED": finished}.items():
-            patch.setitem(globals(), name, value)
-        slow = threads.submit(first.call, Bank.run, script + "CHANGED.set(); FINISHED.wait(0.2)")
-        assert changed.wait(60)
-        second.call(Bank.run, script + "FINISHED.set()")
-        slow.result()
-    assert [each.rows[0].money for each in banks] == [1, 1]
-
-
-def test_an_unchanged_constant_is_never_written():
-    class ReadOnly(dict[str, int]):
-        def clear(self):
-            raise AssertionError
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(globals(), "LIMITS", ReadOnly(day=5))
-        Sandbox(bank := Bank()).call(Bank.run, "self.cards[0] = Card(0, LIMITS)")
-    assert bank.cards[0].limits == {"day": 5}
 
 
 def test_a_list_that_is_stored_as_a_tuple_keeps_its_later_changes():

@@ -154,9 +154,9 @@ MUTANTS = (
     Mutant(
         "user code: a row changes its template",
         "A module's constant is the same after a call as after a restart.",
-        "bftkit.app.typed.objects:restorer",
-        lambda original: lambda part: lambda: None,
-        fails(test_objects.test_a_constant_that_becomes_a_row_carries_nothing_into_the_next_call),
+        "bftkit.app.typed.objects:objects_of_modules",
+        lambda original: lambda classes: {},
+        fails(test_objects.test_a_constant_cannot_become_part_of_a_row, "self.last = TEMPLATES['empty']"),
     ),
     Mutant(
         "user code: an instance keeps other attributes",

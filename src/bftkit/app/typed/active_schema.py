@@ -7,7 +7,7 @@ import operator
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from decimal import Context
-from functools import reduce
+from functools import cached_property, reduce
 from typing import Any
 
 import msgspec
@@ -19,6 +19,7 @@ from bftkit.app.typed.encoding import decoder_for, dump, require_bounded
 from bftkit.app.typed.indexes.backfill import BACKFILL_ROW, change_indexes, fill_some
 from bftkit.app.typed.indexes.entries import TableIndexes
 from bftkit.app.typed.keys import field_key
+from bftkit.app.typed.objects import objects_of_modules
 from bftkit.app.typed.outside_state import class_variables
 from bftkit.app.typed.procedures import Procedure
 from bftkit.app.typed.replicated import Part, StateField
@@ -115,7 +116,8 @@ class Program:
         self.decimal_context: Context = owner.__bftkit_decimals__ or DEFAULT_DECIMALS
         self.fields = fields
         rows = (each for field in fields.values() for each in field.values.classes)
-        self.class_variables: list[tuple[type, str]] = class_variables([*(part.owner for part in parts), *rows])
+        self._classes = [*(part.owner for part in parts), *rows]
+        self.class_variables: list[tuple[type, str]] = class_variables(self._classes)
         self.commands: Calls = Calls(procedures, "command")
         self.queries: Calls = Calls(procedures, "query")
         self.events: dict[type, tuple[ValueCodec, bytes]] = {
@@ -144,6 +146,11 @@ class Program:
 
         It covers the migration's source file, because members that migrate differently could never sign the handoff.
         """
+
+    @cached_property
+    def module_objects(self) -> dict[int, tuple[str, Any]]:
+        """The mutable objects in the program's modules, as of its first use by a node."""
+        return objects_of_modules(self._classes)
 
     def can_replay(self, digest: bytes) -> bool:
         """Return whether an ordered upgrade is to this program, whose file may have been edited since."""
@@ -214,7 +221,7 @@ class ActiveSchema:
             self.selected = self.program_for(schema)
         except ConfigurationError as error:
             state.fail(error)
-        state.class_variables = self.selected.class_variables
+        state.class_variables, state.module_objects = self.selected.class_variables, self.selected.module_objects
         state.removed_fields = self.selected.fields.keys() - schema.fields.keys()
         state.indexes = _indexes_of(self.selected.schema.fields)
         for field in schema.fields.values():

@@ -1,10 +1,11 @@
 """Inspect the mutable objects inside rows and fields, for what their encoding would lose (decision 0142)."""
 
 import dataclasses
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import cache, cached_property
-from operator import is_
+from types import MappingProxyType, ModuleType
 from typing import Any
 
 import msgspec
@@ -44,32 +45,37 @@ def mutable_objects(value: Any) -> list[Any]:
     return found
 
 
-def restorer(part: Any) -> Callable[[], None]:
-    """Return a function that gives a mutable object its present items and attributes again."""
-    items: Any = part if isinstance(part, (list, dict, bytearray)) else getattr(part, "__dict__", {})
-    saved = items.copy()
-    attributes = [(name, getattr(part, name)) for name in _structure(part.__class__)[0] if hasattr(part, name)]
+def objects_of_modules(classes: Iterable[type]) -> dict[int, tuple[str, Any]]:
+    """Return the mutable objects that the modules of these classes hold, by `id`, each with its variable's name.
 
-    def restore() -> None:
-        # Never touch an unchanged object: another thread may be reading it.
-        if _has_same_items(items, saved) and all(getattr(part, name, restore) is value for name, value in attributes):
-            return
-        assign = msgspec.structs.force_setattr if isinstance(part, msgspec.Struct) else object.__setattr__
-        for name, value in attributes:
-            assign(part, name, value)
-        if isinstance(items, dict):
-            items.clear()
-            items.update(saved)
-        else:
-            items[:] = saved
+    The modules that they import directly count too, except those of Python and bftkit.
+    """
+    own = [sys.modules.get(base.__module__) for each in classes for base in each.__mro__]
+    own = list(dict.fromkeys(filter(_is_application_module, own)))
+    imported = (each for module in own for each in list(vars(module).values()) if _is_application_module(each))
+    waiting = [each for module in dict.fromkeys((*own, *imported)) for each in list(vars(module).items())]
+    seen: dict[int, tuple[str, Any]] = {}
+    while waiting:
+        name, part = waiting.pop()
+        if type(part) in _SCALARS or name.startswith("__") or id(part) in seen:
+            continue
+        seen[id(part)] = name, part
+        owner: Any = type(part)
+        items = [getattr(part, each, None) for each in _structure(owner)[0]]
+        if issubclass(owner, dict | MappingProxyType | list | tuple):
+            items += part if isinstance(part, list | tuple) else part.values()
+        waiting += [(name, each) for each in items]
+    return {key: each for key, each in seen.items() if is_mutable_class(type(each[1]))}
 
-    return restore
+
+def is_library_module(name: str) -> bool:
+    """Return whether a module belongs to Python or to bftkit."""
+    package = name.partition(".")[0]
+    return package == "bftkit" or package in sys.stdlib_module_names
 
 
-def _has_same_items(items: Any, saved: Any) -> bool:
-    if len(items) != len(saved) or not all(map(is_, items, saved)):
-        return False
-    return not isinstance(items, dict) or all(map(is_, items.values(), saved.values()))
+def _is_application_module(value: Any) -> bool:
+    return type(value) is ModuleType and not is_library_module(value.__name__)
 
 
 def require_declared(objects: list[Any], decode: Callable[[bytes], Any], data: bytes) -> None:

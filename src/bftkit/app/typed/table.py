@@ -288,7 +288,7 @@ class Table(MutableMapping[K, V]):
                 raise TypeError(f"a dict was changed after it was assigned to {field}: change the table instead")
 
         state.before_commit.append(require_unchanged)
-        state.cleanups[id(self)] = partial(setattr, self, "_state", state)
+        state.cleanups.append(partial(setattr, self, "_state", state))
         self._state = cast(ObjectState, _Replaced(state, field))
         return Table(state, field, self._keys, self._rows, self._lookup)
 

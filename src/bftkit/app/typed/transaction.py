@@ -8,7 +8,7 @@ Writes reach the tree only when the command succeeds, so failed commands and que
 """
 
 from collections.abc import Callable, Collection
-from threading import RLock, get_ident
+from threading import get_ident
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
@@ -16,7 +16,7 @@ import msgspec
 from bftkit.app.typed.indexes.assignments import LoadedRows
 from bftkit.app.typed.indexes.entries import RowChange, TableIndexes
 from bftkit.app.typed.keys import after_prefix, decode_key, shown_key
-from bftkit.app.typed.objects import mutable_objects, require_declared, restorer
+from bftkit.app.typed.objects import mutable_objects, require_declared
 from bftkit.app.typed.values import ValueCodec
 from bftkit.core.epoch import Limits
 from bftkit.errors import BftkitError, ConfigurationError, StorageError
@@ -60,11 +60,6 @@ _Opened = tuple[Any, ValueCodec, bytes | None]
 """A decoded value, its codec, and its encoded default (None for a table row)."""
 _CONVERTED = list, bytearray
 """Mutable types that may be assigned where the annotation has an immutable one."""
-_ASSIGNING = RLock()
-"""Held from a transaction's first assignment of a mutable object until its objects are restored.
-
-The object may be a constant of a module, which all nodes in this process share.
-"""
 _NOTHING_READ = b"", None
 _NO_KEY = None, None, b""
 
@@ -96,8 +91,8 @@ class ObjectState:
         """The `Table` object of each field that has been accessed."""
         self.instances: dict[object, Any] = {}
         """The instance of the application and of each accessed part, by `Part`."""
-        self.class_variables: list[tuple[type, str]] = []
-        """The attributes of plain classes that a call must not assign."""
+        self.module_objects: dict[int, tuple[str, Any]] = {}  # must not become part of a row
+        self.class_variables: list[tuple[type, str]] = []  # a call must not assign them
         self.last_key: tuple[object, object, bytes] = _NO_KEY
         """The table, key and encoded key of the transaction's latest row access."""
         self.page_version: int = 0
@@ -109,8 +104,8 @@ class ObjectState:
         self._assigned: list[bytes] = []  # the keys that the transaction has added to `_opened` by assignment
         self.before_commit: list[Callable[[], None]] = []
         """Functions that can fail the transaction by raising."""
-        self.cleanups: dict[int, Callable[[], None]] = {}
-        """Functions that restore an object when the transaction ends, by the object's `id`."""
+        self.cleanups: list[Callable[[], None]] = []
+        """Functions to call when the transaction ends, which must not raise."""
         self._written: dict[bytes, bytes | None] = {}
         self._cleared: tuple[bytes, ...] = ()
         """Key prefixes of the tables that the transaction has cleared."""
@@ -168,7 +163,7 @@ class ObjectState:
             finally:
                 self.thread = None
                 while self.cleanups:
-                    self.cleanups.popitem()[1]()
+                    self.cleanups.pop()()
                 if (self._opened or self._loaded) and not keeps_objects:
                     self._opened, self._loaded = {}, {}
                 if rows.failure is not None:
@@ -206,6 +201,7 @@ class ObjectState:
                 self._write(key, data := codec.encode(value), default)
                 if codec.can_change:
                     require_declared(objects := mutable_objects(value), codec.decode, data)
+                    self._require_unshared(objects)
                     for each in objects:
                         if id(each) in holders:
                             raise TypeError(
@@ -221,6 +217,14 @@ class ObjectState:
             self._write_entries(is_saved=opened is self._opened)
         self.rows.put(self._written, self._cleared)
         self._reset()
+
+    def _require_unshared(self, objects: list[Any]) -> None:
+        for each in objects if self.module_objects else ():
+            if id(each) in self.module_objects:
+                raise TypeError(
+                    f"cannot store a {type(each).__name__} object of the global {self.module_objects[id(each)][0]}, "
+                    "which all calls would share: store a `copy.deepcopy` of it"
+                )
 
     def _reset(self) -> None:
         self._assigned, self.before_commit = [], []
@@ -390,20 +394,15 @@ class ObjectState:
             TypeError: The value has the wrong type.
         """
         self._require_writable()
-        can_change = codec.can_change or type(value) in _CONVERTED
-        if can_change and self.initial is not None and id(_ASSIGNING) not in self.cleanups:
-            _ASSIGNING.acquire()
-            self.cleanups[id(_ASSIGNING)] = _ASSIGNING.release  # cleanups run in reverse order
-        self._write(key, codec.encode(value), default, table)
+        data, can_change = codec.encode(value), codec.can_change or type(value) in _CONVERTED
+        if can_change and self.module_objects:
+            self._require_unshared(mutable_objects(value))  # now, before the call can change them through the row
+        self._write(key, data, default, table)
         if key in self._opened:
             if self._opened[key][0] is value:
                 return
             del self._opened[key]
         if can_change:
-            # The value may be a constant of its module, which must be the same in the next call as after a restart.
-            for each in () if self.initial is None else mutable_objects(value):
-                if id(each) not in self.cleanups:
-                    self.cleanups[id(each)] = restorer(each)
             if self._loaded and (loaded := self._loaded.get(_table_of(key))):
                 loaded.unsaved[key] = None
             self._opened[key] = value, codec, default
