@@ -133,6 +133,7 @@ def with_attribute(value):
         count(),
         Context(),
         type("Ids", (), {})(),
+        type("Slotted", (), {"__slots__": ("last",), "__call__": lambda self: 1})(),
         (MappingProxyType({1: {}}),),
         cached_property(lambda self: self.balance),
         property(cache(lambda self: self.balance)),
@@ -204,9 +205,10 @@ def test_a_precision_with_which_a_division_exhausts_the_memory_is_refused():
         type("Exact", (Savings,), {}, decimal_context=Context(prec=MAX_PREC))
 
 
-def test_the_applications_own_os_error_with_two_arguments_does_not_stop_the_node():
+@pytest.mark.parametrize("first", ["not the owner", 403])
+def test_the_applications_own_os_error_with_two_arguments_does_not_stop_the_node(first):
     with pytest.raises(CommandFailed, match="PermissionError"):
-        Sandbox(Leaky()).call(Leaky.run, "raise PermissionError('not the owner', 'eve')")
+        Sandbox(Leaky()).call(Leaky.run, f"raise PermissionError({first!r}, 'eve')")
 
 
 class Numbered:
@@ -214,11 +216,11 @@ class Numbered:
 
 
 @dataclass
-class Ticket:
+class Ticket(Numbered):
     issued: ClassVar[int] = 0
 
 
-@pytest.mark.parametrize("script", ["Numbered.last += 1", "Ticket.issued += 1"])
+@pytest.mark.parametrize("script", ["Numbered.last += 1", "Ticket.issued += 1", "Ticket.last += 1"])
 def test_a_call_cannot_count_in_the_class_of_a_row_or_a_mixin(script):
     class Office(Numbered, Leaky):
         ticket: Ticket | None = None
@@ -238,3 +240,27 @@ def test_an_attribute_of_an_error_does_not_choose_its_class():
     with pytest.raises(BadCoupon) as raised:
         Sandbox(Leaky()).call(Leaky.run, "raise BadCoupon('Rejected')")
     assert raised.value.code == "BadCoupon"
+
+
+@dataclass
+class Cents:
+    value: Decimal
+
+    def __post_init__(self):
+        self.value = self.value.quantize(Decimal("0.01"))
+
+
+def test_an_equal_decimal_is_stored_and_an_inherited_method_gets_the_higher_precision():
+    class Narrow(Replicated, decimal_context=Context(prec=6)):
+        cents: Cents | None = None
+
+        @command
+        def set(self, value: Decimal) -> Cents:
+            self.cents = Cents(Decimal(1))
+            self.cents.value = value
+            return self.cents
+
+    class Wide(Narrow, decimal_context=Context(prec=60)):
+        pass
+
+    assert Sandbox(Wide()).call(Wide.set, Decimal(10**40)).value == 10**40

@@ -500,7 +500,7 @@ def is_local(error: BaseException) -> bool:
 def _concerns_machine(error: BaseException) -> bool:
     if isinstance(error, OSError):
         # `datetime.fromtimestamp` reports a large argument as EOVERFLOW, on every machine.
-        return isinstance(error.errno, int) and error.errno != errno.EOVERFLOW
+        return isinstance(error.errno, int) and error.errno in errno.errorcode and error.errno != errno.EOVERFLOW
     if isinstance(error, Warning):
         return any(action == "error" and isinstance(error, kind) for action, _, kind, *_ in warnings.filters)
     if type(error).__module__ == "sqlite3":

@@ -4,20 +4,22 @@ import dis
 import inspect
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet, Sequence
 from dataclasses import fields, is_dataclass
-from decimal import Context, getcontext
+from decimal import Context, Decimal, getcontext
 from enum import Enum
 from functools import cached_property
 from random import Random
-from types import MemberDescriptorType
+from types import MemberDescriptorType, SimpleNamespace
 from typing import Any
 
+from msgspec import Struct
+
 from bftkit.app.execution.decimals import DEFAULT_DECIMALS, have_equal_settings
-from bftkit.app.typed.objects import is_mutable_class
+from bftkit.app.typed.objects import is_library_module, is_mutable_class
 from bftkit.app.typed.shapes import contents_of
 from bftkit.app.typed.values import class_attributes
 from bftkit.errors import ConfigurationError
 
-_MUTABLE = MutableMapping, MutableSequence, MutableSet, Iterator, Random, Context
+_MUTABLE = MutableMapping, MutableSequence, MutableSet, Iterator, Random, Context, SimpleNamespace
 _ASSIGNS_GLOBAL = dis.opmap["STORE_GLOBAL"]
 
 
@@ -76,11 +78,11 @@ def _is_mutable(value: Any) -> bool:
 
 def _is_plain_object(value: Any) -> bool:
     """Return whether a value is an ordinary instance, whose methods could change its attributes."""
-    is_code = callable(value) or hasattr(type(value), "__get__") or inspect.ismodule(value)
-    is_library = type(value).__module__.partition(".")[0] in ("bftkit", "logging", "typing")
-    return hasattr(value, "__dict__") and not (
-        is_code or is_library or is_dataclass(value) or isinstance(value, tuple | str | bytes | int)
-    )
+    kind = type(value)
+    if is_library_module(kind.__module__) or hasattr(kind, "__get__") or is_dataclass(value):
+        return False
+    has_attributes = hasattr(value, "__dict__") or bool(getattr(kind, "__slots__", ()))
+    return has_attributes and not isinstance(value, tuple | str | bytes | int | Decimal | Struct)
 
 
 def class_variables(classes: Iterable[type]) -> list[tuple[type, str]]:
@@ -89,7 +91,7 @@ def class_variables(classes: Iterable[type]) -> list[tuple[type, str]]:
     return [
         (base, name)
         for base in bases
-        for name, value in vars(base).items()
+        for name, value in class_attributes(base).items()
         if not (
             name.startswith(("__", "_abc_")) or hasattr(type(value), "__get__") or _belongs_to_row(base, name, value)
         )

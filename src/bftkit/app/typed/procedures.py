@@ -257,7 +257,6 @@ class Procedure:
             ConfigurationError: The method's arguments or result cannot be serialized.
         """
         self.method = method
-        self._decimals = METHOD_DECIMALS.get(inspect.unwrap(method))
         self.name: str = mark.former_name or method.__name__
         """The name that identifies the method in encoded calls."""
         self.is_query: bool = mark.kind == "query"
@@ -350,8 +349,10 @@ class Procedure:
         Raises:
             DECODE_ERRORS: The result does not match the return annotation.
         """
-        if self._decimals is not None:  # a `__post_init__` may compute
-            return isolated(self._decimals)(self.results.decode_newer, data)
+        if self.results.classes and (
+            context := getattr(self.method, METHOD_DECIMALS, None)
+        ):  # a `__post_init__` may compute
+            return isolated(context)(self.results.decode_newer, data)
         return self.results.decode_newer(data)
 
     def encode(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> bytes:

@@ -13,7 +13,6 @@ from functools import cached_property
 from threading import get_ident
 from types import NoneType
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, Self, get_args, get_origin
-from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -33,8 +32,11 @@ from bftkit.protocol.error_codes import is_replicated
 _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
 """Value types that mark an unannotated class attribute as a field whose annotation was forgotten."""
 
-METHOD_DECIMALS: WeakKeyDictionary[Any, Context | None] = WeakKeyDictionary()
-"""The decimal context of the class that defines a method, for clients, which get only the method."""
+METHOD_DECIMALS = "_bftkit_decimals"
+"""Name of the attribute in which a method has the most precise decimal context of its classes.
+
+A client decodes results in that context, because it gets only the method.
+"""
 
 _INDEX_EXAMPLE = 'write, for example, `Annotated[Table[int, User], Index("email")]`'
 _CLASS_VARIABLE = re.compile(r"(ForwardRef\(')?(\w+\.)?ClassVar\b")
@@ -141,8 +143,11 @@ class Replicated(metaclass=_ConstantClass):
                     f"the decimal_context of {cls.__name__} must be a Context of at most {MAX_PRECISION:,} digits"
                 )
             cls.__bftkit_decimals__ = bounded_copy(decimal_context)
-        for method in filter(inspect.isfunction, vars(cls).values()) if cls.__bftkit_decimals__ else ():
-            METHOD_DECIMALS.setdefault(inspect.unwrap(method), cls.__bftkit_decimals__)
+        if (context := cls.__bftkit_decimals__) is not None:
+            for method in filter(inspect.isfunction, class_attributes(cls).values()):
+                inner = getattr(method, "__wrapped__", None)
+                if inspect.isfunction(inner) and getattr(inner, METHOD_DECIMALS, context).prec <= context.prec:
+                    setattr(inner, METHOD_DECIMALS, context)
         annotations = _own_annotations(cls)
         for attribute, value in cls.__dict__.items():
             if isinstance(value, Index) and attribute not in annotations:

@@ -144,7 +144,8 @@ class ValueCodec:
                     )
             if self._has_post_init and self._is_stored:
                 self.decode(data := encode(copy))  # `__post_init__` may have left another type, such as 1.0 for 1
-                if data != given and dump(self.layout.decode_wire(data)) != dump(self.layout.decode_wire(given)):
+                is_kept = data == given or (self._equality_is_whole and _is_equal(copy, value))
+                if not is_kept and dump(self.layout.decode_wire(data)) != dump(self.layout.decode_wire(given)):
                     raise ValueError(
                         "`__post_init__` runs again when the value is read, and would overwrite an attribute: compute "
                         "it in a property, or set it only where the object is created"
