@@ -106,7 +106,7 @@ class Program:
         fields: Mapping[str, StateField],
         procedures: Collection[Procedure],
         events: Mapping[type, ValueCodec],
-        hooks: Iterable[str],
+        hooks: Iterable[tuple[str, str]],
         *,
         migration_source: str | None,
     ) -> None:

@@ -118,12 +118,12 @@ class Interface:
         """The class's `@sample_command` function, if any."""
         self.own_queries: Callable[[Random], bytes] | None = sampler_of(owner, "query")
 
-    def _hook_names(self) -> Iterator[str]:
+    def _hook_names(self) -> Iterator[tuple[str, str]]:
         for mark, hooks in self.hooks.items():
             decorator = mark.strip("_").removeprefix("bftkit_")
-            yield from (f"@{decorator} {part.prefix}{name}" for part, name, _ in hooks)
+            yield from ((decorator, part.prefix + name) for part, name, _ in hooks)
         for command, checks in self.checks.items():
-            yield from (f"@{command}.check {part.prefix}{check.__name__}" for part, check in checks)
+            yield from ((f"{command}.check", part.prefix + check.__name__) for part, check in checks)
 
     def _previous(self, owner: Any) -> "list[Interface]":
         if owner.__bftkit_previous__ is None:

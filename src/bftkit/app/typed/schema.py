@@ -63,8 +63,8 @@ class Schema(msgspec.Struct, frozen=True):
     """The field name prefix of each application part."""
     events: dict[str, Shape]
     """The shapes of the declared events, by class name."""
-    hooks: tuple[str, ...] = ()
-    """The hooks and checks, each as its decorator and name, such as ``@end_of_block locks.expire``."""
+    hooks: tuple[tuple[str, str], ...] = ()
+    """The hooks and checks, each as its decorator and name, such as ``("end_of_block", "locks.expire")``."""
     version: int = 1
     decimals: tuple[int | str, ...] = ()
     """The settings of the decimal context."""
@@ -282,7 +282,7 @@ def changes(old: Schema, new: Schema) -> list[str]:
         | {f"the {each.kind} {name}": each for name, each in schema.methods.items()}
         | {f"the event {name}": each for name, each in schema.events.items()}
         | {f"the part {prefix[:-1]}": prefix for prefix in schema.parts if prefix}
-        | {f"the {name}": name for name in schema.hooks}
+        | {f"the @{decorator} {name}": name for decorator, name in schema.hooks}
         for schema in (old.without_retired(), new.without_retired())
     )
     return [
