@@ -84,13 +84,13 @@ def _executor(source: Executor | None = None) -> Executor:
 def _order(executor: Executor, flags: int, blob: bytes) -> list[Answer]:
     is_control, requests = bool(flags & CONTROL), []
     if is_control and (command := decode_control(blob)) is not None:
-        genesis = replace(GENESIS, config=executor._governed_config())
+        genesis = replace(GENESIS, config=executor.governed_config())
         if control_problem(genesis, command):  # no correct member stores such a batch
             return []
     with suppress(*DECODE_ERRORS):
         requests = decode_batch(blob)
     count = sum(each.count if isinstance(each, SignedCommands) else 1 for each in requests)
-    count, origin = count + bool(flags & FALSE_COUNT), flags % len(executor._governed_config().members)
+    count, origin = count + bool(flags & FALSE_COUNT), flags % len(executor.governed_config().members)
     time_ms = executor.time_ms + (3_600_000 if flags & LATER else 1)
     ref = BatchRef(
         bytes(32), origin, count, len(blob), is_control, reads=bool(flags & READS) and not is_control, time_ms=time_ms

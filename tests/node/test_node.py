@@ -47,6 +47,7 @@ STATUS_KEYS = {
     "state_root", "sessions_root", "waiting_for", "waiting_on", "peers", "clients", "counters", "stages",
     "last_rejection", "audit", "change", "damage", "frozen", "insecure", "quorum", "refusals", "tls",
     "application", "application_version", "activity",
+    "installed_version", "has_failed_migration", "approvals", "refused_edit",
     "versions", "unconnected", "awaits_confirmation", "disk_full", "different_states", "address", "client_address",
     "peer_addresses", "stall", "stalled_command", "silent_peers", "fault_model", "view_for_each_position",
     "decided_batches", "deciding_ms", "signer", "signer_problem", "signer_refusals", "generation", "time_ahead_ms",

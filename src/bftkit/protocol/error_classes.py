@@ -39,7 +39,7 @@ def _class_codes(kind: type) -> list[str]:
 def codes_of(error: Rejected) -> tuple[str, ...]:
     """Return the codes of an application's rejection and of its base classes, the most specific first."""
     declared = _class_codes(type(error))  # not the instance's `code`, which may hold a client's argument
-    codes = dict.fromkeys(clipped(each, MAX_NAME) for each in declared if isinstance(each, str))
+    codes = dict.fromkeys(clipped(each, MAX_NAME) for each in declared)
     return tuple(each for each in codes if not each.startswith(LIBRARY_CODES))[:MAX_CODES]
 
 

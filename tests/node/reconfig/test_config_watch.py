@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -130,7 +131,9 @@ async def test_undoing_edits_that_never_took_effect_requests_nothing(tmp_path):
         await net.until_epoch(1)
         for refused in ("raft", "typo"):
             edit(net.directory, refused)
-            await net.until_all(lambda node, name=refused: name in node.runtime.parts().engine_watches[1].problem)
+            await net.until_all(
+                partial(lambda name, node: name in node.runtime.parts().engine_watches[1].problem, refused)
+            )
         for engine in ("pbft", "hotstuff"):
             edit(net.directory, engine)
             assert await engines_of(net) == ["pbft", "hotstuff"]
