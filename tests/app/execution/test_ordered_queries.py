@@ -17,6 +17,7 @@ from bftkit.app.execution.requests import (
     decode_request,
     request_key,
 )
+from bftkit.app.execution.state_machine import READY_QUERY
 from bftkit.app.execution.user_code import NO_QUERIES
 from bftkit.core.batch import make_batch
 from bftkit.core.ids import canonical
@@ -212,3 +213,7 @@ def test_a_barrier_needs_no_room_in_its_batch(monkeypatch):
     monkeypatch.setattr(log_reads, "MAX_ANSWERS_BYTES", 10)
     replies = run(executor_of(), named(1, b"size 40"), named(2), named(3, None))
     assert [reply.problem for reply in replies] == [None, CROWDED, None]
+
+
+def test_an_ordered_readiness_probe_does_not_reach_the_application():
+    assert run(executor_of(), named(1, READY_QUERY)) == [ReadReply(named(1).nonce, 0, b"")]

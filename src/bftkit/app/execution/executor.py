@@ -57,7 +57,6 @@ from bftkit.app.execution.requests import (
 from bftkit.app.execution.sessions import TAG_BYTES, Session, SessionTable
 from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_snapshot_stream
 from bftkit.app.execution.state_machine import (
-    READY_QUERY,
     DurableStateMachine,
     LargeStateMachine,
     StateMachine,
@@ -684,7 +683,7 @@ class Executor:
         """Run a query against the current state and return its answer or failure."""
         token = current_block.set((self.last_block.header, None, self.limits))  # `after_block`, but cheaper
         try:
-            return b"" if request == READY_QUERY else self.runner.query(request, self.height)
+            return self.runner.query(request, self.height)
         finally:
             current_block.reset(token)
 

@@ -26,7 +26,7 @@ from bftkit.app.execution.governing import GroupCalls, GroupView, in_group
 from bftkit.app.execution.hooks import BlockHooks, Hook, group_hooks, hooks_of
 from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.app.execution.sessions import RESULT_OVERHEAD_BYTES
-from bftkit.app.execution.state_machine import CHECK_METHODS, SCHEMA_QUERY, schema_of
+from bftkit.app.execution.state_machine import CHECK_METHODS, READY_QUERY, SCHEMA_QUERY, schema_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.bounds import clipped
 from bftkit.core.epoch import EpochConfig, Limits
@@ -407,7 +407,7 @@ class CommandRunner:
             return at_fixed_depth(partial(self._query, height), request)
 
     def _query(self, height: int, request: bytes) -> Result:
-        if request == SCHEMA_QUERY and schema_of(self._machine) is None:
+        if request == READY_QUERY or (request == SCHEMA_QUERY and schema_of(self._machine) is None):
             return b""
         query = getattr(self._machine, "query", None)
         if query is None:
