@@ -1,6 +1,7 @@
 """Plain fields of a typed class: the same objects on every replica, whatever commands try to store there."""
 
 from collections import defaultdict
+from copy import deepcopy
 from dataclasses import dataclass, field, make_dataclass
 from typing import Any
 
@@ -80,7 +81,7 @@ def assert_fails_and_changes_nothing(machine: TypedMachine, call: bytes, problem
 @pytest.mark.parametrize(("value", "fits"), VALUES, ids=range(len(VALUES)))
 @pytest.mark.parametrize("place", PLACES)
 def test_a_value_fails_its_command_or_is_equal_on_a_restored_replica(place, value, fits):
-    machine = storing(place, value)
+    machine = storing(place, deepcopy(value) if place in fits else value)
     odd: Any = machine.application
     if place in fits:
         machine.apply(STORE)
