@@ -1,8 +1,9 @@
 """A command leaves the state that it would leave in plain dicts and lists, or fails with the reason."""
 
+import sys
 from copy import deepcopy
 from dataclasses import dataclass, field
-from types import MappingProxyType, SimpleNamespace
+from types import MappingProxyType, ModuleType, SimpleNamespace
 from typing import Annotated, Any
 
 import msgspec
@@ -10,6 +11,7 @@ import pytest
 from hypothesis import example, given, strategies as st
 
 from bftkit import CommandFailed, Index, Rejected, Replicated, Table, command
+from bftkit.app.typed.objects import objects_of_modules
 from bftkit.testing import Sandbox
 
 
@@ -168,3 +170,11 @@ def test_a_refused_assignment_outside_a_command_leaves_no_row():
 def test_a_list_that_is_stored_as_a_tuple_keeps_its_later_changes():
     Sandbox(bank := Bank()).call(Bank.run, "self.pair = seen; seen.append(1)")
     assert bank.pair == (1,)
+
+
+def test_a_constant_is_found_through_an_imported_function(monkeypatch):
+    sources = {"rules": "EXTRAS = []\ndef extras(): return EXTRAS", "inn": "from rules import extras\nclass Inn: ..."}
+    for name, source in sources.items():
+        monkeypatch.setitem(sys.modules, name, module := ModuleType(name))
+        exec(source, vars(module))
+    assert id(module.extras()) in objects_of_modules([module.Inn])

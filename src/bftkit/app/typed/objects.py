@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import cache, cached_property
-from types import MappingProxyType, ModuleType
+from types import FunctionType, MappingProxyType, ModuleType
 from typing import Any
 
 import msgspec
@@ -46,36 +46,49 @@ def mutable_objects(value: Any) -> list[Any]:
 
 
 def objects_of_modules(classes: Iterable[type]) -> dict[int, tuple[str, Any]]:
-    """Return the mutable objects that the modules of these classes hold, by `id`, each with its variable's name.
+    """Return the mutable objects in the modules that these classes can reach, by `id`, each with its variable's name.
 
-    The modules that they import directly count too, except those of Python and bftkit.
+    The search follows every imported module, function and class, except those of Python and bftkit. Whether it finds an
+    object that a command uses therefore does not depend on unrelated imports, such as that of the previous version.
     """
-    own = [sys.modules.get(base.__module__) for each in classes for base in each.__mro__]
-    own = list(dict.fromkeys(filter(_is_application_module, own)))
-    imported = (each for module in own for each in list(vars(module).values()) if _is_application_module(each))
-    waiting = [each for module in dict.fromkeys((*own, *imported)) for each in list(vars(module).items())]
+    waiting, visited = [base.__module__ for each in classes for base in each.__mro__], set[str]()
+    found: dict[int, tuple[str, Any]] = {}
+    while waiting:
+        name = waiting.pop()
+        if name not in visited and not is_library_module(name) and type(module := sys.modules.get(name)) is ModuleType:
+            visited.add(name)
+            objects, modules = _contents_of_module(module, len(vars(module)))
+            found |= objects
+            waiting += modules
+    return found
+
+
+@cache
+def _contents_of_module(module: ModuleType, size: int) -> tuple[dict[int, tuple[str, Any]], list[str]]:
+    """Return a module's mutable objects, and the modules that it refers to. A new `size` invalidates the cache."""
+    waiting, modules = list(vars(module).items()), set[str]()
     seen: dict[int, tuple[str, Any]] = {}
     while waiting:
         name, part = waiting.pop()
-        if type(part) in _SCALARS or name.startswith("__") or id(part) in seen:
+        owner: Any = type(part)
+        if owner in _SCALARS or name.startswith("__") or id(part) in seen:
             continue
         seen[id(part)] = name, part
-        owner: Any = type(part)
+        source = part if issubclass(owner, type | FunctionType) else owner
+        modules.add(str(part.__name__ if owner is ModuleType else getattr(source, "__module__", "")))
         items = [getattr(part, each, None) for each in _structure(owner)[0]]
-        if issubclass(owner, dict | MappingProxyType | list | tuple):
-            items += part if isinstance(part, list | tuple) else part.values()
+        if issubclass(owner, dict | MappingProxyType):
+            items += part.values() if owner is MappingProxyType else dict.values(part)
+        elif issubclass(owner, list | tuple):
+            items += part
         waiting += [(name, each) for each in items]
-    return {key: each for key, each in seen.items() if is_mutable_class(type(each[1]))}
+    return {key: each for key, each in seen.items() if is_mutable_class(type(each[1]))}, sorted(modules)
 
 
 def is_library_module(name: str) -> bool:
     """Return whether a module belongs to Python or to bftkit."""
     package = name.partition(".")[0]
     return package == "bftkit" or package in sys.stdlib_module_names
-
-
-def _is_application_module(value: Any) -> bool:
-    return type(value) is ModuleType and not is_library_module(value.__name__)
 
 
 def require_declared(objects: list[Any], decode: Callable[[bytes], Any], data: bytes) -> None:
