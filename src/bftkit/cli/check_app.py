@@ -89,12 +89,12 @@ def check_app(
 
     compared, lines = dict[str, Any](), list[str]()
     if cluster is not None or backup is not None:
-        found = compare_program(load_application(application), cluster, backup)
+        found = compare_program(machine := load_application(application), cluster, backup)
         compared, lines = {"schema": msgspec.to_builtins(found)}, _comparison_lines(application, found)
         if found.differences:
             emit({"ok": False} | compared, "\n".join(lines), as_json=as_json)
             return CHECK_FAILED
-        genesis_arguments = founding_arguments(cluster, backup) | genesis_arguments
+        genesis_arguments = founding_arguments(machine, cluster, backup) | genesis_arguments
     commands = _commands(load_application(application), source) if source is not None else []
     verdict = check_application(application, commands, count=count, seed=seed, genesis_arguments=genesis_arguments)
     emit(_document(verdict) | compared, "\n".join([*lines, _text(verdict)]), as_json=as_json)

@@ -209,4 +209,3 @@ def test_an_edit_of_the_migrations_file_changes_what_members_compare():
                 interface_of(runpy.run_path(str(file), {"Francs": Francs, "migration": migration})["New"]).program
             )
     assert programs[0].digest == programs[1].digest != programs[2].digest
-    assert programs[2].can_replay(programs[0].digest)

@@ -70,15 +70,18 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
     return ProgramComparison(list(dict.fromkeys(found)), [] if found else list(dict.fromkeys(changed)), digest)
 
 
-def founding_arguments(cluster: Path | None, backup: Path | None) -> dict[str, Any]:
-    """Return the genesis arguments of a cluster, or else of a backup's cluster.
+def founding_arguments(machine: StateMachine, cluster: Path | None, backup: Path | None) -> dict[str, Any]:
+    """Return the genesis arguments of a cluster, or else of a backup's cluster, that the newest class still takes.
 
     Raises:
         ConfigurationError: A file cannot be used.
     """
     if cluster is not None:
-        return cluster_of(cluster).genesis_arguments
-    return {} if backup is None else decode_arguments(BackupFile(backup).manifest.first.arguments)
+        arguments = cluster_of(cluster).genesis_arguments
+    else:
+        arguments = {} if backup is None else decode_arguments(BackupFile(backup).manifest.first.arguments)
+    methods = machine.interface.genesis if isinstance(machine, TypedMachine) else ()
+    return {name: value for name, value in arguments.items() if any(name in each.parameters for _, each in methods)}
 
 
 async def _read_cluster(directory: Path) -> tuple[str, Schema | None]:

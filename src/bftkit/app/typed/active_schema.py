@@ -37,7 +37,7 @@ from bftkit.app.typed.shapes import wire_type, with_decimals_as_text
 from bftkit.app.typed.table import indexes_in
 from bftkit.app.typed.transaction import ObjectState
 from bftkit.app.typed.values import ValueCodec, require_bounded_decimals
-from bftkit.core.ids import DIGEST_BYTES, canonical, digest_of
+from bftkit.core.ids import canonical, digest_of
 from bftkit.errors import ConfigurationError, Rejected, StorageError
 
 MAX_SCHEMA_BYTES = 1 << 20
@@ -108,7 +108,7 @@ class Program:
         events: Mapping[type, ValueCodec],
         hooks: Iterable[tuple[str, str]],
         *,
-        migration_source: str | None,
+        migration_source: str,
     ) -> None:
         owner: Any = parts[0].owner
         self.name: str = application_name(owner)
@@ -140,8 +140,7 @@ class Program:
                 f"the schema of {self.name} is too large: {len(encoded):,} bytes, but the limit is {MAX_SCHEMA_BYTES:,}"
             )
         self.schema: Schema = decode_schema(encoded)
-        self._definitions = digest_of("program", (encoded, migration_source is not None))[: DIGEST_BYTES // 2]
-        self.digest: bytes = self._definitions + digest_of("migration", migration_source)[: DIGEST_BYTES // 2]
+        self.digest: bytes = digest_of("program", (encoded, migration_source))
         """Identifies the program in an upgrade.
 
         It covers the migration's source file, because members that migrate differently could never sign the handoff.
@@ -151,10 +150,6 @@ class Program:
     def module_objects(self) -> dict[int, tuple[str, Any]]:
         """The mutable objects in the program's modules, as of its first use by a node."""
         return objects_of_modules(self._classes)
-
-    def can_replay(self, digest: bytes) -> bool:
-        """Return whether an ordered upgrade is to this program, whose file may have been edited since."""
-        return digest.startswith(self._definitions)
 
     def mismatches(self, schema: Schema) -> list[str]:
         """Return why this program cannot run a state with `schema`, apart from the version number."""

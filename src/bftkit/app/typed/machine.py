@@ -24,10 +24,10 @@ from bftkit.app.typed.active_schema import ActiveSchema, Calls, Program, ReadRow
 from bftkit.app.typed.checks import Checks, active_checks, checks_of
 from bftkit.app.typed.events import declared_events
 from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_methods
-from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
+from bftkit.app.typed.hooks import END_OF_BLOCK, MIGRATION, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key, shown_key
-from bftkit.app.typed.migration import migration_of, run_migration, source_of
+from bftkit.app.typed.migration import migration_of, run_migration
 from bftkit.app.typed.outside_state import require_declared_context, require_stateless
 from bftkit.app.typed.procedures import Procedure, procedures_of, sampler_of, validate_check
 from bftkit.app.typed.replay import KEYED_CALL, ClaimOutcome, ClaimState, ReplayRecords, keyed_call_in
@@ -103,7 +103,7 @@ class Interface:
             procedures,
             self.events,
             self._hook_names(),
-            migration_source=source_of(self.migration) if self.migration else None,
+            migration_source=getattr(self.migration, MIGRATION, ""),
         )
         self.commands: Calls = self.program.commands
         self.queries: Calls = self.program.queries
@@ -350,12 +350,15 @@ class TypedMachine:
     def upgrade(self, version: int, digest: bytes, run: Callable[[Hook], bool]) -> None:
         """Switch to the next version (see `ReplicatedSchema`)."""
         program = self.schema.programs.get(version)
-        if program is None or not program.can_replay(digest):
-            problem = "lacks that version" if program is None else "has another schema or migration in that version"
+        if program is None or program.digest != digest:
+            problem = (
+                "lacks that version" if program is None else "has another schema or migration file in that version"
+            )
             raise self.rows.fail(
                 ConfigurationError(
                     f"incompatible program: the cluster has upgraded to version {version} of {self.interface.name}, "
-                    f"but this program {problem}; install the cluster's program"
+                    f"but this program {problem}; install the cluster's program. If the other members already run that "
+                    "version, you can instead omit its `previous` class, so that this node fetches a snapshot"
                 )
             )
         interface, application, _ = self._instances[program]

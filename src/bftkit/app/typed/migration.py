@@ -36,7 +36,7 @@ def migration(method: M) -> M:
     Returns:
         The same method.
     """
-    setattr(method, MIGRATION, True)
+    setattr(method, MIGRATION, _source_of(method))  # now, because the file may be replaced later
     return method
 
 
@@ -59,11 +59,14 @@ def migration_of(parts: Sequence[Part]) -> Callable[..., None] | None:
     return own[0] if own else None
 
 
-def source_of(method: Callable[..., None]) -> str:
-    """Return the text of the file that defines a migration, or an empty string if it has no source file."""
-    with suppress(OSError, TypeError):
-        return "".join(inspect.findsource(inspect.unwrap(method))[0])
-    return ""
+def _source_of(method: Callable[..., None]) -> str:
+    """Return the text of the file that defines a migration or, without a source file, the method's byte code."""
+    code = inspect.unwrap(method).__code__
+    with suppress(OSError):
+        return "".join(inspect.findsource(code)[0])
+    return ascii(
+        (code.co_code, code.co_names, [each for each in code.co_consts if isinstance(each, str | bytes | int | float)])
+    )
 
 
 class MigrationTooLarge(RuntimeError):

@@ -86,7 +86,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 def short_schema_digest(digest: bytes) -> str:
     """Return a short hexadecimal fingerprint that operators can use to compare schemas."""
-    return digest_of("schema", digest).hex()[:16]
+    return digest.hex()[:16]
 
 
 def cancel_statement(change: bytes) -> Statement:

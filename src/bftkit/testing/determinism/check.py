@@ -42,6 +42,11 @@ LONGEST_RANDOM_COMMAND = 24
 UNNAMED_CALLERS = (b"\x01" * 32, b"\x02" * 32)
 """Public keys of synthetic clients, used in addition to the keys found in the genesis arguments."""
 
+UNTESTED_MIGRATION = (
+    "the @migration was not tested: it fails after random commands, or the previous version needs other "
+    "genesis arguments"
+)
+
 
 class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
     """The first command found to be nondeterministic or to halt the node."""
@@ -140,7 +145,8 @@ def check_application(
         raised=dict(Counter(result.exception for result in results if isinstance(result, CommandFailure))),
         changed_state=usual.start is None or any(step.root != usual.start.root for step in usual.steps),
         finding=finding,
-        warnings=tuple(large_field_warning(*field) for field in usual.large_fields.items()),
+        warnings=tuple(large_field_warning(*field) for field in usual.large_fields.items())
+        + (UNTESTED_MIGRATION,) * (usual.migrated is None),
     )
 
 

@@ -93,7 +93,7 @@ class Laboratory:
                     trace.start, results=last.results, events=last.events, requests=last.requests
                 )
             whole.start = whole.start or trace.start
-            whole.migrated = whole.migrated or trace.migrated
+            whole.migrated = whole.migrated if begin else trace.migrated
             whole.steps += trace.steps
             whole.large_fields |= trace.large_fields
             whole.digests, state, config = trace.digests, trace.state, trace.config or config

@@ -14,7 +14,7 @@ from contextlib import suppress
 from hashlib import sha256
 from importlib import import_module
 from types import ModuleType
-from typing import IO, Any, Literal
+from typing import IO, Any, Literal, cast
 
 import msgspec
 
@@ -30,6 +30,7 @@ from bftkit.app.typed.machine import TypedMachine, state_machine_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.genesis_arguments import EncodedArguments, decode_arguments, encode_arguments
+from bftkit.errors import ConfigurationError
 from bftkit.protocol.reconfig.governance import RequestedChange
 from bftkit.testing.determinism.group import first_config, next_view
 
@@ -94,8 +95,8 @@ class Trace(msgspec.Struct):
     """The group's configuration at the end of the run."""
     digests: dict[bytes, bytes] | None = None
     """Digests of the parts of the state at the end, if the state machine has `digests`."""
-    migrated: bytes = b""
-    """The state root after a rehearsal of the migration, if the run began with the genesis and the class has one."""
+    migrated: bytes | None = b""
+    """The state root after a rehearsal of the migration, if there was one, or None if the rehearsal failed."""
     large_fields: dict[str, int] = {}
     """Plain fields of a typed class that have become large, with their sizes in bytes."""
 
@@ -139,20 +140,23 @@ def execute_run(run: ApplicationRun) -> Trace:
     return trace
 
 
-def _rehearse_migration(run: ApplicationRun, newest: StateMachine) -> bytes:
-    """Run random commands on the previous version, upgrade it, and return the state root."""
+def _rehearse_migration(run: ApplicationRun, newest: StateMachine) -> bytes | None:
+    """Run random commands on the previous version, upgrade it, and return the state root, or None after a failure."""
     if not isinstance(newest, TypedMachine) or not newest.interface.migration or len(newest.interface.versions) == 1:
         return b""
-    machine, (previous, current) = TypedMachine(type(newest.application)()), newest.interface.versions[-2:]
+    machine, (previous, current) = cast(TypedMachine, _make(run.application, Trace())), newest.interface.versions[-2:]
     known = {name for _, method in previous.genesis for name in method.parameters}
     arguments = {name: value for name, value in decode_arguments(run.arguments).items() if name in known}
-    run_genesis(machine, encode_arguments(arguments), previous.version, Limits(), run.config)
+    try:
+        run_genesis(machine, encode_arguments(arguments), previous.version, Limits(), run.config)
+    except ConfigurationError:
+        return None
     source, runner = random.Random(0), CommandRunner(machine, config=lambda: run.config)
     commands = [previous.make_command(source) for _ in run.callers]
     batch = _block(1, commands, iter(run.callers), previous.version, next_view(run.config, (), 1))
     runner.run(batch)
     runner.upgrade(BlockHeader.of(batch), current.version, current.program.digest, batch.limits)
-    return machine.state_root()
+    return None if machine.schema.has_failed_migration() else machine.state_root()
 
 
 def _digest(machine: StateMachine, height: int) -> bytes:
