@@ -51,8 +51,8 @@ else:
 class _ConstantClass(_ProtocolClass):
     """Keeps calls from assigning class attributes. Its base lets a class derive from an ABC or a Protocol too."""
 
-    __instancecheck__ = type.__instancecheck__
-    __subclasscheck__ = type.__subclasscheck__
+    __instancecheck__: Any = type.__instancecheck__
+    __subclasscheck__: Any = type.__subclasscheck__
 
     def __setattr__(self, name: str, value: Any) -> None:
         # Python and `__init_subclass__` set the exempt attributes, also if a call imports a class.
