@@ -313,9 +313,9 @@ class CommandRunner:
                 result: Result = SKIPPED
             else:
                 try:
-                    variables = copy_context()  # `isolated`, inlined for speed
+                    variables: Any = copy_context()  # `isolated`, inlined for speed
                     variables.run(setcontext, decimals.copy())
-                    result = partial(variables.run, apply, command)()
+                    result = partial(variables.run)(apply, command)
                     if type(result) is not bytes:
                         raise TypeError(f"apply() must return bytes, not {type(result).__name__}")
                 except BaseException as error:
