@@ -78,8 +78,8 @@ def test_an_upgrade_can_be_rolled_back_only_until_it_is_activated(page: Page) ->
         start = f"node run net/{member}  # exits with {exits_with}" if exits_with else f"up net/{member} --detach"
         return " ".join(page.shell(f"bftkit {start}").split())
 
-    first, second = blocks_of(page.text, "python")
     page.run(before="bftkit call book 8")
+    first, second = (each.read_text(encoding="utf-8") for each in (program.with_stem("hotel_v1"), program))
     refusal = restart("n3", second.replace("bookings", "rooms"), exits_with=2)
     assert "the field bookings exists in the deployed schema but not in" in refusal
     restart("n3", first)

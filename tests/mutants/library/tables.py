@@ -322,10 +322,10 @@ MUTANTS = (
     ),
     _mutant(
         "defaults are stored",
-        "A program with a new attribute computes another root than the one before it.",
+        "Storing a row again after an attribute was added changes its bytes.",
         "app.typed.values:ValueCodec.encode",
         rewriting("self._decode_wire is None", "True"),
-        _by(test_schema.test_a_new_attribute_is_stored_only_after_the_upgrade),
+        _by(test_values.test_a_new_attribute_changes_no_bytes_of_a_class_that_normalises_its_values),
     ),
     _mutant(
         "any type continues any other",

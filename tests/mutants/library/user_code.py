@@ -154,8 +154,8 @@ MUTANTS = (
     Mutant(
         "user code: a row changes its template",
         "A module's constant is the same after a call as after a restart.",
-        "bftkit.app.typed.objects:objects_of_modules",
-        lambda original: lambda classes: {},
+        "bftkit.app.typed.transaction:ObjectState._require_unshared",
+        lambda original: lambda state, objects: None,
         fails(test_objects.test_a_constant_cannot_become_part_of_a_row, "self.last = TEMPLATES['empty']"),
     ),
     Mutant(
