@@ -209,3 +209,11 @@ def test_an_edit_of_the_migrations_file_changes_what_members_compare():
                 interface_of(runpy.run_path(str(file), {"Francs": Francs, "migration": migration})["New"]).program
             )
     assert programs[0].digest == programs[1].digest != programs[2].digest
+
+
+def test_migrations_without_source_files_differ_by_their_nested_code():
+    def digest(rate):
+        convert = migration(eval(f"lambda self: self.money.update((key, {rate}) for key in range(3))"))
+        return interface_of(type("New", (Francs,), {"convert": convert}, version=2)).program.digest
+
+    assert digest(5) == digest(5) != digest(6)

@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from types import CodeType
 from typing import Any, TypeVar
 
 from bftkit.app.typed.hooks import MIGRATION, marked_hooks
@@ -64,9 +65,14 @@ def _source_of(method: Callable[..., None]) -> str:
     code = inspect.unwrap(method).__code__
     with suppress(OSError):
         return "".join(inspect.findsource(code)[0])
-    return ascii(
-        (code.co_code, code.co_names, [each for each in code.co_consts if isinstance(each, str | bytes | int | float)])
-    )
+    return ascii(code_parts(code))
+
+
+def code_parts(code: Any) -> Any:
+    """Return the instructions, names and constants of a code object, including those of nested functions."""
+    if isinstance(code, CodeType):
+        return code.co_code, code.co_names, list(map(code_parts, code.co_consts))
+    return sorted(map(repr, code)) if isinstance(code, frozenset) else code
 
 
 class MigrationTooLarge(RuntimeError):

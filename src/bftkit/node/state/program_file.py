@@ -8,12 +8,11 @@ from collections.abc import Iterable
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from types import CodeType
-from typing import Any
 
 import msgspec
 
 from bftkit.app.typed.machine import TypedMachine
+from bftkit.app.typed.migration import code_parts
 from bftkit.app.typed.replicated import Replicated
 from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.errors import ConfigurationError
@@ -95,11 +94,5 @@ def code_digest(classes: Iterable[type]) -> bytes:
             digest.update(Path(inspect.getfile(base)).read_bytes())
         for method in vars(base).values():
             code = getattr(inspect.unwrap(getattr(method, "__func__", method)), "__code__", None)
-            digest.update(repr(_code_parts(code)).encode())
+            digest.update(repr(code_parts(code)).encode())
     return digest.digest()
-
-
-def _code_parts(code: Any) -> Any:
-    if isinstance(code, CodeType):
-        return code.co_code, code.co_names, list(map(_code_parts, code.co_consts))
-    return sorted(map(repr, code)) if isinstance(code, frozenset) else code
