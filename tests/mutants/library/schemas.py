@@ -54,7 +54,7 @@ MUTANTS = (
         "upgrade: hooks are not compared",
         "A program with another hook does not run the state.",
         "bftkit.app.typed.active_schema:Program.mismatches",
-        rewriting("own, version=schema.version", "own, version=schema.version, hooks=schema.hooks"),
+        rewriting("own == schema", "msgspec.structs.replace(own, hooks=schema.hooks) == schema"),
         fails(_refuses_a_new_hook),
     ),
     Mutant(

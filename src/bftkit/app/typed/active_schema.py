@@ -152,9 +152,9 @@ class Program:
         return objects_of_modules(self._classes)
 
     def mismatches(self, schema: Schema) -> list[str]:
-        """Return why this program cannot run a state with `schema`, apart from the version number."""
+        """Return why this program cannot run a state whose `schema` has the same version."""
         own = self.schema.without_retired(schema.fields, schema.methods)
-        if msgspec.structs.replace(own, version=schema.version) == schema:
+        if own == schema:
             return []
         added = [f"this program {each}" for each in changes(schema, own)]
         return list(differences(schema, own)) or added or ["this program changes a retired definition"]
