@@ -12,6 +12,7 @@ import pytest
 from bftkit.core.channel import CLIENTS, PROPOSALS, PriorityChannel
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Commit
+from bftkit.core.quorum import Quorum
 from bftkit.core.shard_router import CACHED_SHARDS, ShardRouter
 from bftkit.core.statement import Statement
 from bftkit.core.votes import VoteTally
@@ -40,14 +41,14 @@ def test_a_vote_is_decoded_and_its_encoding_checked(benchmark):
 
 
 def test_a_quorum_of_votes_is_counted_into_a_certificate(benchmark):
-    statement = Statement("commit", 0, 1, DIGEST)
+    statement, quorum = Statement("commit", 0, 1, DIGEST), Quorum.of(SPEC.fault_model, MEMBERS)
     votes = [(signer, statement, signature_of(signer, statement)) for signer in range(QUORUM)]
 
     def count():
-        tally = VoteTally(MEMBERS)
+        tally = VoteTally(quorum)
         for vote in votes:
             tally.add(*vote)
-        return tally.certificate(DIGEST, QUORUM)
+        return tally.certificate(DIGEST)
 
     assert benchmark(count).signers == tuple(range(QUORUM))
 

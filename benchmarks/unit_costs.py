@@ -42,10 +42,10 @@ def main() -> None:
     secret, base = Scalar.from_be_bytes_mod_order(os.urandom(48)), G2Point()
     public, minus_base = base * secret, -base
     short = G1Point.hash_to_curve(STATEMENT, SUITE) * secret
-    sent = short.to_compressed_bytes()
+    sent, stored = short.to_compressed_bytes(), public.to_compressed_bytes()
 
     def verify_sum() -> None:
-        """Verify an aggregated signature of one statement. The cost does not depend on the number of signers."""
+        """Verify an aggregated signature of one statement, given the sum of the signers' decoded keys."""
         point = G1Point.from_compressed_bytes(sent)
         if not GT.pairing_check([point, G1Point.hash_to_curve(STATEMENT, SUITE)], [minus_base, public]):
             raise SystemExit("BLS verification rejected a valid signature")
@@ -57,6 +57,7 @@ def main() -> None:
         "Ed25519: verify one signature": fastest_us(lambda: verify(key.public_key, STATEMENT, signature), 20),
         "BLS12-381: sign": fastest_us(lambda: G1Point.hash_to_curve(STATEMENT, SUITE) * secret, 4),
         "BLS12-381: verify a sum of signatures": fastest_us(verify_sum, 1),
+        "BLS12-381: decode a signer's key": fastest_us(lambda: G2Point.from_compressed_bytes(stored), 4),
         "BLS12-381: add a signer's key": fastest_us(lambda: public + minus_base, 200),
     }
     for name, cost in figures.items():

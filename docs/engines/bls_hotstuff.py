@@ -11,6 +11,7 @@ from py_arkworks_bls12381 import GT, G1Point, G2Point, Scalar
 from bftkit.core.certificate import QuorumCertificate, signers_problem
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
+from bftkit.core.quorum import Quorum
 from bftkit.core.statement import MemberSignature, Statement, statement_bytes
 from bftkit.core.votes import Evidence, VoteTally
 from bftkit_hotstuff.certificates import CertificateScheme
@@ -50,8 +51,8 @@ def is_signed(keys: tuple[str, ...], statement: bytes, signature: bytes) -> bool
 class BlsVotes(VoteTally):
     """Counts votes, and keeps their shares."""
 
-    def __init__(self, members: int) -> None:
-        super().__init__(members)
+    def __init__(self, quorum: Quorum) -> None:
+        super().__init__(quorum)
         self.shares: dict[ReplicaIndex, bytes] = {}
 
     def take(self, signer: ReplicaIndex, vote: Vote) -> Evidence | None:
@@ -59,9 +60,9 @@ class BlsVotes(VoteTally):
         self.shares.setdefault(signer, vote.share)
         return super().take(signer, vote)
 
-    def certificate(self, content: bytes, threshold: int) -> QuorumCertificate | None:
+    def certificate(self, content: bytes) -> QuorumCertificate | None:
         """Return a certificate with the sum of the shares, once there are enough."""
-        made = super().certificate(content, threshold)
+        made = super().certificate(content)
         if made is None:
             return None
         points = (G1Point.from_compressed_bytes(self.shares[signer]) for signer in made.signers)
@@ -84,14 +85,13 @@ class BlsCertificates:
         is_good = is_signed(keys, statement_bytes(context.domain, statement), share)
         return None if is_good else "the share of a vote is not valid"
 
-    def votes(self, members: int) -> BlsVotes:
+    def votes(self, quorum: Quorum) -> BlsVotes:
         """Return an empty tally."""
-        return BlsVotes(members)
+        return BlsVotes(quorum)
 
     def problem(self, context: EngineContext, certificate: QuorumCertificate) -> str | None:
         """Return why a certificate is not valid, or None."""
-        members = context.membership
-        problem = signers_problem(certificate, members, members.quorum.quorum)
+        problem = signers_problem(certificate, context.membership.quorum)
         if problem is None and len(certificate.signatures) != 1:
             problem = "a certificate has one signature"
         if problem is not None:

@@ -11,6 +11,7 @@ from bftkit.core.block import quorum_problem
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
+from bftkit.core.quorum import Quorum
 from bftkit.core.statement import MemberSignature, Statement
 from bftkit.core.votes import VoteTally
 
@@ -33,7 +34,7 @@ class CertificateScheme(Protocol):
         """Return why the signature share in a member's vote is invalid, or None if the share is valid."""
         ...
 
-    def votes(self, members: int) -> VoteTally:
+    def votes(self, quorum: Quorum) -> VoteTally:
         """Return an empty tally for the votes of one round."""
         ...
 
@@ -62,9 +63,9 @@ class Ed25519Certificates:
         """Reject any signature share, because this scheme does not use shares."""
         return "the vote has a signature share, which Ed25519 certificates do not use" if share else None
 
-    def votes(self, members: int) -> VoteTally:
+    def votes(self, quorum: Quorum) -> VoteTally:
         """Return an empty tally for the votes of one round."""
-        return VoteTally(members)
+        return VoteTally(quorum)
 
     def problem(self, context: EngineContext, certificate: QuorumCertificate) -> str | None:
         """Return why a certificate is malformed, or None."""

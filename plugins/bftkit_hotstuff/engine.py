@@ -68,6 +68,7 @@ from bftkit_hotstuff.request_timers import (
     newest_branch,
     window_is_full,
 )
+from bftkit_hotstuff.slow_leaders import UNEQUAL_ROTATIONS
 from bftkit_hotstuff.state import State
 from bftkit_hotstuff.validation import check, claims, routing_key, window_length
 from bftkit_hotstuff.voting import on_vote, repeat_vote, try_vote
@@ -194,12 +195,18 @@ def settle(state: State, out: list[EngineOutput]) -> None:
 
 def _should_skip(state: State, leader: ReplicaIndex) -> bool:
     """Return whether to shorten the current round because its leader has been slow."""
-    # Skipping must not compromise liveness. After f failed rounds, only the f slowest leaders are skipped, which leaves
-    # enough leaders for a chain. After n failed rounds, no leader is skipped.
-    failed = state.failures + state.skipped_rounds
-    if failed >= state.quorum.members or window_is_full(state):
+    # Skipping must not compromise liveness. Once the failed rounds outweigh f, only the slowest leaders with a power of
+    # f are skipped, which leaves enough leaders for a chain. After as many rounds as that can take, none is skipped.
+    failed, powers = state.failures + state.skipped_rounds, state.quorum.powers
+    rotations = 1 if min(powers) == max(powers) else UNEQUAL_ROTATIONS
+    if failed >= rotations * len(powers) or window_is_full(state):
         return False
-    if failed > state.quorum.faults and leader not in state.slow_leaders.slowest():
+    # Each failed round weighs as much as the power of a scheduled leader. If rounds were only counted, each member
+    # with little power would add one more round in which all the usual leaders can be skipped.
+    weight = 0
+    for turn in range(state.round - failed, state.round):
+        weight += powers[state.context.leaders.leader(turn)]
+    if weight > state.quorum.faults and leader not in state.slow_leaders.slowest():
         return False
     return state.slow_leaders.is_skipped(leader, state.now)
 
@@ -252,7 +259,6 @@ SPEC = EngineSpec(
     window=window_length,
     view_for_each_position=True,
     consecutive_leaders_needed=consecutive_leaders_needed,
-    min_members=4,
 )
 """The specification that a replica uses to host the HotStuff engine."""
 

@@ -176,7 +176,7 @@ def _tc_problem(state: State) -> str | None:
     if tc is None:
         return None
     signers = {vote.signer for vote in tc.votes}
-    if len(signers) < state.quorum.quorum or not all(0 <= signer < state.quorum.members for signer in signers):
+    if not state.quorum.is_quorum(signers) or not all(0 <= signer < state.quorum.members for signer in signers):
         return f"the TC for round {tc.round} lacks a quorum: it is signed by members {sorted(signers)}"
     newest = max(vote.high_qc_round for vote in tc.votes)
     if round_of(tc.high_qc) < newest:

@@ -10,7 +10,8 @@ QCs, and a replica that has just caught up may lack the history. Safety never de
 
 from bftkit.core.block import Block, block_of, round_of
 from bftkit.core.block_tree import BlockNode
-from bftkit.core.ids import ReplicaIndex
+from bftkit.core.ids import ReplicaIndex, digest_of
+from bftkit.core.leader_schedule import RoundRobin, rotation_by_power
 from bftkit_hotstuff.commit import decided_branch, history_length, leader_record, voters_in
 from bftkit_hotstuff.messages import LeaderRecord
 from bftkit_hotstuff.state import State
@@ -92,10 +93,20 @@ def _choose(state: State, history: list[LeaderRecord], round_number: int) -> Rep
         from_the_start = history[0].height == first if history else state.committed < first
         return scheduled if from_the_start else None
     mask = voters_in(history)
-    faults = state.quorum.faults
-    # Carousel: the voters of the last n committed blocks are eligible, except the authors of the last f.
-    authors = {past.author for past in history[len(history) - faults :]} if faults else set()
+    # Carousel: the voters of the last n committed blocks are eligible, except the authors of the last f. Here a block
+    # weighs as much as its author's power, so the excluded members may all be faulty.
+    authors, powers, remaining = set(), state.quorum.powers, state.quorum.faults
+    for past in reversed(history):
+        remaining -= powers[past.author]
+        if remaining < 0:
+            break
+        authors.add(past.author)
     eligible = [member for member in range(state.quorum.members) if mask >> member & 1 and member not in authors]
     if scheduled in eligible or not eligible:
         return scheduled
-    return eligible[round_number % len(eligible)]
+    rotation = rotation_by_power([powers[member] for member in eligible])
+    if isinstance(rotation, RoundRobin):
+        return eligible[rotation.leader(round_number)]
+    # The schedule is a rotation by power too. The same turn in both would give the rounds of an excluded member to its
+    # neighbours in the rotation, so hash the round.
+    return eligible[rotation.leader(int.from_bytes(digest_of("substitute leader", round_number)[:8]))]

@@ -157,7 +157,7 @@ def skip_round(state: State, out: list[EngineOutput]) -> None:
     # Members learn of shutdowns and restarts at different times, so one may have timed out alone. A Byzantine member
     # can time out in every round, so this shortcut also ends after n rounds.
     gone = {member for member, one in enumerate(state.timeouts) if one is not None and one.round == state.round}
-    lacks_voters = bool(gone) and state.quorum.members - len(gone.union(away)) < state.quorum.quorum
+    lacks_voters = bool(gone) and not state.quorum.is_quorum(state.quorum.others(gone.union(away)))
     if (lacks_voters and may_hurry) or (leader(state) in away and has_work(state) and not window_is_full(state)):
         state.given_up = state.round
         time_out(state, out)
@@ -239,14 +239,14 @@ def _repeated(state: State, sender: ReplicaIndex, known: Timeout, message: Timeo
 def count_timeouts(state: State, out: list[EngineOutput]) -> None:
     """Time out after f + 1 TIMEOUTs, and form a TC after a quorum of them (Jolteon Fig. 2)."""
     heard = {signer: one for signer, one in enumerate(state.timeouts) if one is not None and one.round == state.round}
-    if len(heard) >= state.quorum.weak:
+    if state.quorum.includes_correct(heard):
         # A replica that timed out and crashed may never have sent its TIMEOUT. It sends the recorded one here, since it
         # may have no other work whose timer would repeat it.
         if state.timed_out is not None and state.timed_out.round == state.round > state.timeout_sent_for:
             send_timeout(state, state.timed_out, out)
         time_out(state, out)
-    if len(heard) >= state.quorum.quorum:
-        chosen = dict(list(heard.items())[: state.quorum.quorum])
+    if state.quorum.is_quorum(heard):
+        chosen = dict(list(heard.items())[: state.quorum.max_signers])
         take_tc(state, make_tc(state.round, chosen), out)
 
 

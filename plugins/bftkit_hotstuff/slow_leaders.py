@@ -12,7 +12,10 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import Quorum
 
 PENALTY_FACTOR = 16
-"""How long a slow leader is skipped, as a multiple of f times the delay that the leader caused."""
+"""How long a slow leader is skipped, as a multiple of f times the delay that the leader caused.
+
+With unequal powers, f is here the number of members with the leader's power that may be faulty together.
+"""
 SLOW_FACTOR = 2
 """Multiple of the usual proposal latency above which a leader counts as slow."""
 MIN_DELAY_DIVISOR = 32
@@ -28,6 +31,11 @@ FAILURES_IN_A_ROW = 2
 """Number of consecutive timeouts after which a skipped leader loses its grace period."""
 TURNS_PER_CHANCE = 8
 """Number of leader rotations between the grace periods that allow a repeatedly failing leader to recover."""
+UNEQUAL_ROTATIONS = 8
+"""With unequal powers, the number of failed rounds per member after which no leader is skipped.
+
+With equal powers, it is one. A member just under a third can interrupt every chain of three for dozens of rounds.
+"""
 
 
 class SlowLeaderTracker:
@@ -64,8 +72,7 @@ class SlowLeaderTracker:
             took = now - self.since
             if not self._is_shorter:
                 self._took[leader] = (self._took.get(leader, took) + took) // 2
-            is_known = len(self._took) >= self._quorum.members - self._quorum.faults
-            if is_known and leader != self._own and took > SLOW_FACTOR * self._usual_ms:
+            if leader != self._own and took > SLOW_FACTOR * self._usual_ms and self._knows_usual():
                 for member in (leader,) if before is None or before == leader else (leader, before):
                     self._judge(member, now, took)
                     self._charge(member, now, took)
@@ -115,9 +122,12 @@ class SlowLeaderTracker:
         return now < self._failed_until[leader]
 
     def slowest(self) -> list[ReplicaIndex]:
-        """Return the f members whose penalties expire last."""
-        by_end = sorted(range(self._quorum.members), key=lambda who: (-self._until[who], who))
-        return by_end[: self._quorum.faults]
+        """Return as many members as may be faulty: those with the most timeouts in a row, then the latest penalties."""
+        slowest: list[ReplicaIndex] = []
+        for member in sorted(range(self._quorum.members), key=lambda who: (-self._failed[who], -self._until[who], who)):
+            if self._quorum.tolerates([*slowest, member]):
+                slowest.append(member)
+        return slowest
 
     def grace_for(self, leader: ReplicaIndex, now: int, round_number: int) -> int:
         """Return a skipped leader's grace period in milliseconds, which applies to its proposal and then to the QC.
@@ -139,6 +149,10 @@ class SlowLeaderTracker:
         """Return the proposal latency, in milliseconds, up to which a leader is not considered slow."""
         return min(self._timeout_ms, SLOW_FACTOR * self._usual_ms)
 
+    def _knows_usual(self) -> bool:
+        """Return whether only members that may all be faulty lack a latency measurement."""
+        return self._quorum.tolerates(self._quorum.others(self._took))
+
     @property
     def _usual_ms(self) -> int:
         """Return the typical proposal latency between two consecutive correct leaders, in milliseconds.
@@ -152,7 +166,7 @@ class SlowLeaderTracker:
         # A longer delay than a timeout comes from the network or from many members, not from this leader alone.
         took = min(took, self._timeout_ms)
         if member != self._own and took > self._timeout_ms // MIN_DELAY_DIVISOR:
-            self._until[member] = max(self._until[member], now + PENALTY_FACTOR * self._quorum.faults * took)
+            self._until[member] = max(self._until[member], now + self._penalty_factor(member) * took)
             self.until = max(self.until, self._until[member])
 
     def _charge(self, member: ReplicaIndex, now: int, took: int) -> None:
@@ -161,9 +175,12 @@ class SlowLeaderTracker:
         if not self._is_over_budget(member, now):
             delay = max(0, min(took, self._timeout_ms) - self.grace_ms)
             since = max(self._forgotten_at[member], now)
-            self._forgotten_at[member] = since + PENALTY_FACTOR * self._quorum.faults * delay
+            self._forgotten_at[member] = since + self._penalty_factor(member) * delay
 
     def _is_over_budget(self, member: ReplicaIndex, now: int) -> bool:
-        return (
-            self._forgotten_at[member] - now > PENALTY_FACTOR * self._quorum.faults * self._timeout_ms // BUDGET_DIVISOR
-        )
+        return self._forgotten_at[member] - now > self._penalty_factor(member) * self._timeout_ms // BUDGET_DIVISOR
+
+    def _penalty_factor(self, member: ReplicaIndex) -> int:
+        """Scale `PENALTY_FACTOR` by the number of members like this one that could take turns at being slow."""
+        quorum = self._quorum
+        return PENALTY_FACTOR * min(quorum.max_faulty, max(1, quorum.faults // quorum.powers[member]))

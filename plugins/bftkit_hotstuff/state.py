@@ -269,7 +269,7 @@ def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> 
         stable=checkpoint,
         tree=BlockTree(checkpoint.position, context.start.position),
         high_qc=first_certificate(context.start.position),
-        votes=CertificateCollector(members, options.scheme.votes),
+        votes=CertificateCollector(context.membership.quorum, options.scheme.votes),
         pending=PendingBatches(members),
         timeouts=[None] * members,
         resent_at=[-LONG_AGO_MS] * members,

@@ -69,7 +69,7 @@ def timeout_certificate_problem(context: EngineContext, tc: TimeoutCertificate) 
     signers = [vote.signer for vote in tc.votes]
     if signers != sorted(set(signers)) or not all(signer < len(context.membership) for signer in signers):
         return "the signers of a timeout certificate are not distinct members in order"
-    if len(signers) < context.membership.quorum.quorum:
+    if not context.membership.quorum.is_quorum(signers):
         return "a timeout certificate has too few signers"
     if not all(vote.high_qc_round < tc.round for vote in tc.votes):
         return "a timeout certificate reports a QC from its own round or a newer one"

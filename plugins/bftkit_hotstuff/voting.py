@@ -129,14 +129,14 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
         return out
     if not state.round - 1 <= message.round <= state.round + ROUNDS_AHEAD:
         return out
-    result = state.votes.add(event.sender, message, state.quorum.quorum)
+    result = state.votes.add(event.sender, message)
     tally = state.votes.tallies[VOTE_KIND, message.round]
     if isinstance(result, Evidence):
         state.report_equivocation(result, out)
     elif result is not None:
         take_qc(state, result, out)
         state.unannounced = True
-    elif tally.count(message.block) >= state.quorum.weak:
+    elif tally.includes_correct(message.block):
         # One of f + 1 voters is correct, so the block is this round's. The author may not reach this replica, whose
         # own vote may be needed.
         request_block(state, message.block, tally.signatures(message.block), out)

@@ -224,7 +224,6 @@ SPEC = EngineSpec(
         NEW_VIEW_KIND: SigningRule(guarded=False),
     },
     window=window_length,
-    min_members=4,
 )
 """The specification that a replica uses to host the PBFT engine."""
 
@@ -271,7 +270,7 @@ def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
 def missing_in_view_change(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
     """Describe what the view change is waiting for, and list the members that have yet to act."""
     absent = behind_view(state)
-    if state.quorum.members - len(absent) < state.quorum.quorum:
+    if not state.quorum.is_quorum(state.quorum.others(absent)):
         return f"a quorum of view changes to view {state.view}", absent
     return f"the new view {state.view}", (state.primary,)
 

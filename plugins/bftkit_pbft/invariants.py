@@ -93,8 +93,9 @@ class PbftInvariants:
             return "messages to be sent again"
         if not state.active:
             left = sum(
-                max(max(kept, default=0), seen_view) >= state.view
-                for kept, seen_view in zip(state.view_changes, state.seen_view, strict=True)
+                power
+                for power, kept, seen in zip(state.quorum.powers, state.view_changes, state.seen_view, strict=True)
+                if max(max(kept, default=0), seen) >= state.view
             )
             return "members for a new view" if left >= state.quorum.quorum and VIEW_CHANGE not in running else None
         if (any(state.tracked) or state.top > state.committed) and WATCH not in running:
@@ -153,5 +154,5 @@ def _proved(state: State, message: ViewChange) -> bool:
 
 def _is_of_quorum(state: State, certificate: QuorumCertificate) -> bool:
     signers, members = certificate.signers, state.quorum.members
-    enough = state.quorum.quorum <= len(signers) == len(certificate.signatures)
+    enough = state.quorum.is_quorum(signers) and len(signers) == len(certificate.signatures)
     return enough and all(signer < members for signer in signers)

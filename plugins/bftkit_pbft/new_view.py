@@ -55,10 +55,10 @@ def make_new_view(state: State, out: list[EngineOutput]) -> None:
     if state.active or state.primary != state.own or state.sealed is not None:
         return
     votes = {signer: kept[state.view] for signer, kept in enumerate(state.view_changes) if state.view in kept}
-    if state.own not in votes or len(votes) < state.quorum.quorum:
+    if state.own not in votes or not state.quorum.is_quorum(votes):
         return
     others = [signer for signer in votes if signer != state.own]
-    chosen = {signer: votes[signer] for signer in sorted([state.own, *others[: state.quorum.quorum - 1]])}
+    chosen = {signer: votes[signer] for signer in sorted([state.own, *others[: state.quorum.max_signers - 1]])}
     checkpoint, proposals = starting_point(tuple(chosen.values()))
     names = tuple(ViewChangeName(signer, vote.statement().content) for signer, vote in chosen.items())
     enter_view(state, NewView(state.view, names, proposals), chosen, checkpoint, out)

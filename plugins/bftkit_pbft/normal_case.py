@@ -205,7 +205,7 @@ def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
         out.append(Broadcast(own_prepare(state, slot)))
     # PBFT §4.2: COMMIT once prepared(m, v, n, i) holds. The certificate is this position's element of P.
     if not slot.commit_voted:
-        certificate = slot.prepares.certificate(slot.digest, state.quorum.quorum)
+        certificate = slot.prepares.certificate(slot.digest)
         if certificate is not None:
             slot.commit_voted = True
             slot.prepared = PreparedProof(certificate, slot.refs)
@@ -239,7 +239,7 @@ def on_prepare(state: State, event: Received) -> list[EngineOutput]:
         if event.sender != state.own and slot.decision is not None:
             repeat_commit(state, slot, event.sender, out)
         return out
-    if slot.refs is None and slot.prepares.count(message.digest) >= state.quorum.weak:
+    if slot.refs is None and slot.prepares.includes_correct(message.digest):
         notice_proposal(state, slot)
     vote(state, slot, out)
     return out
@@ -260,7 +260,7 @@ def on_commit(state: State, event: Received) -> list[EngineOutput]:
     if evidence is not None:
         report_double_vote(slot, evidence, out)
         return out
-    if slot.refs is None and slot.commits.count(message.digest) >= state.quorum.weak:
+    if slot.refs is None and slot.commits.includes_correct(message.digest):
         notice_proposal(state, slot)
     decide(state, slot, out)
     return out
@@ -303,7 +303,7 @@ def decide(state: State, slot: Slot, out: list[EngineOutput]) -> None:
         return
     # PBFT §4.2 also requires the proposal to be prepared locally. That is unnecessary, because a quorum of COMMITs
     # implies that a correct member has prepared it.
-    certificate = slot.commits.certificate(slot.digest, state.quorum.quorum)
+    certificate = slot.commits.certificate(slot.digest)
     if certificate is not None:
         slot.decision = Commit(slot.position, slot.refs, CommitProof(certificate))
         state.unheard_since = None
@@ -417,11 +417,8 @@ def send_new_view(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> 
 def note_ahead(state: State, sender: ReplicaIndex, position: int, out: list[EngineOutput]) -> None:
     """Record a vote beyond the window, and start catch-up once f + 1 members have sent such votes."""
     state.ahead[sender] = max(state.ahead[sender], position)
-    beyond = sorted((place for place in state.ahead if place > state.window_end), reverse=True)
-    if len(beyond) < state.quorum.weak:
-        return
-    target = beyond[state.quorum.weak - 1]
-    if target - state.behind_reported >= state.context.limits.checkpoint_interval:
+    target = state.quorum.reached_by_correct(state.ahead)
+    if target > state.window_end and target - state.behind_reported >= state.context.limits.checkpoint_interval:
         state.behind_reported = target
         sources = tuple(index for index, place in enumerate(state.ahead) if place >= target)
         # A member votes for a position only with a stable checkpoint at most L below it.

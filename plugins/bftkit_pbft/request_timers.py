@@ -195,7 +195,7 @@ def start_view_change_timer(state: State, out: list[EngineOutput]) -> None:
     # Members in higher views count too, since their VIEW-CHANGE for this view may have been lost. So do members that
     # sent messages of this view or a later one: a crash may have lost the VIEW-CHANGEs that their NEW-VIEW names, and
     # then only the next view helps.
-    if state.quorum.members - len(behind_view(state)) >= state.quorum.quorum:
+    if state.quorum.is_quorum(state.quorum.others(behind_view(state))):
         set_timer(state, out, VIEW_CHANGE, state.view_timer.timeout_ms)
 
 

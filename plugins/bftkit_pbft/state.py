@@ -261,7 +261,7 @@ class State(TimerState):
 
     @property
     def others(self) -> tuple[ReplicaIndex, ...]:
-        """List the other members in leader rotation order, beginning with the primary."""
+        """List the other members in circular order, beginning with the primary."""
         members = self.quorum.members
         order = ((self.primary + step) % members for step in range(members))
         return tuple(index for index in order if index != self.own)
@@ -277,8 +277,7 @@ class State(TimerState):
         """Return the slot for a log position in the window, creating the slot if necessary."""
         slot = self.slots.get(position)
         if slot is None:
-            members = self.quorum.members
-            slot = self.slots[position] = Slot(position, VoteTally(members), VoteTally(members))
+            slot = self.slots[position] = Slot(position, VoteTally(self.quorum), VoteTally(self.quorum))
         return slot
 
     def place(self, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes) -> None:
@@ -299,7 +298,6 @@ class State(TimerState):
     def leave_proposals(self) -> list[BatchRef]:
         """Reset all slots at the end of a view, and return the stored batches that are no longer proposed."""
         freed: list[BatchRef] = []
-        members = self.quorum.members
         self.waiting.clear()
         for position in sorted(self.slots):
             slot = self.slots[position]
@@ -312,7 +310,7 @@ class State(TimerState):
             slot.refs, slot.digest, slot.pre_prepare = None, b"", None
             slot.missing = {}
             slot.voted = slot.commit_voted = False
-            slot.prepares, slot.commits = VoteTally(members), VoteTally(members)
+            slot.prepares, slot.commits = VoteTally(self.quorum), VoteTally(self.quorum)
             slot.accused = 0
             if slot.decision is not None and position > self.committed:
                 self._await_bodies(slot, slot.decision.refs)

@@ -68,8 +68,7 @@ def _checkpoint_problem(context: EngineContext, checkpoint: CheckpointCertificat
         return "the certificate is for another checkpoint"
     if checkpoint.position <= context.start.position:
         return "a checkpoint at or before the start of an epoch must have no certificate"
-    quorum = context.membership.quorum.quorum
-    return certificate_problem(checkpoint.certificate, context.membership, quorum)
+    return certificate_problem(checkpoint.certificate, context.membership.quorum)
 
 
 def _prepared_problem(context: EngineContext, view: int, proof: PreparedProof) -> str | None:
@@ -80,10 +79,10 @@ def _prepared_problem(context: EngineContext, view: int, proof: PreparedProof) -
         return "a prepared certificate is not from an earlier view"
     if statement.content != proposal_digest(proof.refs):
         return "a prepared certificate is for another proposal"
-    quorum = context.membership.quorum.quorum
-    if len(proof.certificate.signatures) > quorum:
+    quorum = context.membership.quorum
+    if len(proof.certificate.signatures) > quorum.max_signers:
         return "a prepared certificate holds more votes than a quorum"  # a forwarded copy might exceed the size limit
-    return certificate_problem(proof.certificate, context.membership, quorum) or _refs_problem(context, proof.refs)
+    return certificate_problem(proof.certificate, quorum) or _refs_problem(context, proof.refs)
 
 
 def _check_view_change(context: EngineContext, sender: ReplicaIndex, message: ViewChange) -> str | None:
@@ -109,7 +108,7 @@ def _check_new_view(context: EngineContext, sender: ReplicaIndex, message: NewVi
     signers = [name.signer for name in message.votes]
     if signers != sorted(set(signers)) or not all(signer < members for signer in signers):
         return "the view changes in a NEW-VIEW must be from distinct members in order"
-    if len(signers) < context.membership.quorum.quorum:
+    if not context.membership.quorum.is_quorum(signers):
         return "a NEW-VIEW refers to too few view changes for a quorum"
     if len(message.proposals) > window_length(context):
         return "a NEW-VIEW contains more proposals than the window holds"
@@ -207,6 +206,4 @@ def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
         return "the commit proof is for other batches"
     if entry.proof.links:
         return "a PBFT commit proof must have no links"
-    return _refs_problem(context, entry.refs) or certificate_problem(
-        certificate, context.membership, context.membership.quorum.quorum
-    )
+    return _refs_problem(context, entry.refs) or certificate_problem(certificate, context.membership.quorum)

@@ -84,19 +84,20 @@ def skip_view(state: State, out: list[EngineOutput]) -> None:
     """
     if state.skipped_view == state.view or state.sealed is not None or state.own in state.away:
         return
-    absent = {*state.away, *state.unreachable}
-    needed, present = state.quorum.quorum, state.quorum.members - len(absent)
+    quorum = state.quorum
+    present = quorum.others((*state.away, *state.unreachable))
     if state.primary in state.away:
         # The primary still takes part in the view change while it is connected.
-        is_useless = present + (state.primary not in state.unreachable) >= needed
+        is_useless = quorum.is_quorum(present if state.primary in state.unreachable else [*present, state.primary])
     elif not state.active:
         # As with the timer, a quorum must have left the views below (PBFT §4.5.2).
-        is_useless = state.primary in absent and VIEW_CHANGE in state.armed
+        is_useless = state.primary not in present and VIEW_CHANGE in state.armed
     else:
         # A member that left the view on its own is needed for a quorum once another member stops. A Byzantine member
         # can leave every view, so follow at most once per timeout.
-        left = sum(view > state.view and member not in absent for member, view in enumerate(highest_views(state)))
-        is_useless = present - left < needed <= present and state.now >= state.follows_again_at
+        views = highest_views(state)
+        staying = [member for member in present if views[member] <= state.view]
+        is_useless = quorum.is_quorum(present) and not quorum.is_quorum(staying) and state.now >= state.follows_again_at
         if is_useless:
             state.follows_again_at = state.now + state.options.view_timeout_ms
     if is_useless:
@@ -128,12 +129,12 @@ def follow_suspicion(state: State, out: list[EngineOutput]) -> None:
     This threshold guarantees that at least one of those members is correct.
     """
     fresh = state.now - state.options.view_timeout_ms
-    against = sum(
-        1
-        for (suspected, heard), left in zip(state.suspected, highest_views(state), strict=True)
+    against = [
+        member
+        for member, ((suspected, heard), left) in enumerate(zip(state.suspected, highest_views(state), strict=True))
         if left > state.view or (suspected == state.view and heard >= fresh)
-    )
-    if against >= state.quorum.weak:
+    ]
+    if state.quorum.includes_correct(against):
         leave_view(state, state.view + 1, out)
 
 
@@ -161,8 +162,8 @@ def _hears_quorum(state: State, position: int) -> bool:
 
     Late COMMITs count, because a Byzantine backup can deliver each decision before the slowest correct vote arrives.
     """
-    voters = {member for member, voted in state.last_commit_votes.items() if voted >= position}
-    return len(voters | {state.own}) >= state.quorum.quorum
+    voters = [member for member, voted in state.last_commit_votes.items() if voted >= position]
+    return state.quorum.is_quorum([state.own, *voters])
 
 
 def on_view_change_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
@@ -272,6 +273,6 @@ def join_higher_view(state: State, out: list[EngineOutput]) -> None:
     """Join f + 1 members in a higher view without waiting for the timer (PBFT §4.5.2)."""
     # The view is the highest that f + 1 members have reached or passed. With exactly f + 1 of them it is the smallest
     # of their views, as in the paper. At least one of them is correct.
-    wanted = sorted((view for view in highest_views(state) if view > state.view), reverse=True)
-    if len(wanted) >= state.quorum.weak:
-        leave_view(state, wanted[state.quorum.weak - 1], out)
+    view = state.quorum.reached_by_correct(highest_views(state))
+    if view > state.view:
+        leave_view(state, view, out)

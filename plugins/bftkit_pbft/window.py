@@ -25,7 +25,7 @@ def window_length(context: EngineContext) -> int:
     # votes.
     members = len(context.membership)
     bitmap = (members + 7) // 8
-    votes = bitmap + SIGNATURE_BYTES * context.membership.quorum.quorum
+    votes = bitmap + SIGNATURE_BYTES * context.membership.quorum.max_signers
     proof = PROOF_BYTES + votes + REF_BYTES * options.batches_per_proposal
     tracks = TRACK_BYTES * context.limits.open_batches
     fitting = (MESSAGE_BYTES - HEAD_BYTES - bitmap - (SIGNATURE_BYTES + tracks) * members) // proof

@@ -48,8 +48,7 @@ def note_committed(state: State, refs: tuple[BatchRef, ...]) -> None:
 
 def commit_by_counting(state: State, out: list[EngineOutput]) -> None:
     """Commit up to the highest entry that a quorum has acknowledged, provided it is from the leader's term."""
-    matches = sorted([progress.match for progress in state.progress], reverse=True)
-    reached = matches[state.quorum.quorum - 1]
+    reached = state.quorum.reached_by_quorum([progress.match for progress in state.progress])
     # Raft §3.6.2, Fig. 3.7: a later leader may overwrite an entry of an earlier term although a majority holds it. So
     # such an entry is committed only together with one of the current term.
     if reached > state.commit and state.log.term_at(reached) == state.term:

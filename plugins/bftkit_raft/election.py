@@ -25,7 +25,11 @@ def on_election_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 def election_delay_ms(state: State) -> int:
     """Return the time until the election timeout in milliseconds, which is zero or negative once it has expired."""
-    remaining = state.quiet_since + state.options.election_timeout_ms - state.now
+    # The paper gives all members the same chance. To elect in proportion to power, the members with the power of the
+    # scheduled leader compete first, and the others wait one timeout longer. With equal powers, no member waits.
+    powers = state.quorum.powers
+    timeouts = 1 if powers[state.own] == powers[state.context.leaders.leader(state.term)] else 2
+    remaining = state.quiet_since + timeouts * state.options.election_timeout_ms - state.now
     return max(remaining, state.no_vote_until - state.now)
 
 
@@ -106,7 +110,7 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
     if not message.granted or state.role is not awaited or message.asked != asked:
         return []
     state.votes |= 1 << event.sender
-    if state.votes.bit_count() < state.quorum.quorum:
+    if not state.quorum.is_quorum(member for member in range(state.quorum.members) if state.votes >> member & 1):
         return []
     return start_election(state, transfer=False) if message.pre else become_leader(state)
 
@@ -187,5 +191,5 @@ def has_live_leader(state: State) -> bool:
 def has_lost_quorum(state: State) -> bool:
     """Return whether less than a quorum, counting the leader, replied within the last election timeout."""
     since = state.now - state.options.election_timeout_ms
-    alive = sum(1 for peer in state.others if state.progress[peer].heard_at >= since)
-    return alive + 1 < state.quorum.quorum
+    alive = [peer for peer in state.others if state.progress[peer].heard_at >= since]
+    return not state.quorum.is_quorum([state.own, *alive])

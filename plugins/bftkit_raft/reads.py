@@ -82,7 +82,7 @@ def is_confirmed(state: State, round_: int) -> bool:
 def quorum_round(state: State) -> int:
     """Return the latest heartbeat round that a quorum has acknowledged, counting the leader itself."""
     rounds = [state.round if member == state.own else one.round for member, one in enumerate(state.progress)]
-    return sorted(rounds, reverse=True)[state.quorum.quorum - 1]
+    return state.quorum.reached_by_quorum(rounds)
 
 
 def reply(state: State, confirmed: Confirmation, out: list[EngineOutput]) -> None:

@@ -49,7 +49,7 @@ def test_only_the_first_volume_is_bound_also_if_an_answer_is_lost():
 
 def test_the_budget_holds_for_each_engine_that_the_group_can_change_to():
     for members in range(1, 14):
-        engines = [each for each in map(load_engine, ("raft", "pbft", "hotstuff")) if members >= each.min_members]
+        engines = [each for each in map(load_engine, ("raft", "pbft", "hotstuff")) if members >= each.smallest_cluster]
         least = min(Quorum.of(each.fault_model, members).faults for each in engines)
         assert {tolerated_disruptions(each.fault_model, members) for each in engines} == {least}
     assert tolerated_disruptions(FaultModel.CRASH, 5) == 1

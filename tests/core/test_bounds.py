@@ -7,7 +7,18 @@ import pytest
 from msgspec import Meta
 from msgspec.structs import replace
 
-from bftkit.core.bounds import Digest, Integer, Name, Number, Text, bounds_problem, clipped, unbounded_fields
+from bftkit.core.bounds import (
+    MAX_POWER,
+    Digest,
+    Integer,
+    Name,
+    Number,
+    Power,
+    Text,
+    bounds_problem,
+    clipped,
+    unbounded_fields,
+)
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.plugins import load_engine
@@ -33,6 +44,7 @@ def message_with(annotation):
     [
         *(int, bytes, str, float, Any, msgspec.Raw, Chain, Lenient, int | None, tuple[Number, int], tuple[Number, ...]),
         *(Annotated[int, Meta(ge=0)], Annotated[int, Meta(le=9)], Annotated[int, Meta(ge=0, le=2**63 - 1)]),
+        *(Annotated[int, Meta(ge=0, le=MAX_POWER)], Annotated[int, Meta(ge=1, le=MAX_POWER + 1)]),
         *(Annotated[list[bytes], SHORT], Annotated[dict[str, Number], SHORT], Annotated[int, Meta(description="")]),
     ],
     ids=str,
@@ -45,7 +57,9 @@ def test_an_engine_with_an_unbounded_field_is_refused(annotation):
         replace(load_engine("raft"), messages=message_with(annotation))
 
 
-@pytest.mark.parametrize("annotation", [bool, Integer | None, tuple[Digest, Member], Annotated[list[Name], SHORT]])
+@pytest.mark.parametrize(
+    "annotation", [bool, Power, Integer | None, tuple[Digest, Member], Annotated[list[Name], SHORT]]
+)
 def test_bounded_types_pass(annotation):
     assert unbounded_fields(message_with(annotation)) == []
 
@@ -69,3 +83,8 @@ def test_a_constructed_value_is_judged_as_the_decoder_would(changes, problem):
 
 def test_any_string_can_be_clipped_to_a_text():
     assert msgspec.msgpack.decode(canonical(clipped("é\ud800" * 5_000)), type=Text).startswith("é?é")
+
+
+@pytest.mark.parametrize(("power", "is_valid"), [(0, False), (1, True), (2**60, True), (2**60 + 1, False)])
+def test_a_power_is_between_one_and_the_maximum_total(power, is_valid):
+    assert (bounds_problem(Member("n0", bytes(32), power=power)) is None) is is_valid

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
-from bftkit.core.certificate import QuorumCertificate, certificate_problem
+from bftkit.core.certificate import QuorumCertificate, certificate_problem, signers_problem, threshold_problem
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member, Membership
-from bftkit.core.quorum import FaultModel
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement
 
 STATEMENT = Statement("vote", 3, 7, bytes(32))
@@ -39,8 +39,8 @@ def test_signers_come_back_with_their_own_signatures(case):
     assert made.signers == tuple(sorted(signers))
     assert [(claim.signer, claim.signature) for claim in made.claims()] == [(one, tag(one)) for one in sorted(signers)]
     assert msgspec.msgpack.decode(canonical(made), type=QuorumCertificate) == made
-    assert certificate_problem(made, group(members), len(signers)) is None
-    assert certificate_problem(made, group(members), len(signers) + 1) is not None
+    assert threshold_problem(made, group(members), len(signers)) is None
+    assert threshold_problem(made, group(members), len(signers) + 1) is not None
 
 
 @given(st.permutations(range(7)))
@@ -65,6 +65,24 @@ GOOD = certificate((0, 1, 2))
     ],
 )
 def test_a_wrong_form_is_told_in_words(fields, words):
-    problem = certificate_problem(msgspec.structs.replace(GOOD, **fields), group(4), 3)
+    wrong = msgspec.structs.replace(GOOD, **fields)
+    problem = certificate_problem(wrong, group(4).quorum)
+    assert problem == threshold_problem(wrong, group(4), 3)
     assert problem is not None
     assert words in problem
+
+
+@given(signed_groups(), st.sampled_from(FaultModel), st.data())
+def test_a_certificate_is_valid_if_its_signers_are_a_quorum_by_power(case, model, data):
+    members, signers = case
+    quorum = Quorum.of(model, data.draw(st.lists(st.integers(1, 2**53), min_size=members, max_size=members)))
+    for check in (certificate_problem, signers_problem):
+        assert (check(certificate(signers, members), quorum) is None) is quorum.is_quorum(signers)
+
+
+def test_a_certificate_that_lacks_one_unit_of_power_is_refused():
+    quorum = Quorum.of(FaultModel.BYZANTINE, (1, 1_000, 1_000, 999))
+    assert certificate_problem(certificate((1, 2)), quorum) is None
+    assert certificate_problem(certificate((0, 1, 3)), quorum) is None
+    problem = certificate_problem(certificate((1, 3)), quorum)
+    assert problem == "the certificate's signers have voting power 1,999, but need 2,000"

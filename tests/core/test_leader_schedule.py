@@ -1,23 +1,27 @@
 """Leader schedules: every member leads, and the default is round robin."""
 
-from itertools import combinations, product
+from collections import Counter
+from itertools import combinations, pairwise, product
 
 import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
+from bftkit.core.bounds import MAX_POWER
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import Limits
 from bftkit.core.leader_schedule import (
     MAX_LEADER_SHARE,
     RoundRobin,
     WeightedRoundRobin,
+    rotation_by_power,
     schedule_of,
     shares_problem,
     weighted_order,
 )
 from bftkit.core.membership import Member, Membership
-from bftkit.core.quorum import FaultModel
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.plugins import load_engine
 
 
 class Always(msgspec.Struct, frozen=True):
@@ -148,3 +152,92 @@ def test_many_members_with_uneven_shares_are_judged_soon():
 def test_the_search_for_silent_members_gives_up():
     """The complete search would not end within the timeout of the test."""
     assert shares_problem([1 + member % MAX_LEADER_SHARE for member in range(130)], 43, 4) is not None
+
+
+# --- Voting power -----------------------------------------------------------------------------------------------------
+
+unequal_powers = st.lists(st.integers(1, 9) | st.integers(1, MAX_POWER // 8), min_size=2, max_size=8).filter(
+    lambda powers: len(set(powers)) > 1
+)
+first_views = st.integers(0, 2**53)
+
+
+def leaders_from(powers, first: int, count: int) -> list[int]:
+    return [*map(rotation_by_power(powers).leader, range(first, first + count))]
+
+
+def with_powers(powers, shares=None) -> Membership:
+    members = zip(membership(len(powers)).members, powers, shares or [1] * len(powers), strict=True)
+    changed = (msgspec.structs.replace(each, power=power, leader_share=share) for each, power, share in members)
+    return Membership(tuple(changed), FaultModel.BYZANTINE)
+
+
+@given(unequal_powers, first_views)
+def test_members_lead_in_proportion_to_their_power_in_every_run_of_views(powers, first):
+    turns = Counter(leaders_from(powers, first, 500))
+    for member, power in enumerate(powers):
+        assert abs(turns[member] - 500 * power / sum(powers)) <= 5
+
+
+def test_the_rotation_is_fixed_because_all_members_must_agree_on_it():
+    assert leaders_from((1, 4, 2, 3), 0, 10) == [1, 3, 1, 2, 3, 1, 2, 1, 0, 3]
+
+
+@given(unequal_powers, first_views)
+def test_only_the_ratios_of_the_powers_matter(powers, first):
+    assert leaders_from([7 * power for power in powers], first, 20) == leaders_from(powers, first, 20)
+
+
+def test_huge_powers_and_views_need_neither_time_nor_memory():
+    schedule = rotation_by_power((1, MAX_POWER - 2, 1))
+    assert len(msgspec.msgpack.encode(schedule)) < 100
+    assert schedule.leader(2**53 - 1) == 1
+
+
+@given(unequal_powers, first_views)
+def test_a_member_with_less_than_a_third_never_leads_twice_in_a_row(powers, first):
+    for leader, following in pairwise(leaders_from(powers, first, 100)):
+        assert leader != following or 3 * powers[leader] >= sum(powers)
+
+
+@given(unequal_powers, first_views, st.data())
+def test_silent_members_with_less_than_a_third_leave_three_live_leaders_in_a_row(powers, first, data):
+    quorum, silent = Quorum.of(FaultModel.BYZANTINE, powers), []
+    for member in data.draw(st.permutations(range(len(powers)))):
+        if quorum.tolerates([*silent, member]):
+            silent.append(member)
+    assert "+++" in "".join("-" if leader in silent else "+" for leader in leaders_from(powers, first, 200))
+
+
+@given(first_views)
+def test_many_light_members_never_lead_in_succession(first):
+    powers = [1] * 15 + [742, 742, 743, 743] + [1] * 15
+    assert all(powers[one] + powers[other] > 2 for one, other in pairwise(leaders_from(powers, first, 500)))
+
+
+def test_equal_powers_leave_the_schedule_to_the_leader_shares():
+    assert rotation_by_power((5, 5, 5)) == with_powers((5, 5, 5)).leaders() == RoundRobin(3)
+    assert with_powers((5, 5, 5), (2, 1, 1)).leaders() == schedule_of((2, 1, 1))
+
+
+def test_an_engine_gets_the_rotation_by_power_which_excludes_unequal_shares():
+    assert EngineContext(0, with_powers((1, 2, 3)), None, Limits()).leaders == rotation_by_power((1, 2, 3))
+    with pytest.raises(ValueError, match="leader shares must be equal"):
+        with_powers((1, 2, 3), (2, 1, 1)).leaders()
+
+
+@pytest.mark.parametrize(
+    ("powers", "shares", "needed", "problem"),
+    [
+        ((33, 23, 22, 22), None, 3, None),
+        ((33, 23, 22, 22), None, 4, "with unequal voting powers, silent members could stall hotstuff"),
+        ((40, 35, 35), None, 4, "needs 4 live leaders in a row"),
+        ((6, 5), None, 4, None),  # neither member may be silent
+        ((9, 9, 9, 9), (3, 1, 1, 1), 2, None),
+        ((9, 9, 9, 9), (4, 1, 1, 1), 2, "share"),
+    ],
+)
+def test_powers_are_refused_if_silent_members_could_interrupt_every_run_of_leaders(powers, shares, needed, problem):
+    spec = msgspec.structs.replace(load_engine("hotstuff"), consecutive_leaders_needed=lambda options: needed)
+    found = spec.leaders_problem(with_powers(powers, shares), None)
+    assert found is None if problem is None else problem in str(found)

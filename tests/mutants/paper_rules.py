@@ -18,6 +18,7 @@ from bftkit.core.block import first_certificate
 from bftkit.core.engine import EngineSpec, SigningRule
 from bftkit_hotstuff.messages import TIMEOUT_KIND, Timeout
 from bftkit_pbft.messages import VIEW_CHANGE_KIND, CommitVote, Prepare
+from tests.mutants import lower_quorum as lower
 from tests.mutants.runner import Mutant, rewriting
 from tests.testing.template.simplex import FINALIZE_AFTER_NULLIFY, simplex_spec
 
@@ -49,10 +50,6 @@ def _wrap(target: str, make: Callable[[Any], Any]) -> Mutant:
 
 def _edit(target: str, *edits: str) -> Mutant:
     return _wrap(target, rewriting(*edits))
-
-
-def _one_vote_less(target: str) -> Mutant:
-    return _edit(target, ".quorum.quorum", ".quorum.quorum - 1")
 
 
 def _voting_in_the_abandoned_view(original: Any) -> Any:
@@ -106,7 +103,7 @@ RAFT = (
         "election quorum",
         "§5.2",
         "Disjoint sets of voters elect two leaders, and one overwrites what the other committed.",
-        (_one_vote_less("raft.election:on_vote"), _ANY_LEADER),
+        (lower.one_vote_less_at("raft.election:on_vote", "is_quorum"), _ANY_LEADER),
     ),
     Rule(
         "raft",
@@ -190,7 +187,7 @@ RAFT = (
         "commit quorum",
         "§5.3",
         "A leader commits without a majority, and the other members elect a leader that lacks the entry.",
-        (_edit("raft.commit:commit_by_counting", "state.quorum.quorum - 1", "max(0, state.quorum.quorum - 2)"),),
+        (lower.one_vote_less_at("raft.commit:commit_by_counting", "reached_by_quorum"),),
     ),
     Rule(
         "raft",
@@ -276,7 +273,10 @@ PBFT = (
         "prepare quorum",
         "§4.2",
         "Two proposals prepare in one view, one commits, and the next view chooses the other.",
-        (_one_vote_less("pbft.normal_case:vote"), _one_vote_less("pbft.validation:_prepared_problem")),
+        (
+            lower.one_vote_less_in("pbft.normal_case:vote", "slot.prepares"),
+            lower.one_vote_less("pbft.validation:_prepared_problem"),
+        ),
     ),
     Rule(
         "pbft",
@@ -303,7 +303,10 @@ PBFT = (
         "commit quorum",
         "§4.2",
         "One replica decides with a faulty member, which then omits its certificate from the view change.",
-        (_one_vote_less("pbft.normal_case:decide"), _one_vote_less("pbft.validation:commit_problem")),
+        (
+            lower.one_vote_less_in("pbft.normal_case:decide", "slot.commits"),
+            lower.one_vote_less("pbft.validation:commit_problem"),
+        ),
     ),
     Rule(
         "pbft",
@@ -314,7 +317,7 @@ PBFT = (
             _edit(
                 "pbft.normal_case:decide",
                 "slot.digest",
-                "max([slot.digest, *slot.commits._masks], key=slot.commits.count)",
+                "max([slot.digest, *slot.commits._powers], key=lambda digest: slot.commits._powers.get(digest, 0))",
             ),
             _edit("pbft.validation:commit_problem", "statement.content != proposal_digest(entry.refs)", "False"),
         ),
@@ -368,8 +371,8 @@ PBFT = (
         "§4.4",
         "A view starts from the VIEW-CHANGEs of a twin and of the replica that missed a commit.",
         (
-            _edit("pbft.new_view:make_new_view", "quorum - 1]", "quorum - 2]", "quorum.quorum:", "quorum.quorum - 1:"),
-            _one_vote_less("pbft.validation:_check_new_view"),
+            lower.one_vote_less_at("pbft.new_view:make_new_view", "is_quorum", "max_signers"),
+            lower.one_vote_less("pbft.validation:_check_new_view"),
         ),
     ),
     Rule(
@@ -413,7 +416,7 @@ PBFT = (
         "backups count the VIEW-CHANGEs",
         "§4.4",
         "A faulty primary derives a NEW-VIEW from only its own empty VIEW-CHANGE.",
-        (_edit("pbft.validation:_check_new_view", "context.membership.quorum.quorum", "1"),),
+        (lower.one_vote_only("pbft.validation:_check_new_view"),),
         forges=True,
     ),
     Rule(
@@ -437,7 +440,7 @@ PBFT = (
         "checkpoints in VIEW-CHANGEs are proved",
         "§4.3, §4.4",
         "An invented checkpoint makes replicas discard prepared certificates and fetch an invented state.",
-        (_edit("pbft.validation:_checkpoint_problem", "context.membership.quorum.quorum", "1"),),
+        (lower.one_vote_only("pbft.validation:_checkpoint_problem"),),
         forges=True,
     ),
     Rule(
@@ -561,8 +564,8 @@ HOTSTUFF = (
         "Jolteon §2",
         "Twins certify and commit a different branch on each side of a partition.",
         (
-            _one_vote_less("hotstuff.voting:on_vote"),
-            _one_vote_less("hotstuff.certificates:quorum_problem"),
+            _edit("hotstuff.voting:on_vote", "state.votes.add(", f"{lower.LOWER}.collect_one_fewer(state.votes, "),
+            lower.one_vote_less("hotstuff.certificates:quorum_problem"),
         ),
     ),
     Rule(
@@ -578,8 +581,8 @@ HOTSTUFF = (
         "Jolteon Fig. 2, Timeout",
         "A twin and a lagging replica form a TC that omits the QC of a committed block.",
         (
-            _edit("hotstuff.pacemaker:count_timeouts", "quorum.quorum:", "quorum.quorum - 1:"),
-            _one_vote_less("hotstuff.validation:timeout_certificate_problem"),
+            lower.one_vote_less_at("hotstuff.pacemaker:count_timeouts", "is_quorum"),
+            lower.one_vote_less("hotstuff.validation:timeout_certificate_problem"),
         ),
     ),
     Rule(
@@ -587,7 +590,7 @@ HOTSTUFF = (
         "received QCs hold a quorum",
         "Jolteon §2",
         "A faulty member alone certifies a block that the other replicas abandon.",
-        (_edit("hotstuff.certificates:quorum_problem", "context.membership.quorum.quorum", "1"),),
+        (lower.one_vote_only("hotstuff.certificates:quorum_problem"),),
         forges=True,
     ),
     Rule(
@@ -595,7 +598,7 @@ HOTSTUFF = (
         "received TCs hold a quorum",
         "Jolteon Fig. 2, Timeout",
         "A faulty leader justifies an old QC with a TC that holds only its own timeout.",
-        (_edit("hotstuff.validation:timeout_certificate_problem", "context.membership.quorum.quorum", "1"),),
+        (lower.one_vote_only("hotstuff.validation:timeout_certificate_problem"),),
         forges=True,
     ),
     Rule(
@@ -722,20 +725,7 @@ SIMPLEX = (
         forges=True,
     ),
     *(
-        _simplex(
-            f"{name} quorum",
-            "§2.1",
-            execution,
-            ("membership.quorum.quorum", f"membership.quorum.quorum - (vote.kind == {kind!r})"),
-            (
-                "def check(",
-                "def qc_problem(context, qc, kinds, original=qc_problem):\n"
-                f"    needed = context.membership.quorum.quorum - (qc.statement.kind == {kind!r})\n"
-                "    signers = lambda context, qc: core.certificate_problem(qc, context.membership, needed)\n"
-                "    return original(context, qc, kinds, signers)\n"
-                "def check(",
-            ),
-        )
+        _simplex(f"{name} quorum", "§2.1", execution, *lower.simplex_one_vote_less(kind))
         for name, kind, execution in (
             ("notarization", "vote", "Two blocks of a view are notarized; one is finalized and the other extended."),
             ("nullification", "nullify", "A Byzantine member helps to nullify a finalized view."),

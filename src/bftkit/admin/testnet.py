@@ -355,9 +355,9 @@ def _require_size(cluster: NewCluster, members: int) -> None:
 
 def size_problem(spec: EngineSpec, replicas: int) -> str | None:
     """Return an error message if the engine needs more than `replicas` members, or None."""
-    if replicas >= spec.min_members:
+    if replicas >= spec.smallest_cluster:
         return None
-    return f"{spec.name} needs at least {spec.min_members} members, not {replicas}"
+    return f"{spec.name} needs at least {spec.smallest_cluster} members, not {replicas}"
 
 
 def _write_checked(

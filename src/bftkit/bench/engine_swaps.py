@@ -48,7 +48,7 @@ def _tolerates_a_fault(engine: str, replicas: int) -> bool:
     if engine not in installed_engines():
         return False
     spec = load_engine(engine)
-    return replicas >= spec.min_members and Quorum.of(spec.fault_model, replicas).faults > 0
+    return replicas >= spec.smallest_cluster and Quorum.of(spec.fault_model, replicas).faults > 0
 
 
 def through_all_pairs(replicas: int) -> list[str]:

@@ -35,7 +35,7 @@ from bftkit.client.repeated import RepeatedCommand
 from bftkit.client.replies import blame_slow_code
 from bftkit.client.runtime import ClientRuntime
 from bftkit.client.tracing import find_spans
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import Limits, power_refusal, powers_problem
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.host.embedding.background import BackgroundTask
@@ -74,7 +74,11 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
             quorum: The group's initial reply thresholds.
             connector: The transport to the replicas.
             settings: The client settings, or None for the defaults.
+
+        Raises:
+            ConfigurationError: A member has a voting power other than 1.
         """
+        _require_power_one(quorum, settings or ClientSettings())
         self.public_key: bytes = key.public_key
         """The key that `caller()` returns in this client's commands."""
         self.cluster_id: bytes = settings.genesis.cluster_digest() if settings and settings.genesis else b""
@@ -364,3 +368,13 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions):
     def admin(self) -> ClientAdmin:
         """The admin interface, which provides replica status, explanations and command proofs."""
         return self._runtime.admin
+
+
+def _require_power_one(quorum: Quorum, settings: ClientSettings) -> None:
+    """Refuse other voting powers, because a client compares the thresholds with numbers of replies."""
+    for epoch in (settings.genesis, *settings.links):
+        if epoch is not None and (problem := powers_problem(epoch.config.members + epoch.config.learners)):
+            raise ConfigurationError(problem)
+    for index, power in enumerate(quorum.powers):
+        if power != 1:
+            raise ConfigurationError(power_refusal(f"member {index}", power))

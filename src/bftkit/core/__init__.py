@@ -8,7 +8,7 @@ from bftkit.core.batch import BatchRef, CommittedBatch, Refs
 from bftkit.core.batch_queue import PendingBatches
 from bftkit.core.block import Block
 from bftkit.core.block_tree import BlockTree
-from bftkit.core.bounds import Digest, Number, Signature, WireStruct
+from bftkit.core.bounds import Digest, Number, Power, Signature, WireStruct
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.channel import PriorityChannel
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
@@ -45,6 +45,7 @@ __all__ = [
     "Membership",
     "Number",
     "PendingBatches",
+    "Power",
     "PriorityChannel",
     "Quorum",
     "QuorumCertificate",

@@ -229,7 +229,7 @@ def quorum_problem(context: EngineContext, certificate: QuorumCertificate) -> st
     Returns:
         An error message, or None. The caller must still verify the signatures.
     """
-    return certificate_problem(certificate, context.membership, context.membership.quorum.quorum)
+    return certificate_problem(certificate, context.membership.quorum)
 
 
 def qc_problem(

@@ -5,6 +5,7 @@ its type, and the decoder rejects anything else before other code sees it. Rules
 other fields, such as "the signer is a member", remain the duty of the code that receives a message.
 
 Integers stay below 2**53, while msgpack holds 64 bits: the sum of a thousand valid numbers can still be encoded.
+The exception is `Power`, whose sum over a group is bounded instead.
 """
 
 from collections.abc import Iterator, Sized
@@ -33,6 +34,12 @@ MAX_PAYLOAD_BYTES = 1 << 20
 
 MAX_RESULT_BYTES = 1 << 28
 """Hard upper limit for the size of a command result or query answer."""
+
+MAX_POWER = 1 << 60
+"""Maximum total voting power of a group."""
+
+Power = Annotated[int, Meta(ge=1, le=MAX_POWER)]
+"""A member's voting power."""
 
 Number = Annotated[int, Meta(ge=0, lt=LARGEST_NUMBER)]
 """A view, position, height, count or duration."""
@@ -130,7 +137,8 @@ def _unbounded(kind: inspect.Type, field: str, enclosing: tuple[type, ...]) -> I
             yield from _unbounded(each.type, f"{name}.{each.name}", (*enclosing, kind.cls))
     elif isinstance(kind, inspect.IntType):
         lowest, highest = _range_of(kind)
-        if lowest <= -LARGEST_NUMBER or highest >= LARGEST_NUMBER:
+        is_power = (lowest, highest) == (1, MAX_POWER)
+        if not is_power and (lowest <= -LARGEST_NUMBER or highest >= LARGEST_NUMBER):
             yield f"{field} is an integer without a range below 2**53: use bftkit.core.Number"
     elif isinstance(kind, _Sized | inspect.CollectionType | inspect.DictType):
         if kind.max_length is None:

@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from bftkit.core.bounds import Bitmap
 from bftkit.core.ids import MAX_MEMBERS, SIGNATURE_BYTES, ReplicaIndex
+from bftkit.core.quorum import Quorum
 from bftkit.core.statement import MemberSignature, Statement
 
 SchemeSignature = Annotated[bytes, Meta(max_length=96)]
@@ -66,45 +67,70 @@ class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unk
             yield MemberSignature(signer, self.statement, signature)
 
 
-def signers_problem(certificate: QuorumCertificate, membership: Sized, threshold: int) -> str | None:
-    """Validate a certificate's signer bitmap.
+def signers_problem(certificate: QuorumCertificate, quorum: Quorum) -> str | None:
+    """Check that a certificate's signers are members and form a quorum.
 
     Args:
         certificate: The certificate to validate.
-        membership: The eligible signers: an epoch's members or its operators.
-        threshold: Minimum number of signers.
+        quorum: The group's voting powers.
 
     Returns:
-        An error message, or None if there are enough signers and all are eligible.
+        An error message, or None if the signers hold enough power.
     """
-    members = len(membership)
-    if len(certificate.bitmap) != (members + 7) // 8:
-        return "the signer bitmap has the wrong length for this group"
-    mask = int.from_bytes(certificate.bitmap, "little")
-    # Padding bits in the last byte would count towards the threshold, although no key exists to verify them.
-    if mask >> members:
-        return "a signer is not a member"
-    if mask.bit_count() < threshold:
-        return f"the certificate has {mask.bit_count()} signatures, but needs {threshold}"
-    return None
+    return _power_problem(certificate, quorum.powers, quorum.quorum)
 
 
-def certificate_problem(certificate: QuorumCertificate, membership: Sized, threshold: int) -> str | None:
-    """Validate a certificate's structure.
+def certificate_problem(certificate: QuorumCertificate, quorum: Quorum) -> str | None:
+    """Check that a certificate has one Ed25519 signature from each member of a quorum.
 
     The caller must still verify the signatures.
 
     Args:
         certificate: The certificate to validate.
-        membership: The eligible signers: an epoch's members or its operators.
+        quorum: The group's voting powers.
+
+    Returns:
+        An error message, or None if the certificate is well-formed.
+    """
+    return _power_problem(certificate, quorum.powers, quorum.quorum) or _signatures_problem(certificate)
+
+
+def threshold_problem(certificate: QuorumCertificate, keys: Sized, threshold: int) -> str | None:
+    """Check a k-of-n signature, in which every key counts once. This is not a check for a quorum.
+
+    The caller must still verify the signatures.
+
+    Args:
+        certificate: The signatures to validate.
+        keys: The eligible signers, such as the operators.
         threshold: Minimum number of signers.
 
     Returns:
         An error message, or None if the certificate is well-formed.
     """
-    problem = signers_problem(certificate, membership, threshold)
-    if problem is not None:
-        return problem
+    return _power_problem(certificate, (1,) * len(keys), threshold) or _signatures_problem(certificate)
+
+
+def _power_problem(certificate: QuorumCertificate, powers: tuple[int, ...], threshold: int) -> str | None:
+    members = len(powers)
+    if len(certificate.bitmap) != (members + 7) // 8:
+        return "the signer bitmap has the wrong length for this group"
+    mask = int.from_bytes(certificate.bitmap, "little")
+    # No key exists to verify the signatures for the padding bits of the last byte.
+    if mask >> members:
+        return "a signer is not a member"
+    total = 0
+    for power in powers:
+        total += power * (mask & 1)
+        mask >>= 1
+    if total >= threshold:
+        return None
+    if max(powers, default=1) == 1:
+        return f"the certificate has {total} signatures, but needs {threshold}"
+    return f"the certificate's signers have voting power {total:,}, but need {threshold:,}"
+
+
+def _signatures_problem(certificate: QuorumCertificate) -> str | None:
     # `claims` would raise if the numbers of signers and signatures differed.
     if len(certificate.signatures) != int.from_bytes(certificate.bitmap, "little").bit_count():
         return "the number of signatures does not match the number of signers"

@@ -16,11 +16,11 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCerti
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import EngineInput
-from bftkit.core.leader_schedule import LeaderSchedule, RoundRobin, schedule_of, shares_problem
+from bftkit.core.leader_schedule import LeaderSchedule, RoundRobin, shares_problem
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.membership import Membership
 from bftkit.core.outputs import EngineOutput
-from bftkit.core.quorum import FaultModel
+from bftkit.core.quorum import FaultModel, members_needed
 from bftkit.core.statement import RESERVED_KINDS, MemberSignature
 
 # The ends of the window are the low and the high water mark of PBFT §4.2. Without an upper limit, a faulty primary
@@ -34,8 +34,8 @@ MESSAGE_BYTES = 1_048_576 - 4_096
 The message and its envelope must fit in a 1 MiB frame.
 """
 
-# Sentinel default of `EngineContext.leaders`; `__post_init__` replaces it with the weighted schedule.
-_BY_LEADER_SHARE = RoundRobin(0)
+# Sentinel default of `EngineContext.leaders`; `__post_init__` replaces it with the membership's schedule.
+_BY_MEMBERSHIP = RoundRobin(0)
 
 Message_co = TypeVar("Message_co", covariant=True)
 
@@ -44,7 +44,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
     """An engine's current state and what it is waiting for, as reported to operators."""
 
     view: int
-    """Current term, view or round."""
+    """Current term, view or round. It never decreases within a position, but may return to 0 at the next one."""
     leader: ReplicaIndex | None
     """The leader of the current view, or None if the leader is unknown."""
     position: int
@@ -139,10 +139,11 @@ class EngineContext(msgspec.Struct, frozen=True):
     options: Any
     """Instance of the spec's `options_type`."""
     limits: Limits
-    leaders: LeaderSchedule = _BY_LEADER_SHARE
+    leaders: LeaderSchedule = _BY_MEMBERSHIP
     """The leader of each view.
 
-    By default, leadership rotates in proportion to the members' leader shares.
+    By default, leadership rotates in proportion to the members' voting powers or, if those are equal, their leader
+    shares.
     """
     start: Checkpoint = EMPTY_CHECKPOINT
     """The previous epoch's final checkpoint.
@@ -166,9 +167,8 @@ class EngineContext(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         # A default value of a Struct cannot depend on another field, and the Struct is frozen. So the schedule is
         # computed and set here.
-        if self.leaders is _BY_LEADER_SHARE:
-            shares = [member.leader_share for member in self.membership.members]
-            msgspec.structs.force_setattr(self, "leaders", schedule_of(shares))
+        if self.leaders is _BY_MEMBERSHIP:
+            msgspec.structs.force_setattr(self, "leaders", self.membership.leaders())
 
 
 # PBFT §4.4: a replica that has sent a VIEW-CHANGE accepts no more proposals of the view that it leaves. Jolteon Fig. 2:
@@ -186,6 +186,12 @@ class SigningRule(msgspec.Struct, frozen=True):
     """Offset from a signed statement's view to the replica's new minimum view.
 
     If None, signing this kind of statement leaves the minimum view unchanged.
+    """
+    per_position: bool = False
+    """Whether each log position has its own minimum view, as in Tendermint, whose rounds restart at each height.
+
+    With `raises_floor=0`, the rule means "no earlier round at this position". A position's minimum view also binds the
+    guarded kinds without this flag. A statement without a position is subject to the replica's minimum view.
     """
 
 
@@ -401,7 +407,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
     consecutive_leaders_needed: Callable[[Any], int] = single_leader
     """Return how many successive views with live leaders the engine needs to decide anything, given its options."""
     min_members: int = 1
-    """Minimum number of members."""
+    """Minimum number of members with which the engine runs. `Node` may require more: see `smallest_cluster`."""
     # Raft thesis §6.4. This needs replicas that trust each other.
     answers_reads: bool = False
     """Whether a crash-tolerant engine answers `ReadIndexRequest` with `ReadIndexReady`.
@@ -465,6 +471,15 @@ class EngineSpec(msgspec.Struct, frozen=True):
         if not is_byzantine and self.voted_position is not None:
             raise ValueError(f"{self.name} cannot set `voted_position`: a crash-tolerant engine uses `answers_reads`")
 
+    @property
+    def smallest_cluster(self) -> int:
+        """Minimum number of members with which `Node` runs the engine.
+
+        A Byzantine fault-tolerant engine needs four, because a smaller cluster would tolerate no Byzantine member.
+        """
+        is_byzantine = self.fault_model is FaultModel.BYZANTINE
+        return max(self.min_members, members_needed(self.fault_model, 1) if is_byzantine else 1)
+
     def window_problem(self, context: EngineContext) -> str | None:
         """Check that the engine's window is large enough to reach the first checkpoint.
 
@@ -485,14 +500,23 @@ class EngineSpec(msgspec.Struct, frozen=True):
         )
 
     def leaders_problem(self, membership: Membership, options: Any) -> str | None:
-        """Check that f silent members cannot stall the weighted leader schedule permanently.
+        """Check that silent members cannot stall the leader schedule permanently.
 
         Args:
-            membership: The members and their leader shares.
+            membership: The members with their voting powers and leader shares.
             options: An instance of `options_type`.
 
         Returns:
-            An error message, or None if the leader shares allow progress.
+            An error message, or None if the schedule allows progress.
         """
-        shares = [member.leader_share for member in membership.members]
-        return shares_problem(shares, membership.quorum.faults, self.consecutive_leaders_needed(options))
+        quorum, needed = membership.quorum, self.consecutive_leaders_needed(options)
+        if len(set(quorum.powers)) == 1:
+            return shares_problem([member.leader_share for member in membership.members], quorum.max_faulty, needed)
+        # The silent members lead at most the fraction f / W of all views. To interrupt every run of `needed` views,
+        # they would have to lead one view in `needed`.
+        if needed * quorum.faults < sum(quorum.powers) or not quorum.max_faulty:
+            return None
+        return (
+            f"with unequal voting powers, silent members could stall {self.name}, which needs {needed} live leaders "
+            "in a row"
+        )

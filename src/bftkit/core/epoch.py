@@ -1,5 +1,6 @@
 """Epochs: the configuration of a group, and the genesis from which each epoch starts."""
 
+from collections.abc import Iterable
 from hashlib import sha256
 from typing import Annotated
 
@@ -10,12 +11,42 @@ from bftkit.core.authority import Authorities
 from bftkit.core.bounds import MAX_PAYLOAD_BYTES, MAX_RESULT_BYTES, Digest, Name, Number, Payload, PublicKey
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint
 from bftkit.core.ids import MAX_MEMBERS, STATEMENT_VERSION, ZERO_DIGEST, canonical, digest_of
-from bftkit.core.leader_schedule import LeaderSchedule, schedule_of
-from bftkit.core.membership import Members, Membership, sorted_by_name
+from bftkit.core.leader_schedule import LeaderSchedule
+from bftkit.core.membership import Member, Members, Membership, sorted_by_name
 from bftkit.core.quorum import FaultModel, Quorum
 
 MAX_SESSION_WINDOW = 1 << 24
 """Maximum allowed value of `Limits.session_window`."""
+
+
+def powers_problem(replicas: Iterable[Member]) -> str | None:
+    """Check that replicas have the only voting power that `Node` and its clients support.
+
+    Replies, leases, clock readings and reconfigurations count members, which is correct only if every power is 1.
+
+    Args:
+        replicas: Members or learners.
+
+    Returns:
+        An error message, or None if every power is 1.
+    """
+    for replica in replicas:
+        if type(replica.power) is not int or replica.power != 1:
+            return power_refusal(replica.name, replica.power)
+    return None
+
+
+def power_refusal(name: str, power: object) -> str:
+    """Explain why `Node` and its clients refuse a voting power.
+
+    Args:
+        name: The member's name.
+        power: The power that was requested.
+
+    Returns:
+        The error message.
+    """
+    return f"{name} has voting power {power!r}, but every member of a Node cluster must have power 1"
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -116,7 +147,7 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def quorum(self) -> Quorum:
-        """The epoch's quorum thresholds."""
+        """The epoch's quorum thresholds. Every power is 1, because `membership` refuses any other."""
         return Quorum.of(self.fault_model, len(self.members))
 
     def membership(self) -> Membership:
@@ -126,8 +157,10 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             The epoch's membership.
 
         Raises:
-            ValueError: There are no members, a name or key is duplicated, or a key is invalid.
+            ValueError: There are no members, a name or key is duplicated, a key is invalid, or a power is not 1.
         """
+        if problem := powers_problem(self.members + self.learners):
+            raise ValueError(problem)
         return Membership(self.members, self.fault_model, self.learners)
 
     def leaders(self) -> LeaderSchedule:
@@ -137,9 +170,9 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             The schedule.
 
         Raises:
-            ValueError: A leader share is out of range.
+            ValueError: The membership is invalid, or a leader share is out of range.
         """
-        return schedule_of([member.leader_share for member in sorted_by_name(self.members)])
+        return self.membership().leaders()
 
     def names(self) -> tuple[str, ...]:
         """List the members and learners.

@@ -1,6 +1,8 @@
-"""Round-robin and weighted schedules that assign a leader to each view."""
+"""Schedules that assign a leader to each view: round robin, by leader share, and by voting power."""
 
+from bisect import bisect_right
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Protocol
 
 import msgspec
@@ -36,6 +38,10 @@ With this limit, no member of a group of four or more leads more than four conse
 
 _SEARCH_STEPS = 500_000
 """Step limit for checking the liveness of a weighted schedule (about 50 ms of work)."""
+
+
+_GOLDEN_STEP = 0x9E3779B97F4A7C15
+"""2**64 divided by the golden ratio."""
 
 
 class RoundRobin(msgspec.Struct, frozen=True):
@@ -75,6 +81,48 @@ class WeightedRoundRobin(msgspec.Struct, frozen=True):
             The leader's index.
         """
         return self.order[view % len(self.order)]
+
+
+class PowerRotation(msgspec.Struct, frozen=True):
+    """A schedule in which members lead in proportion to their voting power (decision 0145).
+
+    The members divide a circle into arcs, each as long as its member's power. Every view moves a point around the
+    circle by the golden ratio of its length, and the member at that point leads. Such points are evenly spread in every
+    run of views (Knuth, TAOCP volume 3, §6.4). A member with less than a third of the power never leads twice in a row,
+    because the step is longer than its arc.
+    """
+
+    order: tuple[ReplicaIndex, ...]
+    """The members by descending power. The lightest are neighbours, so that together they are as harmless as one."""
+    ends: tuple[int, ...]
+    """The end of each arc, which is the total power up to and including its member."""
+
+    def leader(self, view: int) -> ReplicaIndex:
+        """Look up the leader of a view, in a time that depends neither on the view nor on the powers.
+
+        Args:
+            view: The view, starting at 0.
+
+        Returns:
+            The leader's index.
+        """
+        point = view * _GOLDEN_STEP % 2**64 * self.ends[-1] >> 64
+        return self.order[bisect_right(self.ends, point)]
+
+
+def rotation_by_power(powers: Sequence[int]) -> LeaderSchedule:
+    """Build a schedule in which members lead in proportion to their voting power.
+
+    Args:
+        powers: The positive powers by member index.
+
+    Returns:
+        Round robin if all powers are equal, or else a `PowerRotation`.
+    """
+    if len(set(powers)) == 1:
+        return RoundRobin(len(powers))
+    order = sorted(range(len(powers)), key=lambda member: -powers[member])
+    return PowerRotation(tuple(order), tuple(accumulate(powers[member] for member in order)))
 
 
 def weighted_order(shares: Sequence[int]) -> tuple[ReplicaIndex, ...]:

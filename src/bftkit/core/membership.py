@@ -6,9 +6,9 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from bftkit.core.bounds import Name, PublicKey
+from bftkit.core.bounds import Name, Power, PublicKey
 from bftkit.core.ids import MAX_MEMBERS, MAX_REPLICAS, ReplicaIndex
-from bftkit.core.leader_schedule import MAX_LEADER_SHARE
+from bftkit.core.leader_schedule import MAX_LEADER_SHARE, LeaderSchedule, rotation_by_power, schedule_of
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum
 
@@ -41,10 +41,12 @@ class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     leader_share: Annotated[int, Meta(ge=1, le=MAX_LEADER_SHARE)] = 1
     """How often the member leads, relative to the other members.
 
-    This is not voting power: quorums count each member once.
+    This is not voting power. Shares apply only to a group in which all powers are equal.
     """
     authority: Name = ""
     """Name of the organization that runs the member, or an empty string in a group without authorities."""
+    power: Power = 1
+    """The weight of the member's votes. `Node` and its clients accept only 1."""
 
 
 Members = Annotated[tuple[Member, ...], Meta(max_length=MAX_MEMBERS)]
@@ -65,7 +67,7 @@ class Membership:
         learners: The non-voting replicas, in any order.
 
     Raises:
-        ValueError: There are no members, a name or key is duplicated, or a key is invalid.
+        ValueError: There are no members, a name or key is duplicated, or a key or a power is invalid.
     """
 
     __slots__ = ("_index_of_name", "fault_model", "members", "quorum", "replicas")
@@ -76,7 +78,7 @@ class Membership:
         # renumber the members.
         self.replicas: tuple[Member, ...] = self.members + sorted_by_name(learners)
         self.fault_model: FaultModel = fault_model
-        self.quorum: Quorum = Quorum.of(fault_model, len(self.members))
+        self.quorum: Quorum = Quorum.of(fault_model, [member.power for member in self.members])
         self._index_of_name = {member.name: index for index, member in enumerate(self.replicas)}
         if len(self._index_of_name) != len(self.replicas):
             raise ValueError("duplicate member name: each member and learner must have a unique name")
@@ -90,6 +92,22 @@ class Membership:
 
     def __len__(self) -> int:
         return len(self.members)
+
+    def leaders(self) -> LeaderSchedule:
+        """Build the schedule in which the members lead.
+
+        Returns:
+            A rotation by voting power or, if all powers are equal, by leader share.
+
+        Raises:
+            ValueError: A leader share is out of range, or both the powers and the shares are unequal.
+        """
+        shares = [member.leader_share for member in self.members]
+        if len(set(self.quorum.powers)) == 1:
+            return schedule_of(shares)
+        if len(set(shares)) > 1:
+            raise ValueError("members with unequal voting powers lead by power, so their leader shares must be equal")
+        return rotation_by_power(self.quorum.powers)
 
     def name(self, index: ReplicaIndex) -> str:
         """Look up a replica's name.

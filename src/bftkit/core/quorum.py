@@ -1,12 +1,22 @@
-"""The fault thresholds and quorum sizes that all other modules use.
+"""Voting power, and the thresholds that all other modules use.
 
-Byzantine faults: f = floor((n - 1) / 3) and q = floor((n + f) / 2) + 1, so that two quorums share at least f + 1
-members for every n, including those that are not 3f + 1 (PBFT §3). Crash faults: q is a majority (Raft §5).
+Let W be the total power of a group. With Byzantine faults, the faulty members may hold f = floor((W - 1) / 3), and a
+quorum holds q = floor((W + f) / 2) + 1. Two quorums then share more than f, also where W is not 3f + 1 (PBFT §3). With
+crash faults, a quorum holds a majority of the power (Raft §5). If every power is 1, these are numbers of members.
 """
 
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
+from itertools import accumulate
+from typing import Any, TypeVar
 
 import msgspec
+
+from bftkit.core.bounds import MAX_POWER
+from bftkit.core.ids import ReplicaIndex
+
+_Ordered = TypeVar("_Ordered", int, tuple[Any, ...])
 
 
 class FaultModel(StrEnum):
@@ -19,22 +29,163 @@ class FaultModel(StrEnum):
 
 
 class Quorum(msgspec.Struct, frozen=True):
-    """A group's voting thresholds.
+    """A group's voting powers and thresholds.
 
-    Each member counts once, regardless of its leader share.
+    An engine asks about sets of members, with `is_quorum`, `includes_correct`, `reached_by_quorum` and
+    `reached_by_correct`. The thresholds are amounts of power, so comparing one with a number of votes is wrong unless
+    every power is 1.
     """
 
     members: int
     """The number of members, n."""
     faults: int
-    """The number of members that may be faulty, f."""
+    """The total power that faulty members may hold, f."""
     quorum: int
-    """The number of matching votes that a decision requires, q.
+    """The power that a decision requires, q.
 
-    Any two sets of this size share a correct member.
+    Any two sets with this power share a correct member.
     """
     weak: int
-    """Number of matching votes that guarantees at least one vote from a correct member."""
+    """The power from which a set of members includes a correct member."""
+    powers: tuple[int, ...]
+    """The voting power of each member, by index."""
+    max_faulty: int
+    """The largest number of members that may be faulty together."""
+    max_signers: int
+    """The number of members that form a quorum whatever their powers, so that no certificate needs more signatures."""
+
+    @classmethod
+    def of(cls, fault_model: FaultModel, members: int | Sequence[int]) -> "Quorum":
+        """Compute a group's thresholds.
+
+        Args:
+            fault_model: The kind of faults to tolerate.
+            members: The voting power of each member, or the number of members if every power is 1.
+
+        Returns:
+            The thresholds that tolerate as many faults as possible.
+
+        Raises:
+            ValueError: There is no member, a power is not a positive integer, or the total exceeds `MAX_POWER`.
+        """
+        lightest: Sequence[int]  # the total power of the k lightest members, for k from 1 to n
+        if isinstance(members, int):
+            powers, lightest = (1,) * members, range(1, members + 1)
+        else:
+            powers = tuple(members)
+            if invalid := [power for power in powers if type(power) is not int or power < 1]:
+                raise ValueError(f"a voting power must be an integer of at least 1, got {invalid[0]!r}")
+            lightest = list(accumulate(sorted(powers)))
+        if not powers:
+            raise ValueError(f"a group must have at least one member, got {members or 0}")
+        total = lightest[-1]
+        if total > MAX_POWER:
+            raise ValueError(f"the total voting power must be at most 2**60, got {total:,}; scale the powers down")
+        if fault_model is FaultModel.BYZANTINE:
+            # Two quorums share at least 2q - W > f, so at least one correct member. And q <= W - f, so the correct
+            # members can decide alone (PBFT §3).
+            faults = (total - 1) // 3
+            quorum, weak = (total + faults) // 2 + 1, faults + 1
+        else:
+            # Any two majorities intersect. The weak threshold is 1, because no member sends false messages.
+            faults, quorum, weak = (total - 1) // 2, total // 2 + 1, 1
+        max_faulty, max_signers = bisect_right(lightest, faults), bisect_left(lightest, quorum) + 1
+        return cls(len(powers), faults, quorum, weak, powers, max_faulty, max_signers)
+
+    def power_of(self, members: Iterable[ReplicaIndex]) -> int:
+        """Add up the voting power of a set of members.
+
+        Args:
+            members: Member indices. A repeated index counts once, and an index outside the group does not count.
+
+        Returns:
+            The total power.
+        """
+        total, powers, count = 0, self.powers, self.members
+        for member in dict.fromkeys(members):
+            if 0 <= member < count:
+                total += powers[member]
+        return total
+
+    def is_quorum(self, members: Iterable[ReplicaIndex]) -> bool:
+        """Check whether members hold enough power to decide: the papers' 2f + 1, or a majority.
+
+        Args:
+            members: Member indices, as for `power_of`.
+
+        Returns:
+            Whether the members form a quorum.
+        """
+        return self.power_of(members) >= self.quorum
+
+    def includes_correct(self, members: Iterable[ReplicaIndex]) -> bool:
+        """Check whether members hold more power than Byzantine members can: the papers' f + 1.
+
+        Args:
+            members: Member indices, as for `power_of`.
+
+        Returns:
+            Whether at least one of the members follows the protocol. With crash faults, every member does.
+        """
+        return self.power_of(members) >= self.weak
+
+    def tolerates(self, members: Iterable[ReplicaIndex]) -> bool:
+        """Check whether members may all be faulty at the same time.
+
+        Args:
+            members: Member indices, as for `power_of`.
+
+        Returns:
+            Whether their power is at most f.
+        """
+        return self.power_of(members) <= self.faults
+
+    def others(self, members: Iterable[ReplicaIndex]) -> list[ReplicaIndex]:
+        """List the members outside a set.
+
+        Args:
+            members: The indices to leave out.
+
+        Returns:
+            The remaining indices, in ascending order.
+        """
+        excluded = set(members)
+        return [member for member in range(self.members) if member not in excluded]
+
+    def reached_by_quorum(self, values: Sequence[_Ordered]) -> _Ordered:
+        """Find the highest value that a quorum has reached or passed, such as an acknowledged position.
+
+        Args:
+            values: One integer or tuple for each member, by index.
+
+        Returns:
+            One of the values.
+
+        Raises:
+            ValueError: There is not exactly one value for each member.
+        """
+        return self._reached(values, self.quorum)
+
+    def reached_by_correct(self, values: Sequence[_Ordered]) -> _Ordered:
+        """Find the highest value that a correct member must have reached or passed, such as a view.
+
+        Args:
+            values: One integer or tuple for each member, by index.
+
+        Returns:
+            One of the values.
+
+        Raises:
+            ValueError: There is not exactly one value for each member.
+        """
+        return self._reached(values, self.weak)
+
+    def _reached(self, values: Sequence[_Ordered], threshold: int) -> _Ordered:
+        for value, power in sorted(zip(values, self.powers, strict=True), reverse=True):
+            threshold -= power
+            if threshold <= 0:
+                return value
+        raise ValueError("the threshold exceeds the total power")
 
     @property
     def clocks(self) -> int:
@@ -42,37 +193,13 @@ class Quorum(msgspec.Struct, frozen=True):
 
         The number is f + 1 in both fault models, because any clock may be wrong.
         """
-        return self.faults + 1
-
-    @classmethod
-    def of(cls, fault_model: FaultModel, members: int) -> "Quorum":
-        """Compute a group's thresholds.
-
-        Args:
-            fault_model: The kind of faults to tolerate.
-            members: Number of voting members.
-
-        Returns:
-            The thresholds that tolerate as many faults as possible.
-
-        Raises:
-            ValueError: `members` is less than 1.
-        """
-        if members < 1:
-            raise ValueError(f"a group must have at least one member, got {members}")
-        if fault_model is FaultModel.BYZANTINE:
-            # Two quorums share at least 2q - n > f members, so at least one correct one. And q <= n - f, so the correct
-            # members can decide alone (PBFT §3).
-            faults = (members - 1) // 3
-            return cls(members, faults, (members + faults) // 2 + 1, faults + 1)
-        # Any two majorities intersect. The weak threshold is 1, because no member sends false messages.
-        return cls(members, (members - 1) // 2, members // 2 + 1, 1)
+        return self.max_faulty + 1
 
     def witnesses(self, *, is_member: bool = True) -> int:
         """Compute how many peers must store a new log's progress mark before its replica votes (decision 0057).
 
-        Any two witness sets must intersect, so that a replica that has lost its disk finds out. They share a correct
-        member if the replica counts among the f faulty members.
+        Only `Node` uses witnesses, so every power is 1. Any two witness sets must intersect, so that a replica that
+        has lost its disk finds out. They share a correct member if the replica counts among the f faulty members.
 
         Args:
             is_member: False for a learner, which chooses among all n members and therefore needs a quorum.

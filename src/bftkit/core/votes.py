@@ -8,6 +8,7 @@ import msgspec
 from bftkit.core.bounds import Signature
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
+from bftkit.core.quorum import Quorum
 from bftkit.core.statement import MemberSignature, Statement
 
 
@@ -41,22 +42,22 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class VoteTally:
-    """Counts the votes for one slot, grouped by content digest.
+    """Adds up the voting power of the votes for one slot, grouped by content digest.
 
     Only a signer's first vote counts, so the tally holds at most one vote per member. A conflicting second vote yields
     evidence of equivocation.
 
     Args:
-        members: Number of members in the group.
+        quorum: The group's voting powers.
     """
 
-    __slots__ = ("_masks", "_members", "_votes")
+    __slots__ = ("_powers", "_quorum", "_votes")
 
-    def __init__(self, members: int) -> None:
-        self._members = members
+    def __init__(self, quorum: Quorum) -> None:
+        self._quorum = quorum
         self._votes: dict[ReplicaIndex, tuple[Statement, bytes]] = {}
-        # A bit mask of signers per content digest, so that `count`, which runs for every vote, needs no loop.
-        self._masks: dict[bytes, int] = {}
+        # A running total per content digest, so that checking a threshold after every vote needs no loop.
+        self._powers: dict[bytes, int] = {}
 
     def add(self, signer: ReplicaIndex, statement: Statement, signature: bytes) -> Evidence | None:
         """Count a vote.
@@ -72,7 +73,7 @@ class VoteTally:
         earlier = self._votes.get(signer)
         if earlier is None:
             self._votes[signer] = (statement, signature)
-            self._masks[statement.content] = self._masks.get(statement.content, 0) | 1 << signer
+            self._powers[statement.content] = self._powers.get(statement.content, 0) + self._quorum.powers[signer]
             return None
         # A repeated vote, for example after a restart, is not a conflict even if its signature differs.
         if earlier[0] == statement:
@@ -102,28 +103,28 @@ class VoteTally:
         """
         return signer in self._votes
 
-    def count(self, content: bytes) -> int:
-        """Count the votes for a value.
+    def includes_correct(self, content: bytes) -> bool:
+        """Check whether a correct member must be among the voters for a value.
 
         Args:
             content: The value's digest.
 
         Returns:
-            The number of votes.
+            Whether the voters hold more power than Byzantine members can.
         """
-        return self._masks.get(content, 0).bit_count()
+        return self._powers.get(content, 0) >= self._quorum.weak
 
     def can_reach(self, threshold: int) -> bool:
         """Check whether any value can still reach a threshold.
 
         Args:
-            threshold: The required number of votes.
+            threshold: The required voting power.
 
         Returns:
-            Whether the leading value would have enough votes if all remaining members voted for it.
+            Whether the leading value would have enough power if all remaining members voted for it.
         """
-        most = max((mask.bit_count() for mask in self._masks.values()), default=0)
-        return most + self._members - len(self._votes) >= threshold
+        remaining = sum(self._quorum.powers) - sum(self._powers.values())
+        return max(self._powers.values(), default=0) + remaining >= threshold
 
     def signatures(self, content: bytes) -> dict[ReplicaIndex, bytes]:
         """Collect the votes for a value.
@@ -136,32 +137,29 @@ class VoteTally:
         """
         return {signer: signature for signer, (vote, signature) in self._votes.items() if vote.content == content}
 
-    def certificate(self, content: bytes, threshold: int) -> QuorumCertificate | None:
+    def certificate(self, content: bytes) -> QuorumCertificate | None:
         """Build a certificate for a value.
 
         Args:
             content: The value's digest.
-            threshold: The required number of votes.
 
         Returns:
-            A certificate from the `threshold` signers with the lowest indices, or None if there are too few votes.
+            A certificate from at most `Quorum.max_signers` voters, or None if the voters are not a quorum.
         """
-        if self.count(content) < threshold:
+        quorum = self._quorum
+        if self._powers.get(content, 0) < quorum.quorum:
             return None
-        # More than `threshold` signatures would prove nothing more, and every receiver would have to verify them.
+        # Further signatures would prove nothing more, and every receiver would have to verify them.
         chosen: dict[ReplicaIndex, bytes] = {}
-        statement: Statement | None = None
         # In the order of the members and not of arrival, so that replicas with equal votes build equal certificates.
         for signer in sorted(self._votes):
             vote, signature = self._votes[signer]
             if vote.content == content:
                 chosen[signer] = signature
-                statement = vote
-                if len(chosen) == threshold:
+                if len(chosen) == quorum.max_signers:
                     break
-        if statement is None:
-            return None
-        return QuorumCertificate.of(statement, chosen, self._members)
+        statement, _ = self._votes[min(chosen)]
+        return QuorumCertificate.of(statement, chosen, quorum.members)
 
     def missing(self, content: bytes) -> tuple[ReplicaIndex, ...]:
         """List the members that have not voted for a value.
@@ -172,8 +170,7 @@ class VoteTally:
         Returns:
             Their indices in ascending order.
         """
-        mask = self._masks.get(content, 0)
-        return tuple(index for index in range(self._members) if not mask >> index & 1)
+        return tuple(self._quorum.others(self.signatures(content)))
 
 
 class CertificateCollector:
@@ -182,39 +179,38 @@ class CertificateCollector:
     The caller bounds the memory: it drops votes for views that are far ahead, and calls `discard_before`.
 
     Args:
-        members: Number of members in the group.
-        make_tally: Creates the tally for one kind and view, given the number of members.
+        quorum: The group's voting powers.
+        make_tally: Creates the tally for one kind and view.
     """
 
-    __slots__ = ("_accused", "_make_tally", "_members", "tallies")
+    __slots__ = ("_accused", "_make_tally", "_quorum", "tallies")
 
-    def __init__(self, members: int, make_tally: Callable[[int], VoteTally] = VoteTally) -> None:
-        self._members = members
+    def __init__(self, quorum: Quorum, make_tally: Callable[[Quorum], VoteTally] = VoteTally) -> None:
+        self._quorum = quorum
         self._make_tally = make_tally
         self._accused: dict[ReplicaIndex, int] = {}
         """The latest view for which each member has been reported."""
         self.tallies: dict[tuple[str, int], VoteTally] = {}
         """The votes so far, by kind and view."""
 
-    def add(self, signer: ReplicaIndex, vote: Any, threshold: int) -> QuorumCertificate | Evidence | None:
+    def add(self, signer: ReplicaIndex, vote: Any) -> QuorumCertificate | Evidence | None:
         """Count a vote.
 
         Args:
             signer: The member that voted.
             vote: A verified `SignedMessage`.
-            threshold: The number of equal votes in a certificate.
 
         Returns:
-            Evidence if the signer has equivocated, a certificate if the vote's value has enough votes, or else None.
+            Evidence if the signer has equivocated, a certificate if the vote's value has a quorum, or else None.
             A signer is reported again only for a later view.
         """
         statement = vote.statement()
         tally = self.tallies.get((statement.kind, statement.view))
         if tally is None:
-            tally = self.tallies[statement.kind, statement.view] = self._make_tally(self._members)
+            tally = self.tallies[statement.kind, statement.view] = self._make_tally(self._quorum)
         evidence = tally.take(signer, vote)
         if evidence is None:
-            return tally.certificate(statement.content, threshold)
+            return tally.certificate(statement.content)
         if statement.view <= self._accused.get(signer, -1):
             return None
         self._accused[signer] = statement.view

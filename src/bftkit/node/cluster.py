@@ -202,8 +202,8 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
         """
         _require_arguments(members, factory)
         spec = load_engine(engine)
-        if members < spec.min_members:
-            raise ConfigurationError(f"too few members: {engine} needs at least {spec.min_members}, got {members}")
+        if members < spec.smallest_cluster:
+            raise ConfigurationError(f"too few members: {engine} needs at least {spec.smallest_cluster}, got {members}")
         try:
             chosen = msgspec.convert(options or {}, spec.options_type)
         except msgspec.ValidationError as error:

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.authority import Authority
-from bftkit.core.epoch import Limits, Operators
+from bftkit.core.epoch import Limits, Operators, powers_problem
 from bftkit.core.membership import Member, sorted_by_name
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, EngineError
@@ -169,6 +169,8 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
 
     def _config(self, first: ConfiguredEngine, operators: Operators) -> NodeConfig:
         """Convert this setup to the equivalent of loaded configuration files."""
+        if problem := powers_problem(self.members):
+            raise ConfigurationError(problem)
         authorities = self.authorities
         if self.tls is not None and not authorities:
             authorities = [Authority(self.tls.grant.authority, (self.tls.grant.issuer,), operators.keys)]

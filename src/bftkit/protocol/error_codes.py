@@ -159,6 +159,7 @@ class ErrorCode(StrEnum):
     REMOVED_TWICE = "removed_twice", "a member is removed twice"
     NOT_A_MEMBER = "not_a_member", "{0} is not a member, or its removal has already been requested"
     INVALID_LEADER_SHARE = "invalid_leader_share", "the leader share of {0} must be between 1 and {1}, got {2}"
+    INVALID_POWER = "invalid_power", "{0} has voting power {1}, but every member of a Node cluster must have power 1"
     UNKNOWN_AUTHORITY = "unknown_authority", "{0} has no configured authority: set `authority` to one of {1}"
     NAME_TAKEN = "name_taken", "the name {0} is taken; choose an unused name for a new member, or pass `leader_shares`"
     LEARNER_DIFFERS = "learner_differs", "{0} is already a learner with another key or authority"

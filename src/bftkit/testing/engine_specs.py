@@ -106,9 +106,9 @@ def options_of(spec: EngineSpec, settings: Settings) -> Any:
 
 def expect_possible(spec: EngineSpec, members: int, most: int = MAX_SIMULATED_MEMBERS) -> None:
     """Raise ConfigurationError if a group of this size cannot be simulated, or is too small for the engine."""
-    if not spec.min_members <= members <= most:
+    if not spec.smallest_cluster <= members <= most:
         raise ConfigurationError(
-            f"a simulated group of {spec.name} must have {spec.min_members} to {most} replicas, not {members}"
+            f"a simulated group of {spec.name} must have {spec.smallest_cluster} to {most} replicas, not {members}"
         )
 
 

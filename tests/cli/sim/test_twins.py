@@ -110,7 +110,7 @@ def test_a_violation_in_a_file_is_reported(capsys, tmp_path):
         (["--views", "1", "--range", "0:21"], "must end at or before 20"),
         (["--range", "5"], "expected integers A:B"),
         (["--range", "7:7"], "expected integers A:B"),
-        (["--members", "3"], "needs at least 4 members"),
+        (["--members", "3", "--twins", "1", "--change"], "at most 0 twins of 3 members"),
         (["--members", "12"], "honest members"),
         (["--engine", "solo"], "requires exactly one member"),
         (["--twins", "5"], "twins must be between 0 and 4"),

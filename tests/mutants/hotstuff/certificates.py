@@ -2,14 +2,13 @@
 
 from typing import Any
 
-import msgspec
-
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import SIGNATURE_BYTES
 from bftkit.core.log import CommitEntry
 from bftkit_hotstuff.messages import Certificates, Proposal, TimeoutCertificate, TimeoutVote
 from bftkit_hotstuff.validation import certificate_problem
 from tests.mutants.hotstuff.schedules import calm, rough
+from tests.mutants.lower_quorum import any_vote
 from tests.mutants.runner import Mutant
 
 
@@ -28,18 +27,6 @@ def _thin_decision(original: Any) -> Any:
         return None if certificate is not None and problem == certificate_problem(context, certificate) else problem
 
     return commit_problem
-
-
-def _one_vote(original: Any) -> Any:
-    def on_vote(state: Any, event: Any) -> Any:
-        real = state.quorum
-        state.quorum = msgspec.structs.replace(real, quorum=1)
-        try:
-            return original(state, event)
-        finally:
-            state.quorum = real
-
-    return on_vote
 
 
 def _make_up_a_certificate(to: int, message: Any) -> list[tuple[int, Any]]:
@@ -76,8 +63,8 @@ MUTANTS = (
     Mutant(
         "hotstuff: one signer is enough",
         "A single vote makes a QC.",
-        "bftkit_hotstuff.voting:on_vote",
-        _one_vote,
+        "bftkit_hotstuff.certificates:Ed25519Certificates.votes",
+        lambda original: lambda self, quorum: original(self, any_vote(quorum)),
         (calm(),),
     ),
 )

@@ -84,16 +84,16 @@ class _Mixed(VoteTally):
 
     __slots__ = ()
 
-    def certificate(self, content: bytes, threshold: int) -> QuorumCertificate | None:
-        if len(self._votes) < threshold:
+    def certificate(self, content: bytes) -> QuorumCertificate | None:
+        if not self._quorum.is_quorum(self._votes):
             return None
-        chosen = {signer: self._votes[signer][1] for signer in sorted(self._votes)[:threshold]}
+        chosen = {signer: self._votes[signer][1] for signer in sorted(self._votes)[: self._quorum.max_signers]}
         statement = next(vote for vote, _ in self._votes.values() if vote.content == content)
-        return QuorumCertificate.of(statement, chosen, self._members)
+        return QuorumCertificate.of(statement, chosen, self._quorum.members)
 
 
 def _mixed(original: Any) -> Any:
-    return lambda self, members: _Mixed(members)
+    return lambda self, quorum: _Mixed(quorum)
 
 
 def _ordered_when_proposed(original: Any) -> Any:
@@ -156,7 +156,7 @@ def _wherever(original: Any) -> Any:
 def _one_correct_vote(original: Any) -> Any:
     def is_redundant(engine: Any, sender: int, message: Any) -> bool:
         tally = engine.state.votes.tallies.get(("vote", message.round)) if isinstance(message, Vote) else None
-        return tally is not None and tally.count(message.block) >= engine.state.quorum.weak
+        return tally is not None and tally.includes_correct(message.block)
 
     return is_redundant
 

@@ -20,6 +20,7 @@ from bftkit.replication.replica.signing_guard import SigningGuard
 from bftkit.replication.replica.sync.checkpoints import Checkpoints
 from bftkit.testing.solo import solo_spec
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING, SPLIT
+from tests.mutants.lower_quorum import any_vote, one_fewer, tally_with, with_threshold
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, rewriting
 from tests.replication.replica.parts import body_of, checkpoint_at, settings_of
 
@@ -34,12 +35,8 @@ def _thresholds(change: Callable[[Quorum], Quorum]) -> Any:
     return make
 
 
-def _smaller_quorum(quorum: Quorum) -> Quorum:
-    return msgspec.structs.replace(quorum, quorum=max(1, quorum.quorum - 1))
-
-
 def _half(quorum: Quorum) -> Quorum:
-    return msgspec.structs.replace(quorum, quorum=max(1, quorum.members >> 1))
+    return with_threshold(quorum, sum(quorum.powers) // 2)
 
 
 def _smaller_weak_quorum(quorum: Quorum) -> Quorum:
@@ -47,8 +44,8 @@ def _smaller_weak_quorum(quorum: Quorum) -> Quorum:
 
 
 def _one_vote(original: Any) -> Any:
-    def certificate(self: Any, content: bytes, threshold: int) -> Any:
-        return original(self, content, min(threshold, 1))
+    def certificate(self: Any, content: bytes) -> Any:
+        return original(tally_with(self, any_vote), content)
 
     return certificate
 
@@ -158,7 +155,7 @@ MUTANTS = (
         "quorum: one too small",
         "Two quorums share f members in place of f + 1 (PBFT §4.2).",
         "bftkit.core.quorum:Quorum.of",
-        _thresholds(_smaller_quorum),
+        _thresholds(one_fewer),
         (
             Schedules(profile=SPLIT, behaviour="equivocating"),
             Schedules(profile=msgspec.structs.replace(SPLIT, byzantine=1, twins=True)),

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tests.app.execution import test_governing as by_the_log
+from tests.mutants.lower_quorum import LOWER
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
 from tests.replication.replica.epochs import test_governing as by_members
 
@@ -35,8 +36,8 @@ MUTANTS = (
         "fewer than a quorum request",
         "Fewer members than a quorum stand for the operators.",
         _AUTHORITY,
-        ")).quorum",
-        ")).quorum - 1",
+        "config.quorum",
+        f"{LOWER}.one_fewer(config.quorum)",
         _QUORUM,
     ),
     _mutant(

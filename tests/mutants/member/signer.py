@@ -79,8 +79,8 @@ MUTANTS = (
     Mutant(
         "signer: slots without a guarded view are deleted",
         "Only a slot that the minimum view protects goes with its view.",
-        "bftkit.replication.replica.signing_guard:SigningGuard.forget_abandoned_views",
-        rewriting("not self._rules.get(slot[0], _UNKNOWN_KIND).guarded", "False"),
+        "bftkit.replication.replica.signing_guard:SigningGuard._is_abandoned",
+        rewriting("not rule.guarded", "False"),
         fails(machine.test_the_log_of_a_correct_node_stays_short_and_deleted_slots_stay_closed, (1, 0, 7)),
     ),
     Mutant(

@@ -9,24 +9,16 @@ from bftkit.core.engine import EngineContext
 from bftkit.core.ids import SIGNATURE_BYTES
 from bftkit.core.log import CommitEntry
 from bftkit_pbft.messages import (
-    PreparedProof,
     ViewChange,
     ViewChangeCopy,
 )
+from tests.mutants.lower_quorum import LOWER
 from tests.mutants.pbft.schedules import CALM, VIEWS
-from tests.mutants.runner import Mutant, Schedules
+from tests.mutants.runner import Mutant, Schedules, rewriting
 
 
 def _no_claims(original: Any) -> Any:
     return lambda sender, message: iter(())
-
-
-def _thin_proof(original: Any) -> Any:
-    def problem_of(context: EngineContext, view: int, proof: PreparedProof) -> str | None:
-        problem: str | None = original(context, view, proof)
-        return None if problem == _thinness(context, proof.certificate) else problem
-
-    return problem_of
 
 
 def _thin_decision(original: Any) -> Any:
@@ -39,7 +31,7 @@ def _thin_decision(original: Any) -> Any:
 
 
 def _thinness(context: EngineContext, certificate: QuorumCertificate) -> str | None:
-    return certificate_problem(certificate, context.membership, context.membership.quorum.quorum)
+    return certificate_problem(certificate, context.membership.quorum)
 
 
 def _copies_unclaimed(original: Any) -> Any:
@@ -67,9 +59,9 @@ MUTANTS = (
     ),
     Mutant(
         "pbft: any proof is good",
-        "A prepared certificate is taken without a look at its votes (PBFT §4.4).",
+        "A prepared certificate is accepted with a single vote (PBFT §4.4).",
         "bftkit_pbft.validation:_prepared_problem",
-        _thin_proof,
+        rewriting("(proof.certificate, quorum)", f"(proof.certificate, {LOWER}.any_vote(quorum))"),
         (Schedules(profile=VIEWS, behaviour="thin certificates"),),
     ),
     Mutant(

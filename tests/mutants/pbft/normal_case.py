@@ -44,7 +44,7 @@ def _without(kind: type) -> Any:
 
 def _decide_when_prepared(original: Any) -> Any:
     def decide(state: Any, slot: Any, out: list[Any]) -> None:
-        certificate = slot.prepares.certificate(slot.digest, state.quorum.quorum) if slot.refs is not None else None
+        certificate = slot.prepares.certificate(slot.digest) if slot.refs is not None else None
         if slot.decision is None and certificate is not None and slot.position > state.committed:
             slot.decision = Commit(slot.position, slot.refs, CommitProof(certificate))
             normal_case.deliver(state, out)
@@ -140,7 +140,7 @@ def _one_correct_vote(original: Any) -> Any:
         if slot is None:
             return False
         votes = slot.prepares if isinstance(message, Prepare) else slot.commits
-        return bool(votes.count(message.digest) >= state.quorum.weak)
+        return bool(votes.includes_correct(message.digest))
 
     return is_redundant_vote
 

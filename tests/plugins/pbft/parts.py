@@ -35,8 +35,10 @@ def batch(name: str, origin: int = 0, *, control: bool = False) -> BatchRef:
     return BatchRef(sha256(name.encode()).digest(), origin, 1, 10, control)
 
 
-def context_of(own: int, members: int, *, interval: int = 4, **options: Any) -> EngineContext:
-    membership = group_instance.membership_of(SPEC, members)
+def context_of(
+    own: int, members: int, *, interval: int = 4, powers: tuple[int, ...] | None = None, **options: Any
+) -> EngineContext:
+    membership = group_instance.membership_of(SPEC, members, powers)
     return EngineContext(own, membership, PbftOptions(**options), Limits(checkpoint_interval=interval))
 
 

@@ -24,8 +24,10 @@ def entry(term: int, *refs: BatchRef) -> LogEntry:
     return LogEntry(term, refs)
 
 
-def context_of(own: int, members: int, *, interval: int = 8, **options) -> EngineContext:
-    membership = group_instance.membership_of(SPEC, members)
+def context_of(
+    own: int, members: int, *, interval: int = 8, powers: tuple[int, ...] | None = None, **options
+) -> EngineContext:
+    membership = group_instance.membership_of(SPEC, members, powers)
     return EngineContext(own, membership, RaftOptions(**options), Limits(checkpoint_interval=interval))
 
 

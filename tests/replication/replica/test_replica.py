@@ -175,6 +175,14 @@ def test_rejections_accusations_and_views_are_reported():
     assert [report.detail for report in host.of(ViewReport)] == ["view 0, normal", "view 4, view change"]
 
 
+def test_a_failed_round_is_reported_again_after_the_round_has_returned_to_zero():
+    host = fresh()
+    for view in (2, 0, 0, 1, 1, 0, 1):
+        host.engine.status_now = EngineStatus(view, 0, 0, "normal")
+        host.do(CancelTimer("view"))
+    assert [report.view for report in host.of(ViewReport)] == [0, 2, 1, 1]
+
+
 def test_reads_and_transfers_go_to_the_engine():
     host = fresh()
     host.engine.react = lambda event: [ReadIndexReady(event.token, 0)] if isinstance(event, ReadIndexRequest) else []

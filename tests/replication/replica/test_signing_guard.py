@@ -223,3 +223,103 @@ def test_restoring_in_any_prefix_never_forgets_what_was_written(position):
     guard.restore(StepRecord((), False, 2, 0, guard.slots_of([Statement("vote", 2, position, A)])))
     assert guard.admit(Statement("vote", 2, position, B)) is not None
     assert guard.admit(Statement("vote", 2, position, A)) is None
+
+
+# --- A minimum view for each position ---------------------------------------------------------------------------------
+
+LOCAL_RULES = {
+    "prevote": SigningRule(raises_floor=0, per_position=True),
+    "propose": SigningRule(per_position=True),
+    "skip": SigningRule(raises_floor=2, per_position=True),
+    "leave": RULES["leave"],
+}
+
+
+def restarted(guard: SigningGuard) -> SigningGuard:
+    later = SigningGuard(LOCAL_RULES)
+    later.restore(StepRecord((), True, guard.min_view, guard.low_watermark, guard.snapshot()))
+    return later
+
+
+def test_no_earlier_round_is_signed_at_the_same_position():
+    guard = SigningGuard(LOCAL_RULES)
+    assert guard.admit(Statement("prevote", 3, 5, A)) is None
+    for kind in ("prevote", "propose"):
+        problem = guard.admit(Statement(kind, 2, 5, A))
+        assert problem == f"cannot sign {kind} in view 2 after joining view 3 at position 5"
+    assert guard.admit(Statement("propose", 3, 5, A)) is None
+
+
+def test_a_kind_without_the_rule_is_bound_by_the_minimum_view_of_its_position_and_then_forgotten():
+    guard = SigningGuard(LOCAL_RULES)
+    assert guard.admit(Statement("undeclared", 0, 5, A)) is None
+    assert guard.admit(Statement("prevote", 3, 5, A)) is None
+    guard.forget_abandoned_views()
+    assert len(guard) == 1
+    for same in (guard, restarted(guard)):
+        problem = same.admit(Statement("undeclared", 0, 5, B))
+        assert problem == "cannot sign undeclared in view 0 after joining view 3 at position 5"
+        assert same.admit(Statement("undeclared", 0, 6, B)) is None
+
+
+def test_rounds_restart_at_each_position():
+    guard = SigningGuard(LOCAL_RULES)
+    for view, position in ((3, 5), (0, 6), (0, 4)):
+        assert guard.admit(Statement("prevote", view, position, A)) is None
+    assert (guard.min_view, guard.min_view_at(5), guard.min_view_at(6)) == (0, 3, 0)
+
+
+def test_a_statement_without_a_position_uses_the_minimum_view_of_the_replica():
+    guard = SigningGuard(LOCAL_RULES)
+    assert guard.admit(Statement("prevote", 3, 0, A)) is None
+    assert guard.min_view == 3
+    assert restarted(guard).admit(Statement("prevote", 2, 0, A)) is not None
+    assert guard.admit(Statement("prevote", 0, 1, A)) is None
+
+
+def test_a_restart_restores_the_minimum_view_of_each_position_from_records_in_any_order():
+    guard = SigningGuard(LOCAL_RULES)
+    for statement in (Statement("skip", 2, 5, A), Statement("prevote", 1, 5, A)):
+        guard.restore(StepRecord((), False, 0, 0, guard.slots_of([statement])))
+    assert guard.admit(Statement("prevote", 3, 5, A)) is not None
+    assert guard.admit(Statement("prevote", 4, 5, A)) is None
+
+
+def test_a_stable_checkpoint_deletes_only_the_minimum_views_up_to_it():
+    guard = SigningGuard(LOCAL_RULES)
+    for position in (8, 9):
+        guard.admit(Statement("prevote", 3, position, A))
+    guard.stable(8)
+    for each in (guard, restarted(guard)):
+        assert (each.min_view_at(8), each.min_view_at(9)) == (0, 3)
+        assert all(each.admit(Statement("prevote", 2, position, A)) for position in (8, 9))
+
+
+def test_forgetting_abandoned_views_keeps_the_slot_that_set_the_minimum_view():
+    guard = SigningGuard(LOCAL_RULES)
+    for kind, view, position in (("prevote", 0, 5), ("skip", 3, 5), ("prevote", 0, 6), ("leave", 9, 0)):
+        assert guard.admit(Statement(kind, view, position, A)) is None
+    guard.forget_abandoned_views()
+    assert len(guard) == 3
+    for each in (guard, restarted(guard)):
+        assert all(each.admit(Statement("prevote", *slot, B)) for slot in ((0, 5), (4, 5), (0, 6)))
+
+
+LOCAL_STATEMENTS = st.builds(
+    Statement, st.sampled_from([*LOCAL_RULES]), st.integers(0, 5), st.integers(0, 3), st.sampled_from([A, B])
+)
+
+
+@given(st.lists(LOCAL_STATEMENTS | st.integers(1, 2) | st.sampled_from(["restart", "forget"]), max_size=60))
+def test_restarts_and_forgetting_change_no_answer_to_a_new_statement(history):
+    guard, original = SigningGuard(LOCAL_RULES), SigningGuard(LOCAL_RULES)
+    for event in history:
+        if event == "restart":
+            guard = restarted(guard)
+        elif event == "forget":
+            guard.forget_abandoned_views()
+        elif isinstance(event, int):
+            guard.stable(event)
+            original.stable(event)
+        elif not original.has_signed(event):
+            assert (guard.admit(event) is None) is (original.admit(event) is None)

@@ -48,6 +48,7 @@ RULES = {
     "leave": SigningRule(guarded=False, raises_floor=0),
     "note": SigningRule(guarded=False),
 }
+RULES_PER_POSITION = {"round": SigningRule(raises_floor=0, per_position=True)}
 KEPT = 64
 """Positions whose slots a signer keeps, with the limits of these tests."""
 
@@ -164,6 +165,20 @@ def test_it_takes_over_what_its_node_has_signed():
     for slot in (("vote", 3, 21), ("checkpoint", 0, 24), ("vote", 2, 22), ("vote", 3, 20)):
         assert not signer.signs(*slot, B)
     assert signer.signs("vote", 3, 22)
+
+
+def test_the_minimum_view_of_a_position_survives_a_takeover_a_late_engine_and_compaction():
+    signer = Signer(steps=[StepRecord((), False, 0, 0, (SignedSlot("round", 3, 1, A),))])
+    installed, signer.engines = signer.engines, {}
+    signer.restart()
+    signer.store(signer.machine.forget_checkpoints())
+    signer.engines = {name: replace(spec, signing=RULES_PER_POSITION) for name, spec in installed.items()}
+    assert not signer.signs("round", 2, 1)
+    assert all(signer.signs("round", view, 2) for view in range(0, 4 * KEPT, 2))
+    assert len(signer.log) < 2 * KEPT, "the log was compacted"
+    signer.restart()
+    assert not any(signer.signs("round", *slot, B) for slot in ((2, 1), (0, 2), (4 * KEPT - 3, 2)))
+    assert signer.signs("round", 4, 1) and signer.signs("round", 0, 3)
 
 
 @pytest.mark.parametrize("lost", [1, 2])

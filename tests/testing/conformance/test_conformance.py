@@ -120,15 +120,15 @@ def failure() -> Failure:
 def test_a_failure_says_what_was_promised_and_found(failure):
     text = str(failure)
     assert text.startswith(
-        "broken breaks the promise 'restarts' with 4 members, seed 1.\nPromise: A member that crashes"
+        "broken breaks the promise 'restarts' with 1 members, seed 1.\nPromise: A member that crashes"
     )
     assert "conflicting statement" in failure.problem
-    assert "Repeat it with: check_engine(spec, properties=['restarts'], members=[4], seeds=[1])" in text
+    assert "Repeat it with: check_engine(spec, properties=['restarts'], members=[1], seeds=[1])" in text
 
 
 def test_the_case_in_a_failure_is_small_and_can_be_played_by_itself(failure):
     commands, _, trace = failure.scenario.partition("----\n")
-    assert commands.startswith("cluster 4 interval=2 seed=1\n")
+    assert commands.startswith("cluster 1 interval=2 seed=1\n")
     whole = conformance_cases(forgetting(), properties=["restarts"])[0]
     assert len(commands.splitlines()) <= 8 < len(whole.property.plan(_trial(whole)))
     assert "restarts" in trace
@@ -182,7 +182,7 @@ def test_a_promise_is_not_tried_further_once_it_is_broken():
         forgetting(), properties=["restarts", "early"], progress=lambda case: seen.append(str(case))
     )
     assert [(result.name, result.cases) for result in report.results] == [("restarts", 1), ("early", 1)]
-    assert seen == ["restarts-4-1", "early-4-1"]
+    assert seen == ["restarts-1-1", "early-4-1"]
     assert [one.property for one in report.failures] == ["restarts"]
     assert (report.engine, report.fault_model) == ("broken", "byzantine")
 
@@ -191,9 +191,9 @@ def test_a_promise_is_not_tried_further_once_it_is_broken():
 
 
 def test_groups_of_all_sizes_that_an_engine_takes_are_tried():
-    assert sizes_of(PBFT) == (4, 5, 6, 7)
+    assert sizes_of(PBFT) == (1, 2, 3, 4, 5, 6, 7)
     assert sizes_of(solo_spec()) == (1,)
-    assert {case.members for case in conformance_cases("pbft")} == {4, 5, 6, 7}
+    assert {case.members for case in conformance_cases("pbft")} == {1, 2, 3, 4, 5, 6, 7}
     assert {case.members for case in conformance_cases("pbft", members=[6])} == {6}
 
 

@@ -302,7 +302,7 @@ def test_an_engine_need_not_be_installed():
 def test_a_plan_returns_why_it_cannot_be_run():
     assert SMALL.problem() is None
     problems = {
-        "needs at least 4 members": TwinsPlan("pbft", members=3),
+        "needs at least 1 members": TwinsPlan("pbft", members=0),
         "requires exactly one member": TwinsPlan("solo"),
         "twins must be between": TwinsPlan("pbft", twins=5),
         "honest members": TwinsPlan("pbft", members=9),

@@ -19,7 +19,7 @@ from bftkit.core.genesis_arguments import exact_float
 from bftkit.core.membership import sorted_by_name
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.file_format import has_kind, read_json_file, toml_format_problem
-from bftkit.host.config.genesis_schema import GenesisConfig
+from bftkit.host.config.genesis_schema import GenesisConfig, remove_powers
 from bftkit.host.storage.plain_file import decoding_file, locked_directory, write_json
 from bftkit.protocol.reconfig.epoch_chain import (
     MAX_EPOCHS,
@@ -222,6 +222,8 @@ def first_genesis_problem(genesis: Genesis, path: Path | None) -> str | None:
         content = tomllib.loads(path.read_text(encoding="utf-8"), parse_float=exact_float)
         if unreadable := toml_format_problem(content):
             raise ConfigurationError(f"{path}: {unreadable}")
+        if refused := remove_powers(content):
+            raise ConfigurationError(f"{path}: {refused[0][1]}")
         file = msgspec.convert(content, GenesisConfig)
         # Ignore the engine, because an operator may have edited the file to request a hot swap. Everything that
         # determines who must sign is compared.

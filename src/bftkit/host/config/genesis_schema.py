@@ -8,7 +8,7 @@ import msgspec
 
 from bftkit.core.authority import Authority
 from bftkit.core.checkpoint import Checkpoint
-from bftkit.core.epoch import Limits, Operators
+from bftkit.core.epoch import Limits, Operators, power_refusal
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
 from bftkit.core.leader_schedule import MAX_LEADER_SHARE
 from bftkit.core.limits import HIGHEST
@@ -262,6 +262,20 @@ class MemberSection(msgspec.Struct, frozen=True, kw_only=True):
     def member(self) -> Member:
         """Convert this section to a `Member`."""
         return Member(self.name, bytes.fromhex(self.public_key), self.leader_share, self.authority)
+
+
+def remove_powers(content: dict[str, Any]) -> list[tuple[int, str]]:
+    """Remove the key `power` from the `[[members]]` of an unvalidated file, because its only valid value is 1.
+
+    Returns:
+        The index and an error message for each member with another power.
+    """
+    members, problems = content.get("members"), []
+    for index, member in enumerate(members if isinstance(members, list) else ()):
+        power = member.pop("power", 1) if isinstance(member, dict) else 1
+        if type(power) is not int or power != 1:
+            problems.append((index, power_refusal(member.get("name", "a member"), power)))
+    return problems
 
 
 class AuthoritySection(msgspec.Struct, frozen=True, kw_only=True):

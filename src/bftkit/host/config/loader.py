@@ -36,6 +36,7 @@ from bftkit.host.config.genesis_schema import (
     OperatorsSection,
     SlotsSection,
     StartSection,
+    remove_powers,
 )
 from bftkit.host.config.hosts import address_key
 from bftkit.host.config.node_schema import (
@@ -274,6 +275,8 @@ def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> Gene
     file = ConfigFile(path, problems)
     if not file.is_readable:
         return None
+    for index, message in remove_powers(file.content):
+        file.note(("members", index, "power"), message)
     values = file.table((), file.content, GenesisConfig)
     # `values` lacks each invalid key, so the defaults take its place and the checks below can still run.
     cluster, limits = values.get("cluster", {}), msgspec.convert(values.get("limits", {}), LimitsSection).limits()

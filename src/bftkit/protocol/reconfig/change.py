@@ -13,7 +13,7 @@ import msgspec
 from bftkit.core.authority import Authority
 from bftkit.core.batch import MAX_READINGS, TimeMs
 from bftkit.core.bounds import Number, OptionalDigest, bounds_problem
-from bftkit.core.certificate import QuorumCertificate, certificate_problem
+from bftkit.core.certificate import QuorumCertificate, certificate_problem, threshold_problem
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Operators
 from bftkit.core.ids import SIGNATURE_BYTES, canonical, digest_of
@@ -152,16 +152,14 @@ def authorization_problem(config: EpochConfig, statement: Statement, authorizati
             return "the application may not govern this group"
         if statement.kind != CHANGE_KIND or authorization.statement != request_statement(statement.content):
             return "the members' signatures are for a different request"
-        return certificate_problem(
-            authorization, config.members, Quorum.of(config.fault_model, len(config.members)).quorum
-        )
+        return certificate_problem(authorization, config.quorum)
     # The current epoch's operators authorize every change, including a change that replaces them.
     operators = config.operators
     if not operators.keys:
         return "this group has no operators, so it cannot be changed"
     if authorization.statement != statement:
         return "the operators' signatures are for a different request"
-    return certificate_problem(authorization, operators.keys, operators.threshold)
+    return threshold_problem(authorization, operators.keys, operators.threshold)
 
 
 def authorizing_keys(config: EpochConfig, authorization: QuorumCertificate) -> tuple[bytes, ...]:

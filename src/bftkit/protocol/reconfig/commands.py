@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from bftkit.core.authority import Authorities
 from bftkit.core.bounds import Digest, Number, PublicKey, Signature
-from bftkit.core.certificate import QuorumCertificate, certificate_problem
+from bftkit.core.certificate import QuorumCertificate, threshold_problem
 from bftkit.core.checkpoint import ROOT_KIND
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import LARGEST_NUMBER, MAX_MEMBERS, ReplicaIndex, canonical
@@ -274,7 +274,7 @@ def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
             # compares it.
             if problem is None and (ready.statement.kind, ready.statement.content) != (READY_KIND, change.digest()):
                 problem = "the ready votes are for a different change"
-            problem = problem or certificate_problem(ready, change.config.members, ready_needed(config, change))
+            problem = problem or threshold_problem(ready, change.config.members, ready_needed(config, change))
             return problem or unready_problem(config, change, ready.signers)
 
 

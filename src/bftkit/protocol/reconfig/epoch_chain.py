@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.core.bounds import Digest
-from bftkit.core.certificate import QuorumCertificate, certificate_problem
+from bftkit.core.certificate import QuorumCertificate, threshold_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.ids import ReplicaIndex
@@ -187,7 +187,7 @@ def _signers_problem(genesis: Genesis, link: EpochTransition) -> str | None:
     needed = thresholds(genesis.config, link.config)
     if link.certificate.statement != statement:
         return "the members' signatures are for a different transition"
-    problem = certificate_problem(link.certificate, genesis.config.members, needed.predecessors)
+    problem = threshold_problem(link.certificate, genesis.config.members, needed.predecessors)
     if problem is not None:
         return problem
     if same_members(genesis.config, link.config):
@@ -195,7 +195,7 @@ def _signers_problem(genesis: Genesis, link: EpochTransition) -> str | None:
     if link.successors is None or link.successors.statement != statement:
         return "the next epoch's members have not signed this transition"
     known = count_rekeyed_signers(genesis.config, link.config, link.certificate.signers)
-    return certificate_problem(link.successors, link.config.members, needed.successors - known)
+    return threshold_problem(link.successors, link.config.members, needed.successors - known)
 
 
 def link_claims(genesis: Genesis, link: EpochTransition) -> Iterator[KeySignature]:

@@ -178,6 +178,8 @@ def _require_valid(config: EpochConfig, request: RequestedChange) -> None:
             raise rejection(ErrorCode.NOT_A_MEMBER, name)
     authorities = [authority.name for authority in config.authorities]
     for member in request.add:
+        if member.power != 1:
+            raise rejection(ErrorCode.INVALID_POWER, member.name, member.power)
         if authorities and member.authority not in authorities:
             raise rejection(ErrorCode.UNKNOWN_AUTHORITY, member.name, ", ".join(authorities))
         if member.name in members or member.name in request.remove:

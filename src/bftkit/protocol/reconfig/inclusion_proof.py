@@ -110,7 +110,7 @@ def certification_problem(
     if certificate is None or not (checkpoint.matches_checkpoint() or certificate.statement == requested):
         return "the checkpoint is not certified"
     membership = genesis.config.membership()
-    problem = certificate_problem(certificate, membership, membership.quorum.quorum)
+    problem = certificate_problem(certificate, membership.quorum)
     if problem is not None:
         return problem
     public_keys = [member.public_key for member in membership.members]

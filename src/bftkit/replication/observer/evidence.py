@@ -65,7 +65,7 @@ class KnownEpochs:
         if certificate.statement.kind != ROOT_KIND:
             return "root certificate contains votes of another kind"
         members = self._signers[-1][0]
-        problem = certificate_problem(certificate, members, members.quorum.quorum)
+        problem = certificate_problem(certificate, members.quorum)
         return problem or self._claims_problem(len(self.links), certificate.claims())
 
     def proofs_problem(self, settings: ReplicaSettings, run: CommitRun) -> str | None:

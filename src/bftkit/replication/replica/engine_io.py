@@ -220,6 +220,8 @@ class EngineHost:
         settings = self._context.settings
         decided = self._commits.position - settings.start if settings.spec.view_for_each_position else 0
         failed_views = self.engine.view - decided
+        if failed_views < self._view and not settings.spec.view_for_each_position:
+            self._view = failed_views  # the engine's rounds restart at each position
         if failed_views > self._view or self._awaits_leader:
             status = self.engine.status()
             if failed_views > self._view or status.leader is not None:

@@ -455,7 +455,7 @@ def checkpoint_problem(membership: Membership, proof: CheckpointCertificate) -> 
     """
     if proof.certificate is None or not proof.matches_checkpoint():
         return "checkpoint lacks a matching certificate"
-    return certificate_problem(proof.certificate, membership, membership.quorum.quorum)
+    return certificate_problem(proof.certificate, membership.quorum)
 
 
 def _commits_problem(context: EngineContext, spec: EngineSpec, message: Commits) -> str | None:

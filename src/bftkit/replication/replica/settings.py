@@ -332,6 +332,6 @@ def engine_problem(config: EpochConfig, spec: EngineSpec) -> str | None:
         return f"{spec.name} {spec.version} is installed here, not {config.engine} {config.engine_version}"
     if spec.fault_model is not config.fault_model:
         return f"{spec.name} tolerates {spec.fault_model.value} faults, not {config.fault_model.value} faults"
-    if len(config.members) < spec.min_members:
-        return f"{spec.name} needs at least {spec.min_members} members, not {len(config.members)}"
+    if len(config.members) < spec.smallest_cluster:
+        return f"{spec.name} needs at least {spec.smallest_cluster} members, not {len(config.members)}"
     return None

@@ -34,7 +34,7 @@ diverged could never agree on a stable checkpoint.
 class SigningGuard:
     """Prevents equivocation by tracking the slots that a replica has signed in the current epoch."""
 
-    __slots__ = ("_rules", "_slots", "epoch_closed", "low_watermark", "min_view")
+    __slots__ = ("_floors", "_rules", "_slots", "epoch_closed", "low_watermark", "min_view")
 
     def __init__(self, rules: Mapping[str, SigningRule]) -> None:
         self.enter_epoch(rules)
@@ -44,6 +44,8 @@ class SigningGuard:
         # The replica's own kinds come last, so that no engine can redefine them.
         self._rules = {**rules, **_REPLICA_KINDS}
         self._slots: dict[tuple[str, int, int], bytes] = {}
+        self._floors: dict[int, int] = {}
+        """The minimum view at each position, which the rules `per_position` raise. It follows from the slots."""
         self.min_view: int = 0
         """The lowest view in which view-bound statements may still be signed."""
         self.low_watermark: int = 0
@@ -85,19 +87,27 @@ class SigningGuard:
         rule = self._rules.get(statement.kind, _UNKNOWN_KIND)
         if 0 < statement.position <= self.low_watermark:
             return f"cannot sign {statement.kind} at {statement.position}: checkpoint {self.low_watermark} is stable"
-        if statement.view < self.min_view and (rule.guarded or statement.position == 0):
-            # `stable` deletes slots without a position once their view is abandoned, so no such statement is safe
-            # there.
-            return f"cannot sign {statement.kind} in view {statement.view} after joining view {self.min_view}"
+        is_local = rule.per_position and statement.position > 0
+        # A position's minimum view binds every kind, so that a rule which lacks `per_position` is not a loophole.
+        floor = max(self._floors.get(statement.position, 0), 0 if is_local else self.min_view)
+        # `stable` deletes slots without a position once their view is abandoned, so no such statement is safe there.
+        is_abandoned = statement.view < floor and (rule.guarded or statement.position == 0)
+        if is_abandoned or (rule.raises_floor is not None and statement.view + rule.raises_floor < floor):
+            where = f" at position {statement.position}" if is_local or floor > self.min_view else ""
+            return f"cannot sign {statement.kind} in view {statement.view} after joining view {floor}{where}"
         # Such a statement moves this replica to a later view, as PBFT's VIEW-CHANGE does (§4.4). It must not vote below
         # that view again.
         if rule.raises_floor is not None:
-            min_view = statement.view + rule.raises_floor
-            if min_view < self.min_view:
-                return f"cannot sign {statement.kind} for view {statement.view} after joining view {self.min_view}"
-            self.min_view = min_view
+            if is_local:
+                self._floors[statement.position] = statement.view + rule.raises_floor
+            else:
+                self.min_view = statement.view + rule.raises_floor
         self._slots[slot] = statement.content
         return None
+
+    def min_view_at(self, position: int) -> int:
+        """Return the lowest view that the kinds with a rule `per_position` still allow at a position."""
+        return self._floors.get(position, 0)
 
     def contradicts(self, statement: Statement) -> bool:
         """Return whether a conflicting statement has already been signed for the same slot."""
@@ -125,14 +135,20 @@ class SigningGuard:
             or (slot[2] == 0 and slot[1] + 1 >= self.min_view)
             or slot[0] == HANDOFF_KIND
         }
+        self._floors = {position: view for position, view in self._floors.items() if position > self.low_watermark}
 
     def forget_abandoned_views(self) -> None:
-        """Delete the slots that `min_view` makes redundant, except those in the view just below it."""
-        self._slots = {
-            slot: content
-            for slot, content in self._slots.items()
-            if slot[2] == 0 or slot[1] + 1 >= self.min_view or not self._rules.get(slot[0], _UNKNOWN_KIND).guarded
-        }
+        """Delete the slots that a minimum view makes redundant, except those in the view just below it."""
+        self._slots = {slot: content for slot, content in self._slots.items() if not self._is_abandoned(*slot)}
+
+    def _is_abandoned(self, kind: str, view: int, position: int) -> bool:
+        rule = self._rules.get(kind, _UNKNOWN_KIND)
+        if position == 0 or not rule.guarded:
+            return False
+        if rule.per_position:
+            # The log has no other record of a position's minimum view, so the slot that has raised it must stay.
+            return view + max(1, rule.raises_floor or 0) < self.min_view_at(position)
+        return view + 1 < max(self.min_view, self.min_view_at(position))
 
     def snapshot(self) -> tuple[SignedSlot, ...]:
         """Return all signed slots, for a step record that supersedes all earlier step records."""
@@ -156,6 +172,10 @@ class SigningGuard:
             if with_checkpoints or signed.kind != CHECKPOINT_KIND:
                 self._slots[(signed.kind, signed.view, signed.position)] = signed.content
             self.epoch_closed |= signed.kind == HANDOFF_KIND
+            rule = self._rules.get(signed.kind, _UNKNOWN_KIND)
+            if rule.per_position and rule.raises_floor is not None and signed.position > self.low_watermark:
+                floor = max(self.min_view_at(signed.position), signed.view + rule.raises_floor)
+                self._floors[signed.position] = floor
 
     def __len__(self) -> int:
         return len(self._slots)

@@ -221,7 +221,7 @@ def default_size(engine: str | EngineSpec, settings: Settings = ()) -> int:
     The size is four if the engine supports four members, and the engine's minimum otherwise.
     """
     usual = size_problem(engine, DEFAULT_REPLICAS, settings) is None
-    return DEFAULT_REPLICAS if usual else spec_of(engine).min_members
+    return DEFAULT_REPLICAS if usual else spec_of(engine).smallest_cluster
 
 
 def _state(plan: Plan, seeds: range, file: Path | None) -> CampaignState:

@@ -211,7 +211,7 @@ class _Attempts:
     def have_fewer_members(self) -> None:
         """Try to reproduce the failure with fewer members, drawing new random decisions from the same seed."""
         best, spec = self.best, spec_of(self.best.spec_or_name)
-        for replicas in range(spec.min_members, best.replicas):
+        for replicas in range(spec.smallest_cluster, best.replicas):
             if self.runs >= self._max_runs:
                 return
             if size_problem(best.spec_or_name, replicas, best.settings) is not None:

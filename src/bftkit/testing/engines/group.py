@@ -28,7 +28,6 @@ from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, Received, TimerFired
-from bftkit.core.leader_schedule import RoundRobin
 from bftkit.core.log import CommitEntry, extend_log_root
 from bftkit.core.membership import Membership
 from bftkit.core.outputs import (
@@ -90,7 +89,7 @@ class EngineGroup:
         members: Number of members.
         seed: Determines delays, losses and timer jitter.
         identity: The member index for each instance. Repeat an index to create twins.
-        settings: Engine options, checkpoint interval and optional checks.
+        settings: Engine options, voting powers, checkpoint interval and optional checks.
     """
 
     def __init__(
@@ -107,7 +106,7 @@ class EngineGroup:
         self.members = members
         self.random: random.Random = random.Random(seed)
         self.options: Any = spec.options_type() if self.settings.options is None else self.settings.options
-        self.membership: Membership = membership_of(spec, members)
+        self.membership: Membership = membership_of(spec, members, self.settings.powers)
         self.quorum: Quorum = self.membership.quorum
         self.genesis: Genesis = genesis_of(spec, self.membership, self.options, self.settings.interval)
         self.now: int = self.settings.begin_ms
@@ -168,7 +167,7 @@ class EngineGroup:
         Returns:
             The context to build the engine with.
         """
-        leaders = self.settings.leaders or RoundRobin(self.members)
+        leaders = self.settings.leaders or self.membership.leaders()
         genesis = self.genesis
         return EngineContext(
             identity, self.membership, self.options, genesis.config.limits, leaders, domain=genesis.domain()
@@ -603,11 +602,10 @@ class EngineGroup:
         if first is None:
             self.decided[entry.position] = entry.refs
             # A decided batch must survive f failures, so a quorum has to hold its body at the time of the decision.
-            holders = len({one.identity for one in self.instances if not one.honest or one.holds(entry.refs)})
-            if holders < self.quorum.quorum:
-                raise Violation(
-                    f"position {entry.position} is decided, but only {holders} members hold its batch bodies"
-                )
+            holders = sorted({one.identity for one in self.instances if not one.honest or one.holds(entry.refs)})
+            if not self.quorum.is_quorum(holders):
+                names = " ".join(f"n{holder}" for holder in holders) or "no members"
+                raise Violation(f"position {entry.position} is decided, but only {names} hold its batch bodies")
         elif first != entry.refs:
             mine, theirs = describe_batches(entry.refs, self.names), describe_batches(first, self.names)
             raise Violation(
@@ -645,7 +643,7 @@ class EngineGroup:
             votes = self._votes.setdefault(position, {}).setdefault(checkpoint, [])
             if instance.identity not in votes:
                 votes.append(instance.identity)
-            if len(votes) < self.quorum.quorum:
+            if not self.quorum.is_quorum(votes):
                 return
             statement = checkpoint.statement()
             signatures = {who: self.signing.signature(who, canonical(statement)) for who in votes}

@@ -89,7 +89,9 @@ class GroupSettings(msgspec.Struct, frozen=True):
     interval: int = 4
     """Checkpoint interval, in positions."""
     leaders: LeaderSchedule | None = None
-    """The leader of each view, or None for round robin."""
+    """The leader of each view, or None for a rotation by power."""
+    powers: tuple[int, ...] | None = None
+    """The voting power of each member, or None if every power is 1."""
     exchange_ms: int | None = 400
     """Interval at which instances catch up from reachable peers.
 
@@ -108,10 +110,20 @@ class GroupSettings(msgspec.Struct, frozen=True):
     """Whether to write `EngineGroup.trace`."""
 
 
-def membership_of(spec: EngineSpec, members: int) -> Membership:
-    """Return a membership of the given size, with members named n00, n01, ..."""
-    names = [f"n{index:02}" for index in range(members)]
-    return Membership(tuple(Member(name, sha256(name.encode()).digest()) for name in names), spec.fault_model)
+def membership_of(spec: EngineSpec, members: int, powers: Sequence[int] | None = None) -> Membership:
+    """Return a membership of the given size, with members named n000, n001, ...
+
+    Raises:
+        ValueError: The powers are invalid, or there is not one for each member.
+    """
+    if powers is not None and len(powers) != members:
+        raise ValueError(f"expected a power for each of {members} members, got {len(powers)}")
+    names = [f"n{index:03}" for index in range(members)]
+    replicas = (
+        Member(name, sha256(name.encode()).digest(), power=power)
+        for name, power in zip(names, powers or (1,) * members, strict=True)
+    )
+    return Membership(tuple(replicas), spec.fault_model)
 
 
 def genesis_of(spec: EngineSpec, membership: Membership, options: Any, interval: int) -> Genesis:

@@ -5,7 +5,7 @@ replayed, it must give the same trace, so a change of the protocol shows as a ch
 
 ::
 
-    cluster MEMBERS [twins=T] [interval=K] [seed=S] [first_leaders=A,B,...] [ENGINE_OPTION=VALUE ...]
+    cluster MEMBERS [twins=T] [interval=K] [seed=S] [powers=A,B,...] [first_leaders=A,B,...] [ENGINE_OPTION=VALUE ...]
     submit BATCH of ORIGIN [to MEMBER ...]        make a batch durable at some members, or at all
     read MEMBER | transfer MEMBER to MEMBER | seal MEMBER at POSITION
     cut MEMBER ...                                partition these members from the others
@@ -40,10 +40,11 @@ import msgspec
 
 from bftkit.core.engine import EngineSpec
 from bftkit.core.inputs import EpochEnded, TransferLeadership
+from bftkit.core.leader_schedule import LeaderSchedule
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.adversarial_group import HOSTED, AdversarialGroup
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Rewrite
-from bftkit.testing.engines.instance import NEVER, Instance
+from bftkit.testing.engines.instance import NEVER, Instance, membership_of
 from bftkit.testing.faults.adversary import Action, Rule, kinds_of
 
 BEGIN_OF_TRACE = "----"
@@ -57,13 +58,13 @@ Lie = Callable[[int, EngineGroup], Rewrite]
 
 
 class _FirstLeaders(msgspec.Struct, frozen=True):
-    """A leader schedule that lists the leaders of the first views, and is round robin afterwards."""
+    """A leader schedule that lists the leaders of the first views, and follows another schedule afterwards."""
 
     first: tuple[int, ...]
-    members: int
+    later: LeaderSchedule
 
     def leader(self, view: int) -> int:
-        return self.first[view] if view < len(self.first) else view % self.members
+        return self.first[view] if view < len(self.first) else self.later.leader(view)
 
 
 class ScenarioError(ValueError):
@@ -147,12 +148,16 @@ class Scenario:
         values = dict(setting.split("=", 1) for setting in settings.split())
         seed, interval, twins = (int(values.pop(key, default)) for key, default in _OWN_SETTINGS.items())
         first = tuple(_below(int(members), word) for word in re.findall(r"\d+", values.pop("first_leaders", "")))
-        leaders = _FirstLeaders(first, int(members)) if first else self._settings.leaders
         try:
+            powers = tuple(map(int, values.pop("powers").split(","))) if "powers" in values else None
+            rotation = membership_of(self._spec, int(members), powers).leaders()
             options = msgspec.convert(values, self._spec.options_type, strict=False)
-        except msgspec.ValidationError as error:
+        except (ValueError, msgspec.ValidationError) as error:
             raise ScenarioError(str(error)) from error
-        made = msgspec.structs.replace(self._settings, options=options, interval=interval, leaders=leaders)
+        leaders = _FirstLeaders(first, rotation) if first else self._settings.leaders
+        made = msgspec.structs.replace(
+            self._settings, options=options, interval=interval, leaders=leaders, powers=powers
+        )
         self._heal()
         self._gone = []
         identity = (*range(int(members)), *range(twins))

@@ -249,7 +249,8 @@ class SimulatedOperators:
         return [
             spec
             for spec in library_specs()
-            if spec.min_members <= len(config.members) and (not byzantine or spec.fault_model is FaultModel.BYZANTINE)
+            if spec.smallest_cluster <= len(config.members)
+            and (not byzantine or spec.fault_model is FaultModel.BYZANTINE)
         ]
 
 

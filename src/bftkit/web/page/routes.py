@@ -175,6 +175,6 @@ def _engines_for(members: int) -> list[OfferedEngine]:
         except ConfigurationError as error:
             _log.warning("the page does not offer the engine %s: %s", name, error)
             continue
-        if members >= spec.min_members:
+        if members >= spec.smallest_cluster:
             choices.append(OfferedEngine(name, spec.fault_model))
     return choices

@@ -90,7 +90,7 @@ class NextEpoch:
         self._context.disarm(EPOCH_TIMER)
         self.genesis: Genesis | None = None
         """The next epoch's genesis, or None until the current epoch has been fully executed."""
-        self.votes: VoteTally = VoteTally(len(self._context.settings.membership))
+        self.votes: VoteTally = VoteTally(self._context.settings.membership.quorum)
         """Members' votes for the next epoch's genesis."""
         self._learner_votes: dict[ReplicaIndex, TransitionVote] = {}
         """Learners' votes for the next epoch's genesis.
@@ -179,17 +179,20 @@ class NextEpoch:
         if genesis is None or request is None:
             return None
         digest, needed = genesis.digest(), thresholds(config, genesis.config)
-        certificate = votes.certificate(digest, needed.predecessors)
+        members, voted = self._context.settings.membership, votes.signatures(digest)
         if not votes.can_reach(needed.predecessors):
             report_divergence(self._context, self._checkpoints, genesis.start.height)
-        if certificate is None or same_members(config, genesis.config):
-            return None if certificate is None else EpochTransition(request, genesis.start, genesis.parent, certificate)
+        if len(voted) < needed.predecessors:
+            return None
+        if same_members(config, genesis.config):
+            chosen = dict(sorted(voted.items())[: needed.predecessors])
+            certificate = QuorumCertificate.of(transition_statement(digest), chosen, len(members))
+            return EpochTransition(request, genesis.start, genesis.parent, certificate)
         # If the membership changes, enough of the next epoch's members must have signed as well: they hold the state.
         # Retained members count on both sides, so the first certificate must contain every vote that was received, not
         # only a quorum.
-        members, next_members = self._context.settings.membership, genesis.config.membership()
+        next_members = genesis.config.membership()
         retained = retained_members(config, genesis.config)
-        voted = votes.signatures(digest)
         certificate = QuorumCertificate.of(transition_statement(digest), voted, len(members))
         learners = {signer: vote.signature for signer, vote in self._learner_votes.items() if vote.genesis == digest}
         signatures = {

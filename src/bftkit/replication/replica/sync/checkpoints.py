@@ -34,8 +34,7 @@ class Checkpoints:
 
     def enter_epoch(self, settings: ReplicaSettings, stable: CheckpointCertificate) -> None:
         """Discard all votes and start from `stable`, the epoch's newest stable checkpoint or its start."""
-        self._members = len(settings.membership)
-        self._quorum = settings.membership.quorum.quorum
+        self._quorum = settings.membership.quorum
         self._interval = settings.limits.checkpoint_interval
         self.stable: CheckpointCertificate = stable
         """Newest certificate for a position that this replica has executed."""
@@ -88,7 +87,7 @@ class Checkpoints:
             return None, None
         tally = self._tallies.get(position)
         if tally is None:
-            tally = self._tallies[position] = VoteTally(self._members)
+            tally = self._tallies[position] = VoteTally(self._quorum)
             self._checkpoints[position] = {}
         statement = vote.statement()
         already = tally.has(sender)  # votes are repeated until the checkpoint is stable
@@ -99,7 +98,7 @@ class Checkpoints:
             return None, None
         # A vote's content is only a digest, so keep the checkpoint itself for the certificate.
         self._checkpoints[position].setdefault(statement.content, vote.checkpoint)
-        certificate = tally.certificate(statement.content, self._quorum)
+        certificate = tally.certificate(statement.content)
         if certificate is None:
             return None, None
         return CheckpointCertificate(self._checkpoints[position][statement.content], certificate), None
@@ -110,7 +109,7 @@ class Checkpoints:
         At least q members are correct. If their states are equal, this is True no matter what Byzantine members sign.
         """
         tally = self._tallies.get(position)
-        return tally is None or tally.can_reach(self._quorum)
+        return tally is None or tally.can_reach(self._quorum.quorum)
 
     def diverge(self, height: int) -> None:
         """Record that the members' states have diverged at `height`, so that no state can reach a quorum."""
@@ -147,7 +146,7 @@ class Checkpoints:
             if position > self.stable.position:
                 tally = self._tallies.get(position)
                 content = self._own[position].checkpoint.content
-                return position, tally.missing(content) if tally else tuple(range(self._members))
+                return position, tally.missing(content) if tally else tuple(range(self._quorum.members))
         return None
 
     def disagreeing(self, position: int) -> tuple[ReplicaIndex, ...]:

@@ -1,0 +1,55 @@
+"""Groups of each engine, and of the Simplex template, whose members have voting powers."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from bftkit.core.leader_schedule import LeaderSchedule
+from bftkit.plugins import load_engine
+from bftkit.testing.engines.group import EngineGroup, GroupSettings
+from tests.testing.template.simplex import simplex_spec
+
+VARIANTS: dict[str, dict[str, Any]] = {
+    "raft": {},
+    "pbft": {},
+    "hotstuff-reputation-jolteon": {"leaders": "reputation", "rules": "jolteon"},
+    "hotstuff-reputation-three_chain": {"leaders": "reputation", "rules": "three_chain"},
+    "hotstuff-round_robin-jolteon": {"leaders": "round_robin", "rules": "jolteon"},
+    "hotstuff-round_robin-three_chain": {"leaders": "round_robin", "rules": "three_chain"},
+    "simplex": {},
+}
+"""The options of each variant. A variant's name begins with its engine."""
+
+
+def group_of(
+    variant: str,
+    powers: Sequence[int],
+    *,
+    down: Sequence[int] = (),
+    leaders: LeaderSchedule | None = None,
+    checked: bool = False,
+) -> EngineGroup:
+    """Start a group without the members in `down`. If `checked`, encode all messages and check the invariants."""
+    name = variant.partition("-")[0]
+    spec = simplex_spec() if name == "simplex" else load_engine(name)
+    options = spec.options_type(**VARIANTS[variant])
+    settings = GroupSettings(options, leaders=leaders, powers=tuple(powers), invariants=checked, thorough=checked)
+    group = EngineGroup(spec, len(powers), settings=settings)
+    for member in down:
+        group.instances[member].alive = False
+    return group.start()
+
+
+def decide_batch(group: EngineGroup) -> float:
+    """Submit a batch, and return after how many base timeouts every running member has decided it."""
+    options = group.options
+    timeout_ms = options.election_timeout_ms if group.spec.name == "raft" else options.view_timeout_ms
+    running = [one for one in group.instances if one.alive]
+    ref = group.submit(f"b{len(group.names)}", running[0].identity)
+    return group.run_until(lambda: all(ref.digest in one.decided for one in running), 100 * timeout_ms) / timeout_ms
+
+
+def current_leader(group: EngineGroup) -> int:
+    """Return the leader according to the first running member."""
+    leader = next(one for one in group.instances if one.alive).engine.status().leader
+    assert leader is not None
+    return leader
