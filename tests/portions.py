@@ -12,7 +12,9 @@ from typing import Any
 from zlib import crc32
 
 import pytest
+from msgspec.structs import replace
 
+from bftkit.core.quorum import members_needed
 from bftkit.testing.conformance.case import Case
 
 WHOLE_CLUSTERS = tuple(
@@ -78,13 +80,23 @@ def one_in(step: int, cases: Iterable[Any]) -> list[Any]:
     ]
 
 
-def one_seed(cases: Iterable[Case]) -> list[Any]:
-    """Return promises as parameters of a test: all run always with one seed, and with more of them elsewhere.
+def briefly(case: Case) -> Case:
+    """Return a conformance case whose search gets only the small budget of the larger groups."""
+    return replace(case, property=replace(case.property, deep_steps=0))
 
-    The adversary's searches take seconds per seed, so they get only two seeds.
+
+def one_seed(cases: Iterable[Case]) -> list[Any]:
+    """Return conformance cases as parameters of a test, most of them marked as slow.
+
+    Seed 1, with equal powers, runs always. So does seed 2, with unequal powers, in the smallest group that tolerates a
+    fault. A deep search takes many seconds, so it is slow, and a brief copy runs in its place.
     """
-    return [
-        case if case.seed == 1 else pytest.param(case, marks=pytest.mark.slow)
-        for case in cases
-        if case.seed <= 2 or not case.property.search
-    ]
+    parameters = []
+    for case in cases:
+        is_typical = case.members == members_needed(case.spec.fault_model, 1)
+        is_deep = is_typical and case.property.deep_steps > 0
+        runs_always = case.seed == 1 or (case.seed == 2 and is_typical)
+        if runs_always and is_deep:
+            parameters.append(pytest.param(briefly(case), id=f"brief-{case}"))
+        parameters.append(case if runs_always and not is_deep else pytest.param(case, marks=pytest.mark.slow))
+    return parameters

@@ -13,7 +13,12 @@ from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS, EngineSpec
 from bftkit.core.inputs import EngineInput
 from bftkit.core.outputs import EngineOutput
 from bftkit.replication.replica.messages import MAX_LISTED
-from tests.docs.pages import ROOT, Command, Page, text_of
+from bftkit.testing.conformance.adversary import adversary
+from bftkit.testing.conformance.case import Trial, _condensed
+from bftkit.testing.conformance.report import PROPERTIES
+from bftkit.testing.engines.moves import Tactic
+from tests.docs.pages import ROOT, Command, Page, blocks_of, is_shown, text_of
+from tests.testing.template.simplex import simplex_spec
 
 pytestmark = pytest.mark.processes
 
@@ -64,6 +69,25 @@ def test_the_contract_has_every_input_and_output_with_its_fields():
     assert all(f"`{field.name}`" in text for field in msgspec.structs.fields(EngineSpec) if field.required)
     assert f"up to {MAX_LISTED} batches" in text
     assert MAX_WINDOW_CHECKPOINTS == 8
+
+
+def test_the_contract_has_a_promise_for_every_property():
+    lists = re.findall(r"^\* \*\*\w+\*\* \((.+?)\):", text_of("docs/engines/contract.md"), re.MULTILINE)
+    assert sorted(re.findall(r"`(.+?)`", " ".join(lists))) == sorted(each.name for each in PROPERTIES)
+
+
+def test_every_tactic_is_explained():
+    text = text_of("docs/engines/test-an-engine.md")
+    assert [tactic for tactic in Tactic if not re.search(rf"^\| [^|]*`{tactic}\b", text, re.MULTILINE)] == []
+
+
+def test_the_scenario_of_the_example_failure_gives_its_trace():
+    (report,) = (each for each in blocks_of(text_of("docs/engines/test-an-engine.md"), "text") if "FORKS" in each)
+    heading, scenario, trace = re.split(r"\n\n|\n----\n", report)
+    spec = simplex_spec(('finalize &= ("nullify", view) not in self.votes', "pass"))
+    trial = Trial(adversary, spec, 4, 1).again(scenario.splitlines(), traced=True)
+    assert f"Problem: {trial.problem()}" in heading
+    assert is_shown(tuple(trace.splitlines()), "\n".join(_condensed(trial.group.trace)))
 
 
 @pytest.mark.page("docs/engines/test-an-engine.md")

@@ -45,7 +45,7 @@ def test_selected_properties_are_printed_as_a_table(capsys):
         ["order", "calm", "4", "passed"],
     ]
     assert lines[-1] == "pbft: no violation found in 6 cases"
-    assert lines[-3].startswith("Explored: 6 schedules (0 with Byzantine members), ")
+    assert lines[-3].startswith("Explored: 6 schedules (0 with Byzantine members, 3 with unequal powers), ")
     assert lines[-3].endswith("group sizes 4, 5.")
 
 
@@ -62,6 +62,16 @@ def test_a_broken_property_is_reported(capsys):
     (failure,) = document["failures"]
     assert (failure["property"], failure["members"], failure["seed"]) == ("heals", 4, 5)
     assert failure["scenario"].startswith("cluster 4 interval=3 seed=5\n")
+
+
+@pytest.mark.parametrize(("flags", "tested"), [([], ["heals"]), (["--keep-going"], ["heals", "options"])])
+def test_the_first_failure_ends_the_run_unless_it_should_keep_going(flags, tested, capsys):
+    properties = ["--property", "heals", "--property", "options"]
+    arguments = ["engine", "test", "pbft", *properties, "--members", "4", "--seeds", "5", "--bound-ms", "1", "--json"]
+    assert run([*arguments, *flags]) == CHECK_FAILED
+    document = json.loads(capsys.readouterr().out)
+    assert [found["name"] for found in document["properties"]] == tested
+    assert [failure["property"] for failure in document["failures"]] == ["heals"]
 
 
 @pytest.mark.parametrize(

@@ -78,6 +78,38 @@ def _acknowledged_long_ago(seed: int) -> list[str]:
     ]
 
 
+def _overwritten_on_a_majority(seed: int) -> list[str]:
+    """An old entry reaches a majority without the new leader's first entry, and a rival overwrites it (Fig. 8)."""
+    leader, follower, rival = ((seed + number) % 3 for number in range(3))
+    return [
+        f"cluster 3 interval=16 seed={seed}",  # a checkpoint would protect the entry
+        "submit a of 0",
+        "await 20000",
+        f"transfer leader to {leader}",
+        "run 500",
+        f"cut {leader}",
+        f"submit old of {leader} to {leader} {follower}",
+        f"submit unavailable of {leader} to {leader}",
+        # The rival is elected, but its entries reach no other member.
+        f"lose RequestVote of {follower} to {leader} {rival}",
+        f"lose AppendEntries of {rival} to {leader} {follower}",
+        "run 2000",
+        # The first leader is elected again. The follower cannot append beyond the entry whose batch it lacks.
+        "lose FetchBatches",
+        "lose ForwardBatches",
+        f"cut {rival}",
+        # The follower must not learn of the decision. Its term and position depend on the first election.
+        "on decision v3 p3 hide",
+        "on decision v4 p4 hide",
+        "attack 12",
+        f"crash {leader} permanently",
+        "heal",
+        f"lose RequestVote of {follower} to {rival}",
+        "run 3000",
+        "settle 20000",
+    ]
+
+
 def _leaders_in_a_row(seed: int) -> list[str]:
     """One leader after the other is cut off while it has work, and comes back with what only it has appended."""
     lines = [f"cluster 3 seed={seed}", "submit a of 0", "await 20000"]
@@ -172,8 +204,8 @@ def _of_any_term(original: Any) -> Any:
 
 def _by_counting(original: Any) -> Any:
     def commit_by_counting(state: Any, out: list[Any]) -> None:
-        matches = sorted((one.match for one in state.progress), reverse=True)
-        commit_through(state, max(state.commit, matches[state.quorum.quorum - 1]), out)
+        stored = state.quorum.reached_by_quorum([one.match for one in state.progress])
+        commit_through(state, max(state.commit, stored), out)
 
     return commit_by_counting
 
@@ -278,7 +310,11 @@ MUTANTS = (
         "An entry of an earlier term counts as committed when a quorum holds it (Raft §3.6.2; logcabin#44).",
         "bftkit_raft.commit:commit_by_counting",
         _by_counting,
-        (Schedules("raft", 3, TERMS), DirectCheck(_copies_of_an_old_entry_are_not_enough)),
+        (
+            ConformanceHunt("raft", "adversary", 3, story=_overwritten_on_a_majority),
+            Schedules("raft", 3, TERMS),
+            DirectCheck(_copies_of_an_old_entry_are_not_enough),
+        ),
     ),
     Mutant(
         "raft: one acknowledgement is enough",

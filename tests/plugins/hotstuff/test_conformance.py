@@ -8,6 +8,6 @@ from tests.portions import one_seed
 
 @pytest.mark.full
 @pytest.mark.parametrize("case", one_seed(conformance_cases("hotstuff")), ids=str)
-@pytest.mark.quick("*-4-1")
+@pytest.mark.quick("*-4-[12]")
 def test_it_keeps_its_promises(case):
     case.run()

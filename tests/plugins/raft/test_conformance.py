@@ -8,6 +8,6 @@ from tests.portions import one_seed
 
 @pytest.mark.full
 @pytest.mark.parametrize("case", one_seed(conformance_cases("raft")), ids=str)
-@pytest.mark.quick("*-1-1", "*-3-1")
+@pytest.mark.quick("*-1-1", "*-3-[12]")
 def test_it_keeps_its_promises(case):
     case.run()

@@ -23,8 +23,9 @@ VOTES = {
     "hotstuff": {"Vote", "Certificates"},
 }
 A, B = BatchRef(b"a" * 32, 0, 1, 1), BatchRef(b"b" * 32, 1, 1, 1)
-NAMES = {A.digest: "first"}
-CERTIFICATE = QuorumCertificate(Statement("vote", 3, 7, bytes(32)), b"\x0d", (bytes(64),) * 3)
+VALUE = b"v" * 32
+NAMES = {A.digest: "first", VALUE: "[first]"}
+CERTIFICATE = QuorumCertificate(Statement("vote", 3, 7, b"c" * 32), b"\x0d", (bytes(64),) * 3)
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
@@ -46,6 +47,9 @@ class Told(SignedMessage, tag="told", frozen=True):
     one: BatchRef
     signature: bytes = b""
 
+    def statement(self) -> Statement:
+        return Statement("told", self.view, 0, self.digest)
+
 
 class Copy(msgspec.Struct, tag="copy", frozen=True):
     of: Told
@@ -64,7 +68,10 @@ TOLD = Told(
     A,
     bytes(64),
 )
-WORDS = "Told v4 n2 count=9 early parts={p1 [], p2 [first] vote v3 p7 by n0 n2 n3} [first 626262] checkpoint=0 [first]"
+WORDS = (
+    "Told v4 for 646464 n2 count=9 early parts={p1 [], p2 [first] vote v3 p7 by n0 n2 n3} [first 626262] "
+    "checkpoint=0 [first]"
+)
 
 
 @pytest.mark.parametrize(
@@ -81,6 +88,13 @@ WORDS = "Told v4 n2 count=9 early parts={p1 [], p2 [first] vote v3 p7 by n0 n2 n
 )
 def test_a_description_has_kinds_numbers_and_names_but_no_bytes(value, words):
     assert describe_message(value, NAMES) == words
+
+
+@pytest.mark.parametrize(("digest", "subject"), [(VALUE, "[first]"), (bytes(32), "nil")])
+def test_a_vote_and_a_statement_say_what_they_are_for(digest, subject):
+    vote = msgspec.structs.replace(TOLD, digest=digest)
+    assert describe_message(vote, NAMES).startswith(f"Told v4 for {subject} n2 ")
+    assert describe_message(vote.statement(), NAMES) == f"told v4 p0 for {subject}"
 
 
 def test_batches_have_names_or_the_begin_of_their_digests():

@@ -390,6 +390,14 @@ def with_quorum(choose: Callable[[Quorum], int]) -> type[Wrapped]:
     return Counting
 
 
+class CountingHeads(Wrapped):
+    """An engine that gives every member one vote, whatever its power."""
+
+    def __init__(self, inner: ConsensusEngine[Any]) -> None:
+        super().__init__(inner)
+        self.inner.state.quorum = Quorum.of(FaultModel.BYZANTINE, self.inner.state.quorum.members)
+
+
 class Credulous(Wrapped):
     """An engine that counts every vote for its own proposal."""
 
@@ -449,18 +457,20 @@ BROKEN: dict[str, EngineSpec] = {
     "armed": altering(PBFT, without(SetTimer, timer="retransmit")),
     "under-loss": altering(PBFT, without(SetTimer, timer="retransmit")),
     "without-leader": altering(PBFT, without(Broadcast, message="Suspect")),
-    "without-followers": broken(PBFT, with_quorum(lambda quorum: quorum.members)),
+    "without-followers": broken(PBFT, with_quorum(lambda quorum: sum(quorum.powers))),
     "heals": broken(PBFT, Fading),
     "explains": broken(PBFT, Secretive),
     "restarts": forgetting(),
     "durable-votes": forgetting("Prepared"),
+    "commitments": forgetting("Prepared"),
+    "voting-power": broken(PBFT, CountingHeads),
     "power-cuts": forgetting("Accepted", "Prepared", "CompactedState"),
     "rebuilt": forgetting("ViewLeft", "ViewEntered", "CompactedState"),
     "proofs": broken(PBFT, commit_problem=anything_is_proved),
     "any-input": altering(PBFT, keeping_records),
     "sealed": broken(PBFT, deaf_to(EpochEnded)),
     "reads": altering(SOLO, old_reads),
-    "silent-members": broken(PBFT, with_quorum(lambda quorum: quorum.members)),
+    "silent-members": broken(PBFT, with_quorum(lambda quorum: sum(quorum.powers))),
     "liars": broken(PBFT, Credulous),
     "certificates": broken(PBFT, check=lambda context, sender, message: None),
     "adversary": broken(PBFT, with_quorum(lambda quorum: quorum.weak), commit_problem=anything_is_proved),

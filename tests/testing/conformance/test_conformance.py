@@ -15,7 +15,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance import Case, NotConforming, check_engine, conformance_cases, examine_engine
 from bftkit.testing.conformance.byzantine import LIES
-from bftkit.testing.conformance.case import Failure
+from bftkit.testing.conformance.case import Failure, Trial
 from bftkit.testing.conformance.report import PROPERTIES, run_cases, sizes_of
 from bftkit.testing.engines.scenario import replay_scenario
 from bftkit.testing.solo import solo_spec
@@ -120,15 +120,15 @@ def failure() -> Failure:
 def test_a_failure_says_what_was_promised_and_found(failure):
     text = str(failure)
     assert text.startswith(
-        "broken breaks the promise 'restarts' with 1 members, seed 1.\nPromise: A member that crashes"
+        "broken breaks the promise 'restarts' with 4 members, seed 1.\nPromise: A member that crashes"
     )
     assert "conflicting statement" in failure.problem
-    assert "Repeat it with: check_engine(spec, properties=['restarts'], members=[1], seeds=[1])" in text
+    assert "Repeat it with: check_engine(spec, properties=['restarts'], members=[4], seeds=[1])" in text
 
 
 def test_the_case_in_a_failure_is_small_and_can_be_played_by_itself(failure):
     commands, _, trace = failure.scenario.partition("----\n")
-    assert commands.startswith("cluster 1 interval=2 seed=1\n")
+    assert commands.startswith("cluster 4 interval=2 seed=1\n")
     whole = conformance_cases(forgetting(), properties=["restarts"])[0]
     assert len(commands.splitlines()) <= 8 < len(whole.property.plan(_trial(whole)))
     assert "restarts" in trace
@@ -136,9 +136,7 @@ def test_the_case_in_a_failure_is_small_and_can_be_played_by_itself(failure):
         replay_scenario(commands + "----\n", forgetting(), LIES)
 
 
-def _trial(case: Case):
-    from bftkit.testing.conformance.case import Trial
-
+def _trial(case: Case) -> Trial:
     return Trial(case.property, case.spec, case.members, case.seed)
 
 
@@ -168,10 +166,27 @@ def test_digests_are_shortened():
     assert len(found.problem) < 2_000
 
 
-def test_all_broken_promises_are_reported_at_once():
-    spec = broken(PBFT, window=lambda context: 1, references=lambda message: ())
+TWICE_BROKEN = broken(PBFT, window=lambda context: 1, references=lambda message: ())
+
+
+def test_the_kit_stops_at_the_first_failure():
+    seen: list[str] = []
+    report = examine_engine(
+        TWICE_BROKEN, properties=["early", "declared", "references"], progress=lambda case: seen.append(str(case))
+    )
+    assert seen == ["early-4-1", "declared-4-1"]
+    assert [(result.name, result.failure is None) for result in report.results] == [
+        ("early", True),
+        ("declared", False),
+    ]
     with pytest.raises(NotConforming) as caught:
-        check_engine(spec, properties=["declared", "references", "early"])
+        check_engine(TWICE_BROKEN)
+    assert caught.value.failures == report.failures
+
+
+def test_keep_going_reports_all_broken_promises_at_once():
+    with pytest.raises(NotConforming) as caught:
+        check_engine(TWICE_BROKEN, properties=["declared", "references", "early"], keep_going=True)
     assert [one.property for one in caught.value.failures] == ["declared", "references"]
     assert str(caught.value).count("breaks the promise") == 2
 
@@ -179,10 +194,10 @@ def test_all_broken_promises_are_reported_at_once():
 def test_a_promise_is_not_tried_further_once_it_is_broken():
     seen: list[str] = []
     report = examine_engine(
-        forgetting(), properties=["restarts", "early"], progress=lambda case: seen.append(str(case))
+        forgetting(), properties=["restarts", "early"], keep_going=True, progress=lambda case: seen.append(str(case))
     )
-    assert [(result.name, result.cases) for result in report.results] == [("restarts", 1), ("early", 1)]
-    assert seen == ["restarts-1-1", "early-4-1"]
+    assert [(result.name, result.cases) for result in report.results] == [("restarts", 1), ("early", 2)]
+    assert seen == ["restarts-4-1", "early-4-1", "early-4-2"]
     assert [one.property for one in report.failures] == ["restarts"]
     assert (report.engine, report.fault_model) == ("broken", "byzantine")
 
@@ -195,6 +210,25 @@ def test_groups_of_all_sizes_that_an_engine_takes_are_tried():
     assert sizes_of(solo_spec()) == (1,)
     assert {case.members for case in conformance_cases("pbft")} == {1, 2, 3, 4, 5, 6, 7}
     assert {case.members for case in conformance_cases("pbft", members=[6])} == {6}
+
+
+@pytest.mark.parametrize(("engine", "typical"), [("pbft", 4), ("raft", 3)])
+def test_every_property_runs_once_in_the_typical_group_before_any_runs_twice(engine, typical):
+    cases = conformance_cases(engine)
+    names = list(dict.fromkeys(case.property.name for case in cases))
+    assert [str(case) for case in cases[: len(names)]] == [f"{name}-{typical}-1" for name in names]
+    is_typical = [case.members == typical for case in cases]
+    assert is_typical == sorted(is_typical, reverse=True)
+
+
+def test_the_strongest_properties_follow_the_declarations():
+    names = [case.property.name for case in conformance_cases("pbft")]
+    assert names[:6] == ["declared", "signing-rules", "options", "adversary", "commitments", "voting-power"]
+
+
+def test_odd_seeds_have_equal_powers_and_even_seeds_unequal_ones():
+    cases = conformance_cases("pbft", properties=["calm"], members=[4], seeds=SEEDS)
+    assert [case.seed for case in cases if len(set(_trial(case).quorum.powers)) > 1] == [2, 4, 6, 8]
 
 
 def test_promises_of_another_fault_model_are_not_tried():

@@ -1,21 +1,21 @@
-"""Each action of the adversarial scheduler has its documented effect on a group of engines."""
-
-from itertools import islice
+"""Each tactic of the adversary has its documented effect on a group of engines."""
 
 import pytest
 
 from bftkit.plugins import load_engine
-from bftkit.testing.conformance.adversary import adversary, attacks
-from bftkit.testing.conformance.case import Trial
-from bftkit.testing.engines.scenario import Scenario, ScenarioError
-from bftkit.testing.engines.traits import observe_traits
+from bftkit.testing.checks.safety import Violation
+from bftkit.testing.engines.moves import Tactic
+from bftkit.testing.engines.scenario import Scenario
+from bftkit.testing.solo import solo_spec
+from tests.testing.conformance.tendermint import FORKING, tendermint_spec
+from tests.testing.template.simplex import simplex_spec
 
 PBFT = load_engine("pbft")
 
 
-def play(*rules, then=("run 100",)):
-    scenario = Scenario(PBFT)
-    for line in ("cluster 4", "lose CommitEntry", *rules, "submit a of 0", *then):
+def play(*lines, spec=PBFT, cluster="cluster 4"):
+    scenario = Scenario(spec)
+    for line in (cluster, *lines):
         scenario.execute(line)
     return scenario.group
 
@@ -25,90 +25,171 @@ def positions(group):
 
 
 def events(group, name):
-    return [line.split()[2] for line in group.trace if line.split()[1] == name and "triggers" not in line]
+    """Return the first word of each event of one member."""
+    return [line.split()[2] for line in group.trace if line.split()[1] == name]
+
+
+def members_with(group, event):
+    """Return the numbers of the members whose trace contains a string."""
+    return sorted({int(line.split()[1][1:]) for line in group.trace if event in line and "adversary" not in line})
+
+
+def test_without_moves_the_phases_follow_the_protocol_and_no_timer_fires():
+    group = play("attack 4")
+    assert [phase.kind for phase in group.phases] == ["PrePrepare", "bodies", "prepare", "commit", "decision"]
+    assert positions(group) == [1, 1, 1, 1]
+    assert members_with(group, "timer") == []
 
 
 @pytest.mark.parametrize(
-    ("rule", "expected"),
+    ("move", "expected"),
     [
-        ("view 0 on commit drop 1 2 for 50", [1, 0, 0, 1]),
-        ("view 1 on commit drop 1 2 for 50", [1, 1, 1, 1]),
-        ("view 0 on view-change drop 1 2 for 50", [1, 1, 1, 1]),
-        ("view 0 on commit after 4 drop 1 2 for 50", [1, 1, 1, 1]),
-        ("view 0 on commit delay 1 2 for 50", [1, 1, 1, 1]),
-        ("view 0 on commit delay 1 2 for 150", [1, 0, 0, 1]),
-        ("view 0 on * partition 0 1 2 for 150", [1, 1, 1, 0]),
-        ("view 0 on prepare isolate 2 for 150", [1, 1, 0, 1]),
+        ("on commit v0 p1 withhold from 1 2", [1, 0, 0, 1]),
+        ("on commit v1 p1 withhold from 1 2", [1, 1, 1, 1]),
+        ("on commit v0 p2 withhold from 1 2", [1, 1, 1, 1]),
+        ("on bodies v0 p0 withhold from 3", [1, 1, 1, 0]),
+        ("on commit v0 p1 mute 1", [1, 1, 1, 1]),
+        ("on commit v0 p1 mute 1 2", [0, 1, 1, 0]),  # a muted member still receives its own vote
     ],
 )
-def test_a_rule_affects_only_its_view_kind_members_and_duration(rule, expected):
-    assert positions(play(rule)) == expected
+def test_a_move_affects_only_its_phase_and_members(move, expected):
+    assert positions(play(move, "attack 4")) == expected
 
 
-def test_the_others_decide_again_without_the_first_member_that_decided():
-    group = play("view 0 on commit delay 1 2 3 for 10", "view 0 on decision isolate 0 1 2 3 for 60000")
-    assert sum(positions(group)) == 1
-    group.run(20_000)
-    assert sorted(one.log[0].proof.certificate.statement.view > 0 for one in group.instances) == [0, 1, 1, 1]
+def test_thinning_affects_only_the_listed_members_and_depends_on_the_variant():
+    outcomes = {tuple(positions(play(f"on commit v0 p1 thin #{n} to 1 2", "attack 4"))) for n in range(20)}
+    assert outcomes == {(1, second, third, 1) for second in (0, 1) for third in (0, 1)}
+
+
+def test_a_quorum_that_is_withheld_from_all_members_leaves_no_trace_in_the_next_view():
+    group = play("on prepare v0 p1 withhold from 0 1 2 3", "attack 6")
+    assert members_with(group, "Prepare v0 p1 for [b1]") == [1, 2, 3]
+    assert members_with(group, "CommitVote") == []
+    assert members_with(group, "ViewChange v1 checkpoint=0 prepared={}") == [0, 1, 2, 3]
+
+
+def test_a_quorum_that_is_withheld_from_some_members_is_reported_only_by_the_others():
+    group = play("on prepare v0 p1 withhold from 0 1 2", "attack 7")
+    assert members_with(group, "CommitVote v0") == members_with(group, "prepared={prepare v0 p1") == [3]
+
+
+@pytest.mark.parametrize("receivers", [[], [2], [1, 3]])
+def test_a_withheld_quorum_is_revealed_views_later(receivers):
+    withheld = [f"on prevote v{view} p1 withhold from 0 1 2 3" for view in range(4)]
+    reveal = [f"on prevote v2 p1 reveal prevote v0 p1 to {' '.join(map(str, receivers))}"] if receivers else []
+    group = play("byzantine 0", *withheld, *reveal, "attack 11", spec=tendermint_spec())
+    assert {one.engine.view for one in group.instances} == {2}
+    assert [one.number for one in group.instances if one.engine.at(1).valid_round == 0] == receivers
+
+
+def test_a_stall_ends_by_revealing_what_was_withheld():
+    group = play("on prevote v0 p1 withhold from 0 1 2 3", "attack 5", spec=tendermint_spec())
+    assert any(line.endswith("adversary ends a stall by revealing prevote v0 p1") for line in group.trace)
+    assert positions(group) == [1, 1, 1, 1]
+
+
+def test_an_isolated_member_misses_everything_until_another_takes_its_place():
+    group = play("on prepare v0 p1 isolate 2", "on PrePrepare v0 p2 isolate 3", "attack 9")
+    assert members_with(group, "CommitVote v0 p1") == [0, 1, 3]
+    assert members_with(group, "CommitVote v0 p2") == [0, 1, 2]
+
+
+def test_a_stable_checkpoint_is_held_back_until_a_move_or_the_end_of_the_attack():
+    group = play("on commit v0 p2 compact 1", "attack 9", cluster="cluster 4 interval=1")
+    assert members_with(group, "stable 1") == [1]
+    assert members_with(group, "stable 2") == [0, 1, 2, 3]
+
+
+def test_a_member_restarts_between_its_vote_and_the_votes_of_the_others():
+    group = play("on commit v0 p1 restart 2", "attack 4")
+    assert events(group, "n2") == ["Prepare", "CommitVote", "crashes", "restarts", "COMMITS"]
+    assert group.hits == {Tactic.RESTART: 1}
+
+
+def test_one_member_times_out_just_before_the_messages_arrive():
+    group = play("on prepare v0 p1 timeout 2", "attack 4")
+    assert [each for each in events(group, "n2") if each != "timer"][-2:] == ["Suspect", "CommitVote"]
+    assert members_with(group, "Suspect") == [2]
+    assert group.now < 10
+
+
+def test_a_submitted_batch_reaches_only_one_member():
+    before, after = (play(*moves, "attack 4") for moves in ([], ["on commit v0 p1 submit 2"]))
+    added = [len(new.bodies) - len(old.bodies) for old, new in zip(before.instances, after.instances, strict=True)]
+    assert added == [0, 0, 1, 0]
+
+
+def test_members_read():
+    group = play("on AppendEntries v1 p2 read 0 1", "attack 14", spec=load_engine("raft"), cluster="cluster 3")
+    assert sorted((reader.number, answer.position) for reader, answer in group.reads) == [(0, 1), (1, 1)]
+
+
+def test_only_a_byzantine_member_forges_and_its_votes_complete_the_quorum():
+    move = "on PrePrepare v0 p1 forge #1 to 1 2"
+    assert positions(play(move, "attack 4")) == [1, 1, 1, 1]
+    proposed = set()
+    for variant in range(8):
+        group = play("byzantine 0", move.replace("#1", f"#{variant}"), "attack 4")
+        if members_with(group, "Prepare v0 p1 for [b1] ->") == [3] and group.decided:
+            assert members_with(group, "FORGES PrePrepare") == members_with(group, "SIGNS CommitVote") == [0]
+            assert positions(group)[1:] == [1, 1, 0]
+            proposed.add(group.decided[1])
+    assert proposed
+
+
+def test_the_others_decide_again_without_the_member_whose_decision_is_hidden():
+    assert positions(play("on decision v0 p1 hide", "attack 6")) == [1, 0, 0, 0]
+    group = play("on decision v0 p1 hide", "attack 14")
+    assert [one.log[0].proof.certificate.statement.view for one in group.instances] == [0, 1, 1, 1]
 
 
 def test_a_forgotten_proof_counts_as_a_decision():
-    group = play("view 0 on decision forget 0 1 2 3 for 60000")
+    group = play("on decision v0 p1 forget", "attack 4")
     assert (positions(group), list(group.decided)) == ([0, 0, 0, 0], [1])
+    assert events(group, "n0")[-3:] == ["PROVES", "crashes", "restarts"]
+    assert group.has_hidden_decision()
 
 
-def test_a_member_restarts_once_right_after_its_vote():
-    seen = events(play("view 0 on prepare restart 2"), "n2")
-    assert seen[:3] == ["Prepare", "crashes", "restarts"]
-    assert seen.count("crashes") == 1
+def test_a_member_that_decides_alone_forgets_only_once():
+    group = play("on decision v0 p1 forget", "attack 20", "settle 1000", spec=solo_spec(), cluster="cluster 1")
+    assert events(group, "n0").count("crashes") == 1
 
 
-def test_timers_fire_just_before_the_message_arrives():
-    group = play("view 0 on commit timeout 2 for 5000")
-    seen = events(group, "n2")
-    assert seen.index("CommitVote") < seen.index("Suspect") < seen.index("COMMITS")
-    assert "Suspect" not in events(group, "n1")
+def test_no_move_outlasts_the_attack():
+    group = play("on prepare v0 p1 isolate 3", "on commit v0 p1 withhold from 0 1 2", "attack 4")
+    assert positions(group) == [0, 0, 0, 0]
+    group.run(5_000)
+    assert min(positions(group)) > 0
 
 
-def test_a_replay_delivers_lost_messages():
-    drop = "view 0 on commit drop 2 for 60000"
-    assert positions(play(drop, then=["run 3000"]))[2] == 0
-    assert positions(play(drop, "view 0 on Suspect replay 2", then=["run 3000"]))[2] == 1
-
-
-def test_only_a_byzantine_member_forges_and_its_echo_completes_the_quorum():
-    rules = ("crash 3", "view 0 on PrePrepare forge 1 2 for 60")
-    for group, expected in ((play(*rules), "a"), (play("echo 0", *rules), "a'")):
-        assert [group.names[ref.digest] for ref in group.decided[1]] == [expected]
-
-
-def test_healing_discards_the_rules():
-    assert positions(play("view 0 on commit drop 1 2 for 500", "heal")) == [1, 1, 1, 1]
-
-
-@pytest.mark.parametrize(
-    "rule",
-    [
-        "view 0 on commit vanish 1",
-        "view 0 on CommitVote restart 1",
-        "view 0 on commit drop 4 for 1",
-        "view 0 on commit drop 1",
-    ],
+OLD_POLKA = (
+    "byzantine 0",
+    # Only the Byzantine member sees the polka for the first value.
+    "on prevote v0 p1 withhold from 1 2 3",
+    # The correct members lock on a second value, and one of them decides it.
+    "on prevote v1 p1 withhold from 0",
+    "on decision v1 p1 forget",
+    # The Byzantine member proposes the first value again, with the polka that is older than their locks.
+    "on Proposal v2 p1 reveal prevote v0 p1 to 1 2 3",
+    "attack 14",
 )
-def test_an_invalid_rule_is_refused(rule):
-    with pytest.raises(ScenarioError, match=rule):
-        play(rule)
 
 
-def test_the_time_scale_and_the_kinds_are_observed():
-    fast, slow = (observe_traits(PBFT, 4, PBFT.options_type(view_timeout_ms=ms)) for ms in (40, 8_000))
-    assert slow.normal_kinds == ("PrePrepare", "prepare", "commit")
-    assert "view-change" in slow.other_kinds
-    assert 40 <= fast.timeout_ms <= 80
-    assert 8_000 <= slow.timeout_ms <= 16_000
+def test_an_old_polka_forks_only_the_engine_that_unlocks_for_it():
+    cluster = "cluster 4 first_leaders=0,1,2,0"
+    with pytest.raises(Violation, match="at position 1, but another instance decided"):
+        play(*OLD_POLKA, spec=tendermint_spec(*FORKING["any polka unlocks"]), cluster=cluster)
+    group = play(*OLD_POLKA, "settle 20000", spec=tendermint_spec(), cluster=cluster)
+    assert members_with(group, "kind=prevote height=1 r2 for nil ->") == [1, 2, 3]
 
 
-def test_a_scenario_repeats_its_run():
-    trial = Trial(adversary, PBFT, 4, 1)
-    for lines in islice(attacks(trial, observe_traits(PBFT, 4)), 3):
-        assert trial.again(lines, traced=True).play().trace == trial.again(lines, traced=True).play().trace
+def test_a_vote_that_is_in_flight_when_the_attack_begins_is_withheld_too():
+    lines = ("byzantine 0", "on vote v1 p0 withhold from 2 3", "submit a of 1", "attack 4")
+    group = play(*lines, spec=simplex_spec())
+    assert members_with(group, "Vote kind=finalize v1") == [0, 1]
+
+
+def test_the_trace_names_a_move_whose_phase_has_not_occurred():
+    group = play("on commit v0 p1 mute 1", "on commit v9 p1 mute 1", "attack 4")
+    unused = [line.split(maxsplit=1)[1] for line in group.trace if "no move" in line]
+    assert unused == ["adversary makes no move on commit v9 p1, which has not occurred"]

@@ -293,7 +293,7 @@ def test_two_decisions_for_one_position_are_a_violation():
 def test_a_decision_whose_bodies_too_few_members_hold_is_a_violation():
     group = EngineGroup(PBFT, 4).start()
     group.instances[0].engine = Puppet([decision(group, 1, group.batch("a"))])
-    with pytest.raises(Violation, match="only n0 hold its batch bodies"):
+    with pytest.raises(Violation, match="only n0 stored its batches"):
         group.submit("a", to=[0])
 
 

@@ -7,6 +7,7 @@ import pytest
 from bftkit.plugins import load_engine
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.group import EngineGroup, Rewrite
+from bftkit.testing.engines.moves import Move, Phase, Tactic
 from bftkit.testing.engines.scenario import Scenario, ScenarioError, replay_scenario
 from bftkit.testing.solo import solo_spec
 
@@ -94,6 +95,19 @@ def test_members_can_be_byzantine_crash_and_restart():
         ("transfer 0 to 9", "out of range"),
         ("run", "expected run MILLISECONDS"),
         ("status 1", "expected status"),
+        ("cluster 4 powers=1,2", "power"),
+        ("cluster 4 powers=1,1,1,0", "power"),
+        ("cluster 4 first_leaders=4*2", "out of range"),
+        ("byzantine 4", "out of range"),
+        ("attack", "expected attack PHASES"),
+        ("on commit v0 p1 vanish 1", "expected on KIND"),
+        ("on ballot v0 p1 mute 1", "unknown kind 'ballot'"),
+        ("on commit v0 p1 mute 4", "out of range"),
+        ("on commit v0 p1 mute", "needs at least one member"),
+        ("on decision v0 p1 hide 1", "takes no members"),
+        ("on commit v0 p1 reveal 1", "expected `reveal KIND"),
+        ("on commit v0 p1 forge 1", "expected `reveal KIND"),
+        ("on commit v0 p1 mute #3 to 1", "expected `reveal KIND"),
     ],
 )
 def test_an_invalid_command_is_an_error_with_its_line(line, reason):
@@ -138,6 +152,28 @@ def test_a_member_that_crashed_for_good_is_not_restarted():
     group = played("cluster 4", "crash leader permanently", "submit a of 1", "restart all", "settle 20000", "restart 0")
     assert [one.alive for one in group.instances] == [False, True, True, True]
     assert [len(one.decided) for one in group.instances] == [0, 1, 1, 1]
+
+
+def test_powers_and_first_leaders_reach_the_engines():
+    context = played("cluster 4 powers=5,1,2,3 first_leaders=2*3,1").instances[0].context
+    assert context.membership.quorum.powers == (5, 1, 2, 3)
+    assert [context.leaders.leader(view) for view in range(4)] == [2, 2, 2, 1]
+    assert {context.leaders.leader(view) for view in range(4, 40)} == {0, 1, 2, 3}
+
+
+def test_a_crash_if_tolerated_counts_the_power_of_the_members_that_are_gone():
+    crashes = (f"crash {member} if tolerated" for member in range(5))
+    group = played("cluster 5 powers=4,2,2,1,1", *crashes, "restart all")
+    assert [one.alive for one in group.instances] == [True, False, True, False, True]
+
+
+@pytest.mark.parametrize("tactic", Tactic)
+def test_a_move_is_parsed_from_its_string_form(tactic):
+    phase = Phase("view-change", 2, 0)
+    members = () if tactic in (Tactic.HIDE, Tactic.FORGET) else (1, 3)
+    earlier = Phase("prepare", 0, 1) if tactic is Tactic.REVEAL else None
+    move = Move(phase, tactic, members, earlier, 7 if tactic in (Tactic.FORGE, Tactic.THIN) else 0)
+    assert played("cluster 4", str(move)).moves == {phase: [move]}
 
 
 def test_twins_are_numbered_behind_the_members():

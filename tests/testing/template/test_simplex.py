@@ -11,6 +11,8 @@ from bftkit.core import Block, CheckpointCertificate, QuorumCertificate, Stateme
 from bftkit.testing import EngineGroup, run_schedule
 from bftkit.testing.conformance import conformance_cases, examine_engine
 from bftkit.testing.conformance.bounded_state import state_size
+from bftkit.testing.conformance.case import Trial
+from bftkit.testing.conformance.commitments import commitments
 from tests.house.sources import Source
 from tests.testing.template.simplex import FINALIZE_AFTER_NULLIFY, simplex_sources, simplex_spec
 
@@ -76,6 +78,20 @@ def test_the_kit_fails_the_version_that_forks():
 @pytest.mark.slow
 def test_the_kit_passes_the_template():
     assert not examine_engine(simplex_spec(), members=[4, 5], seeds=[2]).failures
+
+
+def test_a_restart_may_forget_a_rival_proposal_whose_certificate_the_member_has_used():
+    lines = [
+        "cluster 4 interval=2 seed=457 first_leaders=1*32",
+        "byzantine 1",
+        "on Proposal v3 p3 forge #1005 to 0 1 2 3",
+        "on decision v5 p3 hide",
+        "on Proposal v4 p3 forge #907 to 0 1 2 3",
+        "on decision v6 p4 forget",
+        "on Proposal v7 p3 forge #4617 to 0 1 2 3",
+        "attack 46",
+    ]
+    assert Trial(commitments, simplex_spec(), 4, 1).again(lines).problem() is None
 
 
 @pytest.mark.slow

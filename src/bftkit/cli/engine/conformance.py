@@ -43,6 +43,7 @@ def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[i
 @click.option(
     "--python", "interpreters", multiple=True, metavar="PATH", help="Also test with this interpreter. May be repeated."
 )
+@click.option("--keep-going", is_flag=True, help="Test the other properties after a failure.")
 @json_option
 def test_engine(
     *,
@@ -52,9 +53,10 @@ def test_engine(
     seeds: list[int] | None,
     bound_ms: int | None,
     interpreters: tuple[str, ...],
+    keep_going: bool,
     as_json: bool,
 ) -> int:
-    """Test an engine against every property of the engine contract."""
+    """Test an engine against every property of the engine contract, and stop at the first failure."""
     from bftkit.testing.conformance import examine_engine
     from bftkit.testing.conformance.case import BOUND_MS
 
@@ -72,6 +74,7 @@ def test_engine(
         seeds=seeds,
         bound_ms=bound_ms or BOUND_MS,
         interpreters=interpreters,
+        keep_going=keep_going,
         progress=progress,
     )
     if not report.results:
@@ -122,7 +125,8 @@ def _explored(report: "ConformanceReport") -> list[str]:
     explored, lines = report.explored, [""]
     if explored.schedules:
         lines.append(
-            f"Explored: {explored.schedules:,} schedules ({explored.byzantine_schedules:,} with Byzantine members), "
+            f"Explored: {explored.schedules:,} schedules ({explored.byzantine_schedules:,} with Byzantine members, "
+            f"{explored.weighted_schedules:,} with unequal powers), "
             f"{explored.steps:,} steps, group sizes {', '.join(map(str, explored.members))}."
         )
     if explored.faults:

@@ -9,7 +9,8 @@ import msgspec
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.statement import Statement
+from bftkit.core.ids import ZERO_DIGEST
+from bftkit.core.statement import SignedMessage, Statement
 from bftkit.testing.byzantine.mutation import Path
 from bftkit.testing.engines.twins_scenarios import PROPOSALS, VIEW_CHANGES, VOTES
 
@@ -67,14 +68,16 @@ def describe_batches(refs: Sequence[BatchRef], names: Mapping[bytes, str]) -> st
 def describe_message(value: Any, names: Mapping[bytes, str]) -> str:
     """Format a message or a nested value for display.
 
-    Views and positions become `v1` and `p7`, batches `[a b]`, certificates `prepare v0 p1 by n0 n1 n2`. Other numbers
-    follow the name of their field. Digests and signatures are omitted.
+    Views and positions become `v1` and `p7`, batches `[a b]`, certificates `prepare v0 p1 for [a] by n0 n1 n2`. Other
+    numbers follow the name of their field. A vote says what it is for: a name from `names`, `nil` for the zero digest,
+    or the start of an unknown digest. Other digests and signatures are omitted.
     """
     match value:
         case BatchRef():
             return describe_batches((value,), names)
         case Statement():
-            return f"{value.kind} v{value.view} p{value.position}"
+            subject = _subject(value.content, names)
+            return f"{value.kind} v{value.view} p{value.position}" + (f" for {subject}" if subject else "")
         case QuorumCertificate():
             return f"{describe_message(value.statement, names)} by {' '.join(f'n{signer}' for signer in value.signers)}"
         case CheckpointCertificate():
@@ -88,6 +91,10 @@ def describe_message(value: Any, names: Mapping[bytes, str]) -> str:
     return str(value)
 
 
+def _subject(digest: bytes, names: Mapping[bytes, str]) -> str | None:
+    return "nil" if digest == ZERO_DIGEST else names.get(digest)
+
+
 def _name(value: msgspec.Struct) -> list[str]:
     """Return a list with the message's type name, or an empty list for an untagged nested struct."""
     return [type(value).__name__] if value.__struct_config__.tag is not None else []
@@ -98,6 +105,8 @@ def _fields(value: msgspec.Struct, names: Mapping[bytes, str]) -> list[str]:
     for name in value.__struct_fields__:
         field = getattr(value, name)
         match field:
+            case bytes() if isinstance(value, SignedMessage) and field == value.statement().content:
+                out.append(f"for {_subject(field, names) or field[:3].hex()}")
             case bytes() | None:
                 continue
             case bool():

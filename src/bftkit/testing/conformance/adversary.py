@@ -1,71 +1,91 @@
-"""Properties that the adversarial scheduler tests: agreement under attack, and recovery once the attack ends."""
+"""Properties that the adversary tests: agreement under attack, and recovery once the attack ends."""
 
-from collections.abc import Iterator
-from random import Random
+from collections.abc import Iterator, Sequence
 
 from bftkit.core.quorum import FaultModel
 from bftkit.testing.conformance.case import Trial, promise
+from bftkit.testing.engines.moves import Tactic
+from bftkit.testing.engines.powers import draw_faulty, tolerated
 from bftkit.testing.engines.scenario import all_decided
-from bftkit.testing.faults.adversary import Action, EngineTraits, Strategy
+from bftkit.testing.engines.search import Search
 
-_FAULTS = tuple(action for action in Action if action not in (Action.FORGE, Action.FORGET, Action.READ))
+_FAULTS = tuple(tactic for tactic in Tactic if tactic is not Tactic.READ)
+
+_CHOSEN_LEADERS = 32
+"""Number of views whose leaders the adversary chooses."""
 
 
-def attacks(trial: Trial, traits: EngineTraits, actions: tuple[Action, ...] = _FAULTS) -> Iterator[list[str]]:
-    """Yield scenarios in which the adversary attacks the first few views, and then the network heals."""
+def attacks(
+    trial: Trial,
+    tactics: Sequence[Tactic] = _FAULTS,
+    then: Sequence[str] = (),
+    *,
+    after_checkpoint: bool = False,
+    chooses_leaders: bool = True,
+) -> Iterator[Trial]:
+    """Yield the trials of one guided search. Each must have run before the next is requested.
+
+    Args:
+        trial: The case's first trial.
+        tactics: The tactics that the adversary may use.
+        then: The scenario commands that follow each attack.
+        after_checkpoint: Whether the adversary makes no move before the first checkpoint is certified.
+        chooses_leaders: Whether Byzantine members lead more than their share of the views.
+    """
+    search = Search(trial.random, tactics, after_checkpoint=after_checkpoint)
     while True:
-        yield _attack(trial, traits, actions, trial.random)
+        yield trial.with_attack(search.next_attack(_setup(trial, chooses_leaders=chooses_leaders), then))
 
 
-def attacks_with_reads(trial: Trial, traits: EngineTraits) -> Iterator[list[str]]:
+def _setup(trial: Trial, *, chooses_leaders: bool) -> list[str]:
+    random, members = trial.random, trial.members
+    cluster = trial.cluster(interval=random.choice((1, 2, 4)), seed=random.randrange(1_000))
+    byzantine = draw_faulty(trial.quorum, random) if trial.spec.fault_model is FaultModel.BYZANTINE else []
+    if not byzantine:
+        return [cluster]
+    # Safety must not depend on the schedule. A Byzantine leader can do all that a correct one does, so with every other
+    # pair of seeds it leads all views. With the other seeds it leads about half of them.
+    if chooses_leaders and trial.seed % 4 < 2:
+        cluster += f" first_leaders={random.choice(byzantine)}*{_CHOSEN_LEADERS}"
+    elif chooses_leaders:
+        leaders = (random.choice(random.choice((byzantine, range(members)))) for _ in range(_CHOSEN_LEADERS))
+        cluster += f" first_leaders={','.join(map(str, leaders))}"
+    return [cluster, f"byzantine {' '.join(map(str, byzantine))}"]
+
+
+def eventful_then_attacks(trial: Trial) -> Iterator[Trial]:
+    """Yield the first trial and then attacks without forgeries, whose view changes report various certificates."""
+    yield trial
+    if trial.spec.signing:
+        yield from attacks(trial, [tactic for tactic in _FAULTS if tactic is not Tactic.FORGE], chooses_leaders=False)
+
+
+def attacks_with_reads(trial: Trial) -> Iterator[Trial]:
     """Yield attacks during which members read. Clocks do not jump, because reads may rely on leases."""
-    actions = (*(action for action in _FAULTS if action is not Action.TIMEOUT), Action.READ)
-    for lines in attacks(trial, traits, actions):
-        yield [*lines, f"transfer leader to {trial.random.randrange(trial.members)}", "run 5", "read leader", "run 50"]
+    tactics = [tactic for tactic in Tactic if tactic is not Tactic.TIMEOUT]
+    then = [f"transfer leader to {trial.random.randrange(trial.members)}", "run 5", "read leader", "run 50"]
+    for attacked in attacks(trial, tactics, then):
+        yield attacked
         if not trial.spec.answers_reads:
             return
 
 
-def _attacks_with_recovery(trial: Trial, traits: EngineTraits) -> Iterator[list[str]]:
-    for lines in attacks(trial, traits):
-        yield [*lines, f"settle {trial.bound_ms}"]
-
-
-def _attack(trial: Trial, traits: EngineTraits, actions: tuple[Action, ...], random: Random) -> list[str]:
-    members = trial.members
-    faults = trial.quorum.faults if trial.spec.fault_model is FaultModel.BYZANTINE else 0
-    behaviour = random.choice(("none", "twins", "echo", "echo")) if faults else "none"
-    twins = faults if behaviour == "twins" else 0
-    byzantine = {"none": [], "twins": list(range(faults)), "echo": random.sample(range(members), faults)}[behaviour]
-    views = range(traits.first_view + random.randint(3, 8))
-    # Byzantine members lead more than their share of the views, as they can in a larger group.
-    leaders = ",".join(str(random.choice([*range(members), *byzantine, *byzantine])) for _ in views)
-    cluster = f"cluster {members} interval={random.choice((2, 4, 16))} seed={random.randrange(1_000)}"
-    lines = [cluster + (f" twins={twins}" if twins else "") + (f" first_leaders={leaders}" if faults else "")]
-    lines += [f"echo {member}" for member in byzantine if behaviour == "echo"]
-    # The replicas' own repairs would hide most bugs: a member that copies a decision cannot contradict it.
-    noise = {"lose CommitEntry": 0.9, "lose ForwardBatches": 0.7, "delay 1 5": 0.5, "repeat 30": 0.1, "loss 20": 0.1}
-    noise[f"timers at least {traits.timeout_ms}"] = 0.7
-    lines += [line for line, rate in noise.items() if random.random() < rate]
-    actions += (Action.FORGET,) if faults else ()
-    strategy = Strategy(random, traits, members + twins, (*actions, Action.FORGE) if byzantine else actions)
-    lines += [str(rule) for view in views for rule in strategy.rules(view)]
-    lines += [f"submit b{number} of {number % members} to {number}" for number in range(members + twins)]
-    return [*lines, f"attack {len(views)} views of {12 * traits.timeout_ms}", "heal", f"run {traits.timeout_ms // 10}"]
-
-
-@promise("adversary", "order", search=attacks, seeds=1, deep_seeds=31, steps=40_000)
+@promise("adversary", "order", search=attacks, seeds=2, deep_seeds=1, steps=10_000, deep_steps=600_000)
 def adversary(trial: Trial) -> None:
-    """All correct members decide the same batches at the same positions, whatever the scheduler and f members do."""
+    """All correct members decide the same batches at the same positions, whatever the network and faulty members do."""
     trial.play(thorough=False)
 
 
-@promise("catches-up", "liveness", search=_attacks_with_recovery, seeds=1, deep_seeds=5, steps=20_000)
+def _attacks_with_recovery(trial: Trial) -> Iterator[Trial]:
+    return attacks(trial, then=[f"settle {trial.bound_ms}"], chooses_leaders=False)
+
+
+@promise("catches-up", "liveness", search=_attacks_with_recovery, seeds=2, steps=5_000, deep_steps=40_000)
 def catches_up(trial: Trial) -> None:
     """Once the network is timely, every correct member catches up and votes again.
 
-    A replica copies decisions from its peers even if its engine is stuck. The test therefore leaves only a quorum of
-    members running, so that a new batch needs the vote of each.
+    A replica copies decisions from its peers even if its engine is stuck. The test therefore stops as many members as
+    the group tolerates, so that a new batch needs the votes of the others.
     """
     group = trial.play(thorough=False)
     correct = [one for one in group.instances if one.honest]
@@ -73,13 +93,11 @@ def catches_up(trial: Trial) -> None:
     correct.sort(key=lambda one: one.engine.view)
     correct.insert(0, correct.pop())
     if not trial.spec.replaces_leader:
-        correct.sort(key=lambda one: one.engine.status().leader != one.identity)
-    needed = correct[: trial.members - trial.quorum.faults]
-    for instance in group.instances:
-        if instance not in needed:
-            group.crash(instance.number)
-    group.submit("last", needed[0].identity)
-    group.run_until(lambda: all_decided(needed), trial.bound_ms)
-
-
-PROPERTIES = (catches_up, adversary)
+        correct = [one for one in correct if one.engine.status().leader != one.identity]
+    byzantine = [one for one in group.instances if not one.honest]
+    stopped = tolerated(group.quorum, (one.identity for one in (*byzantine, *reversed(correct))))
+    for number in stopped:
+        group.crash(number)
+    running = [one for one in group.instances if one.identity not in stopped]
+    group.submit("last", running[0].identity)
+    group.run_until(lambda: all_decided(running), trial.bound_ms)

@@ -16,6 +16,7 @@ from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful, repeated, rough
 from bftkit.testing.conformance.recordings import Recording
 from bftkit.testing.engines.group import EngineGroup, Instance
+from bftkit.testing.engines.powers import near_quorums
 
 
 def _expect_once(trial: Trial) -> None:
@@ -49,11 +50,11 @@ def admitted(trial: Trial) -> None:
             return
         assert trial.group is not None
         running = [one for one in trial.group.instances if one.alive]
-        without_vote = [one.name for one in running if not one.engine.status().has_voted]
-        voters = trial.members - len(without_vote)
+        without_vote = [one.identity for one in running if not one.engine.status().has_voted]
+        names = ", ".join(f"n{member}" for member in without_vote)
         expect(
-            voters >= trial.quorum.quorum,
-            f"{instance.name} has decided, but {', '.join(without_vote)} report that they have not voted",
+            trial.group.quorum.is_quorum(trial.group.quorum.others(without_vote)),
+            f"{instance.name} has decided, but {names} report that they have not voted",
         )
 
     trial.play(check)
@@ -76,7 +77,9 @@ def proofs(trial: Trial) -> None:
     if trial.spec.fault_model is FaultModel.BYZANTINE:
         # Each entry has many forgeries, so check only a sample of the entries.
         for entry in log[:: max(1, len(log) // 6)]:
-            for other in chain(_forgeries(entry, log), _with_earlier_votes(entry, recording)):
+            for other in chain(
+                _forgeries(entry, log), _without_quorum(entry, group), _with_earlier_votes(entry, recording)
+            ):
                 if _is_proved(trial, group, other):
                     raise Violation(
                         f"unsound commit proof: the proof of {entry} is accepted for the forged entry {other}"
@@ -101,7 +104,9 @@ def _with_earlier_votes(entry: CommitEntry, recording: Recording) -> Iterator[Co
         statement = msgspec.structs.replace(certificate.statement, kind=kind)
         votes = {claim.signer: claim.signature for claim in claims if claim.statement == statement}
         if votes and kind not in final:
-            other = QuorumCertificate.of(statement, dict(list(votes.items())[: group.quorum.quorum]), group.members)
+            other = QuorumCertificate.of(
+                statement, dict(list(votes.items())[: group.quorum.max_signers]), group.members
+            )
             yield CommitEntry(entry.position, entry.refs, CommitProof(other, entry.proof.links))
 
 
@@ -111,12 +116,13 @@ def _forgeries(entry: CommitEntry, log: list[CommitEntry]) -> Iterator[CommitEnt
     for other in log:
         if other.position != entry.position:
             yield CommitEntry(entry.position, entry.refs, other.proof)
-    certificate = entry.proof.certificate
-    if certificate is not None and len(certificate.signatures) == len(certificate.signers):
-        signatures = dict(zip(certificate.signers, certificate.signatures, strict=True))
-        for left_out in certificate.signers:
-            rest = {signer: signature for signer, signature in signatures.items() if signer != left_out}
-            fewer = QuorumCertificate.of(certificate.statement, rest, len(certificate.bitmap) * 8)
+
+
+def _without_quorum(entry: CommitEntry, group: EngineGroup) -> Iterator[CommitEntry]:
+    """Have a proof's statement signed by as many members, or by as much power, as is short of a quorum."""
+    if (certificate := entry.proof.certificate) is not None:
+        for signers in near_quorums(group.quorum):
+            fewer = group.signing.certificate(certificate.statement, signers)
             yield CommitEntry(entry.position, entry.refs, CommitProof(fewer, entry.proof.links))
 
 

@@ -14,6 +14,7 @@ from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful
 from bftkit.testing.conformance.recordings import EngineSandbox, Recording
 from bftkit.testing.engines.forger import mutable_parts
+from bftkit.testing.engines.powers import tolerated
 
 _FLOOD = 300
 _FLOODS = 4
@@ -61,7 +62,10 @@ def flooded(trial: Trial) -> None:
     for number, inputs in recording.inputs.items():
         box = recording.sandbox(number, len(inputs) * 2 // 3)
         own = box.context.own
-        faulty = [who for who in range(trial.members) if who != own][-max(1, trial.quorum.faults) :]
+        others = trial.quorum.others([own])
+        faulty = tolerated(trial.quorum, reversed(others))
+        if trial.spec.fault_model is FaultModel.CRASH or not trial.quorum.max_faulty:
+            faulty = faulty or others[-1:]
         by_type: dict[type, list[Any]] = {}
         for sender, message in recording.messages:
             if sender in faulty:

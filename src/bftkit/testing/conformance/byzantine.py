@@ -31,8 +31,11 @@ def silent(member: int, group: EngineGroup) -> Rewrite:
 
 def partial(member: int, group: EngineGroup) -> Rewrite:
     """Return a behaviour that sends to too few members to form a quorum."""
-    members = group.members
-    receivers = [(member + step) % members for step in range(1, max(2, group.quorum.quorum - 1))]
+    first, *others = group.instances[member].context.others or (member,)
+    receivers = [first]
+    for other in others:
+        if not group.quorum.is_quorum([member, *receivers, other]):
+            receivers.append(other)
     return lambda receiver, message: message if group.instances[receiver].identity in receivers else None
 
 

@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from copy import copy
 from random import Random
 from typing import Any
 
 import msgspec
 
 from bftkit.core.engine import EngineSpec
-from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.plugins import installed_engines
 from bftkit.testing.campaign.shrink import minimal, rule_of
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.byzantine import LIES
 from bftkit.testing.engines.adversarial_group import AdversarialGroup
-from bftkit.testing.engines.group import EngineGroup, OnStep
+from bftkit.testing.engines.group import OnStep
 from bftkit.testing.engines.instance import GroupSettings
+from bftkit.testing.engines.powers import draw_shared_powers
 from bftkit.testing.engines.scenario import BEGIN_OF_TRACE, Scenario, ScenarioError
-from bftkit.testing.engines.traits import observe_traits
-from bftkit.testing.faults.adversary import EngineTraits
+from bftkit.testing.engines.search import Attack
 
 BOUND_MS = 60_000
 """Default timeout for deciding all submitted batches after the faults end."""
@@ -31,7 +32,7 @@ _LONG_BYTES = re.compile(r"""b(['"])((?:\\x..|\\[^x]|(?!\1)[^\\]){4})(?:\\.|(?!\
 
 _MERGED_LINES = 8
 """Number of preceding trace lines into which a simultaneous, equal event may be merged."""
-_TRACE_LINES = 80
+_TRACE_LINES = 100
 """Number of trailing trace lines to include in a failure report."""
 
 _SHRINK_STEPS = 300_000
@@ -61,8 +62,8 @@ class Property(msgspec.Struct, frozen=True):
 
     Shrinking may remove any line except the first and those that end the faults.
     """
-    search: Callable[[Trial, EngineTraits], Iterator[list[str]]] | None = None
-    """Generates an unlimited number of scenarios, in place of `plan`."""
+    search: Callable[[Trial], Iterator[Trial]] | None = None
+    """Generates many trials from the first, in place of `plan`. Each has run before the next is requested."""
     models: tuple[FaultModel, ...] = BOTH
     """The fault models to which this property applies."""
     needs_faults: bool = False
@@ -70,14 +71,16 @@ class Property(msgspec.Struct, frozen=True):
     needs_new_leader: bool = False
     """Whether the engine must replace a leader that fails."""
     once: bool = False
-    """Whether to test the property only once, with one seed and the smallest group that tolerates a fault."""
+    """Whether to test only the smallest group that tolerates a fault, once with equal and once with unequal powers."""
     seeds: int = 3
-    """Default number of seeds per group size."""
+    """Default number of seeds per group size. Odd seeds use equal voting powers, and even seeds unequal ones."""
     deep_seeds: int = 0
     """Additional default seeds for the smallest group that tolerates a fault, where bugs are easiest to reach."""
     steps: int = 0
     """Number of engine steps after which a case ends its `search`. Unlike a time limit, this is reproducible."""
-    max_runs: int = 300
+    deep_steps: int = 0
+    """The same for the smallest group that tolerates a fault, if it differs."""
+    max_runs: int = 400
     """Maximum number of runs to spend on shrinking a failing scenario."""
 
     def exemption(self, spec: EngineSpec, members: int) -> str | None:
@@ -125,33 +128,58 @@ class Trial:
         self.settings = settings
         self.bound_ms: int = settings.bound_ms
         self.interpreters: tuple[str, ...] = settings.interpreters
-        self.quorum: Quorum = Quorum.of(spec.fault_model, members)
+        powers = (1,) * members
+        if seed % 2 == 0:
+            powers = draw_shared_powers(spec.fault_model, members, Random(f"powers/{tried.name}/{members}/{seed}"))
+        self.quorum: Quorum = Quorum.of(spec.fault_model, powers)
         self.random: Random = Random(f"{tried.name}/{members}/{seed}")
         """The random source for the property's test."""
         self.traced = False
         self.group: AdversarialGroup | None = None
         """The group that ran the most recent scenario."""
+        self.extra_steps = 0
+        """Number of steps that the test has given to engines outside the group."""
+        self.is_replay = False
+        """Whether the trial repeats a failed one, so that the test must not leave out any of its random checks."""
+        self.attack: Attack | None = None
+        """Chooses the adversary's moves until the scenario has been played once."""
         self.lines: Sequence[str] = tuple(tried.plan(self))
+
+    def cluster(self, *, interval: int = 3, seed: int | None = None, powers: Sequence[int] = ()) -> str:
+        """Return the first command of a scenario. The seed and the powers default to those of the trial."""
+        powers = powers or self.quorum.powers
+        line = f"cluster {self.members} interval={interval} seed={self.seed if seed is None else seed}"
+        return line if max(powers) == 1 else f"{line} powers={','.join(map(str, powers))}"
 
     def again(self, lines: Sequence[str], *, traced: bool = False) -> Trial:
         """Return a new trial with the same parameters but different scenario lines."""
         trial = Trial(self.property, self.spec, self.members, self.seed, self.settings)
-        trial.lines, trial.traced = tuple(lines), traced
+        trial.lines, trial.traced, trial.is_replay = tuple(lines), traced, True
         return trial
 
-    def play(self, on_step: OnStep | None = None, *, begin_ms: int = 0, thorough: bool = True) -> EngineGroup:
+    def with_attack(self, attack: Attack) -> Trial:
+        """Return a new trial whose scenario gains the adversary's moves when it is first played."""
+        trial = copy(self)
+        trial.lines, trial.attack = attack.lines(), attack
+        return trial
+
+    def play(self, on_step: OnStep | None = None, *, begin_ms: int = 0, thorough: bool = True) -> AdversarialGroup:
         """Run the scenario with safety and progress checks, and return the engine group.
 
         `on_step` is called after each engine step, and may use `self.group`.
         """
 
         def prepare(group: AdversarialGroup) -> None:
-            self.group, group.on_step = group, on_step
+            self.group, group.on_step, group.strategy = group, on_step, self.attack
 
         settings = GroupSettings(thorough=thorough, invariants=True, traced=self.traced, begin_ms=begin_ms)
         scenario = Scenario(self.spec, LIES, settings=settings, prepare=prepare)
-        for line in self.lines:
-            scenario.execute(line)
+        try:
+            for line in self.lines:
+                scenario.execute(line)
+        finally:
+            if self.attack is not None:
+                self.lines, self.attack = self.attack.lines(), None
         return scenario.group
 
     def problem(self) -> str | None:
@@ -183,8 +211,10 @@ class Coverage(msgspec.Struct):
     """Number of inputs that the engines handled in these schedules."""
     byzantine_schedules: int = 0
     """Number of schedules with a Byzantine member."""
+    weighted_schedules: int = 0
+    """Number of schedules with unequal voting powers."""
     faults: dict[str, int] = {}
-    """Number of times that each action of the adversarial scheduler took effect."""
+    """Number of moves that the adversary made, by tactic."""
 
     def add(self, group: AdversarialGroup) -> None:
         """Count a finished schedule."""
@@ -192,8 +222,9 @@ class Coverage(msgspec.Struct):
         self.schedules += 1
         self.steps += group.steps
         self.byzantine_schedules += not all(instance.honest for instance in group.instances)
-        for action, count in group.adversary.hits.items():
-            self.faults[action.value] = self.faults.get(action.value, 0) + count
+        self.weighted_schedules += len(set(group.quorum.powers)) > 1
+        for tactic, count in group.hits.items():
+            self.faults[tactic.value] = self.faults.get(tactic.value, 0) + count
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -263,22 +294,17 @@ class Case(msgspec.Struct, frozen=True):
     def first_problem(self, coverage: Coverage | None = None) -> tuple[Trial, str] | None:
         """Return the first trial that fails and its problem, without shrinking the scenario."""
         first = Trial(self.property, self.spec, self.members, self.seed, self.settings)
-        trials: Iterable[Trial] = [first]
-        if self.property.search is not None:
-            traits: list[EngineTraits] = []
-            if problem := _problem_in(lambda: traits.append(observe_traits(self.spec, self.members))):
-                return first, problem
-            trials = map(first.again, self.property.search(first, traits[0]))
-        steps = 0
-        for trial in trials:
+        is_deep = self.members == members_needed(self.spec.fault_model, 1)
+        steps, budget = 0, (is_deep and self.property.deep_steps) or self.property.steps
+        for trial in [first] if self.property.search is None else self.property.search(first):
             problem = trial.problem()
             if trial.group is not None:
-                steps += trial.group.steps + _SETUP_STEPS
+                steps += trial.group.steps + trial.extra_steps + _SETUP_STEPS
                 if coverage is not None:
                     coverage.add(trial.group)
             if problem is not None:
                 return trial, problem
-            if steps >= self.property.steps:
+            if steps >= budget:
                 break
         return None
 
@@ -308,22 +334,22 @@ class Case(msgspec.Struct, frozen=True):
 
 
 def _condensed(trace: list[str]) -> list[str]:
-    """Shorten a long trace: omit timers and retransmissions, and list the senders of equal messages on one line."""
-    if len(trace) <= _TRACE_LINES:
+    """Shorten a long trace: omit timers, accusations and retransmissions, and merge equal messages."""
+    if len(trace) <= _TRACE_LINES // 2:
         return trace
     rows: list[tuple[int, list[str], str]] = []
     sent: set[tuple[str, str]] = set()
     for line in trace:
         time, member, event = line.split(maxsplit=2)
         message, arrow, _ = event.partition(" -> ")
-        if event.startswith("timer ") or (arrow and (member, message) in sent):
+        if event.startswith(("timer ", "accuses ")) or (arrow and (member, message) in sent):
             continue
         sent.add((member, message))
         same = [row for row in rows[-_MERGED_LINES:] if row[2] == event and row[0] == int(time)]
-        if same:
-            same[0][1].append(member)
-        else:
+        if not same:
             rows.append((int(time), [member], event))
+        elif member not in same[0][1]:
+            same[0][1].append(member)
     return [f"{time:5} {','.join(members)} {event}" for time, members, event in rows]
 
 
@@ -367,7 +393,7 @@ class _Shrinking:
         # Another broken rule does not count: shrinking would then explain a different failure.
         trial = self._trial.again(lines)
         found = trial.problem()
-        self._steps += 0 if trial.group is None else trial.group.steps
+        self._steps += 0 if trial.group is None else trial.group.steps + trial.extra_steps
         if self._steps > _SHRINK_STEPS:
             self._runs_left = 0
         return found is not None and rule_of(found) == self._rule

@@ -43,7 +43,7 @@ def declared(trial: Trial) -> None:
 
 @promise("signing-rules", "declarations", eventful, once=True)
 def signing_rules(trial: Trial) -> None:
-    """Each kind of statement that the engine signs has a signing rule, and no other kind has one.
+    """Each kind of statement that the engine signs has a valid signing rule.
 
     Check the signing rules, and run a scenario in which the group requires a rule for each signed statement.
     """

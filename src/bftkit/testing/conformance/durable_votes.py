@@ -16,7 +16,7 @@ import msgspec
 from bftkit.core.batch import BatchRef
 from bftkit.core.engine import EngineSpec, contained_batches
 from bftkit.core.ids import canonical
-from bftkit.core.inputs import BatchesAvailable, EngineInput, Received, TimerFired
+from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.byzantine.message_kinds import describe_message
@@ -86,13 +86,16 @@ class _Audit:
                 written = len(durable)
                 self._expect(written > written_at_last_vote, vote, "before it has written any record for that vote")
                 term = None if self._spec.signing else box.engine.view
-                if self._is_selected(type(vote.message), getattr(vote.identity, "kind", None), term):
-                    self._check_remembered(count, durable)
+                kind = getattr(vote.identity, "kind", None)
+                if self._is_selected(type(vote.message), kind, term):
+                    self._check_remembered(self._recording.sandbox(self._number, count), count, durable)
                     if isinstance(event, Received) and not self._spec.signing:
                         self._check_reply(count, durable, event, vote)
+                if box.stable and self._is_selected(CheckpointStable, type(vote.message), kind):
+                    self._check_late_compaction(count, vote)
             written_at_last_vote = written
             if any(output.replaces_earlier for output in box.written[len(earlier) :]):
-                self._check_remembered(count, box.written)
+                self._check_remembered(self._recording.sandbox(self._number, count), count, box.written)
 
     def _is_selected(self, *kind: object) -> bool:
         self._restarts[kind] += 1
@@ -102,18 +105,26 @@ class _Audit:
         described = describe_message(vote.message, self._recording.group.names)
         expect(condition, f"a vote does not survive a restart: n{self._number} sends {described} {problem}")
 
-    def _pair(self, count: int, durable: list[Persist]) -> tuple[EngineSandbox, EngineSandbox]:
-        """Return the engine after `count` inputs, and an engine that has only its durable records."""
-        running = self._recording.sandbox(self._number, count)
-        return running, self._recording.restarted(running, durable)
+    def _check_late_compaction(self, count: int, vote: _Vote) -> None:
+        """Delay the latest checkpoint until just after a vote, which the compacted record must then contain."""
+        inputs = self._inputs[:count]
+        late = max(place for place, event in enumerate(inputs) if isinstance(event, CheckpointStable))
+        box = self._recording.sandbox(self._number, late)
+        cast = [one.identity for event in inputs[late + 1 :] for one in _votes(self._spec, event, box.step(event))]
+        if vote.identity in cast:  # otherwise the vote needed that checkpoint
+            box.step(msgspec.structs.replace(inputs[late], now=box.now))
+            self._check_remembered(box, count, box.written)
 
-    def _check_remembered(self, count: int, durable: list[Persist]) -> None:
+    def _check_remembered(self, running: EngineSandbox, count: int, durable: list[Persist]) -> None:
         """Repeat the inputs. An engine that knows a vote may retransmit it, but has no reason to record it again."""
-        running, restarted = self._pair(count, durable)
+        restarted = self._recording.restarted(running, durable)
         for vote in self._recorded_again(restarted, count):
             # Some engines write the record with every retransmission.
             is_habit = any(type(one.record) is type(vote.record) for one in self._recorded_again(running, count))
-            self._expect(is_habit, vote, "and, after a restart, records it again; `build` must restore the vote")
+            advice = "`build` must restore the vote"
+            if durable[-1].replaces_earlier:
+                advice = f"the record that compacts the log must keep the vote, and {advice}"
+            self._expect(is_habit, vote, f"and, when the test rebuilds it, records it again; {advice}")
             return
 
     def _recorded_again(self, box: EngineSandbox, count: int) -> Iterator[_Vote]:
@@ -130,7 +141,8 @@ class _Audit:
 
     def _check_reply(self, count: int, durable: list[Persist], request: Received, vote: _Vote) -> None:
         """Check that the view survives, and that a rival whom the running engine refuses is still refused."""
-        running, restarted = self._pair(count, durable)
+        running = self._recording.sandbox(self._number, count)
+        restarted = self._recording.restarted(running, durable)
         view = restarted.engine.view
         self._expect(view >= running.engine.view, vote, f"in view {running.engine.view}, but restarts in view {view}")
         for rival in range(self._recording.group.members):

@@ -1,9 +1,10 @@
-"""Byzantine fault tolerance properties: up to f faulty members cannot break safety or liveness."""
+"""Byzantine fault tolerance properties: the tolerated faulty members cannot break safety or liveness."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import combinations
 from typing import Any
 
 from bftkit.core.certificate import QuorumCertificate
@@ -12,10 +13,13 @@ from bftkit.core.outputs import Commit, Persist, ReportEquivocation
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.byzantine.message_kinds import describe_message
-from bftkit.testing.byzantine.mutation import alterations, leaves, with_value, without_a_signer
+from bftkit.testing.byzantine.mutation import Path, alterations, leaves, with_value
+from bftkit.testing.conformance.adversary import eventful_then_attacks
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful, with_byzantine
 from bftkit.testing.conformance.recordings import Recording, SentMessage
+from bftkit.testing.engines.group import EngineGroup
+from bftkit.testing.engines.powers import near_quorums
 
 _BYZANTINE = (FaultModel.BYZANTINE,)
 _DOUBLE_STATEMENTS = 60
@@ -34,53 +38,75 @@ def changed_messages(trial: Trial) -> None:
     trial.play()
 
 
-@_of_faulty_members("certificates", "faults", eventful)
+@_of_faulty_members(
+    "certificates", "faults", eventful, search=eventful_then_attacks, seeds=2, steps=2_000, deep_steps=15_000
+)
 def certificates(trial: Trial) -> None:
     """Where correct members always send the signatures of a quorum, no member acts on fewer.
 
-    Remove signers from each certificate in a message, and check that the receiver does not proceed as before.
+    Take the quorum from each certificate in a message, and check that the receiver does not proceed as before.
     """
     recording = Recording(trial)
-    group, quorum = recording.group, trial.quorum.quorum
-    fewest: dict[tuple[type, str], int] = {}
-    for _, message in recording.messages:
-        for _, kind, signers in _with_fewer_signers(message):
-            fewest[type(message), kind] = min(signers, fewest.get((type(message), kind), signers))
+    group = recording.group
+    # A kind of certificate that correct members also send with fewer signers has another threshold.
+    incomplete = {
+        (type(message), kind)
+        for _, message in recording.messages
+        for _, kind, signers in _certificates_in(message)
+        if not group.quorum.is_quorum(signers)
+    }
     for number, inputs in recording.inputs.items():
+        if not group.instances[number].honest:
+            continue
         box = recording.sandbox(number, 0)
         for place, event in enumerate(inputs):
             expected = list(map(type, box.step(event)))
             if not isinstance(event, Received) or not {Persist, Commit}.intersection(expected):
                 continue
-            for weaker, kind, signers in _with_fewer_signers(event.message):
-                forged = group.accepted(box.context, event.sender, weaker)
-                if forged is not None and signers == fewest[type(weaker), kind] == quorum:
-                    outputs = recording.sandbox(number, place).step(Received(event.now, event.sender, forged))
-                    expect(
-                        list(map(type, outputs)) != expected,
-                        f"a certificate is accepted without a quorum: `check` passes, and n{number} acts on, "
-                        f"too few {kind} signatures in {describe_message(forged, group.names)}",
-                    )
+            for path, kind, _ in _certificates_in(event.message):
+                for weaker in (
+                    () if (type(event.message), kind) in incomplete else _weakened(group, event.message, path)
+                ):
+                    if (forged := group.accepted(box.context, event.sender, weaker)) is not None:
+                        outputs = recording.sandbox(number, place).step(Received(event.now, event.sender, forged))
+                        expect(
+                            list(map(type, outputs)) != expected,
+                            f"a certificate is accepted without a quorum: `check` passes, and n{number} acts on, "
+                            f"too few {kind} signatures in {describe_message(forged, group.names)}",
+                        )
 
 
-def _with_fewer_signers(message: Any) -> Iterator[tuple[Any, str, int]]:
-    """Yield copies of a message with one certificate shortened, each with that certificate's kind and original size.
+def _certificates_in(message: Any) -> Iterator[tuple[Path, str, Sequence[int]]]:
+    """Yield the path, the kind and the signers of each certificate in a message.
 
-    A certificate is a `QuorumCertificate`, or a sequence of structs that each have a `signature` or `signer` field.
+    A certificate is a `QuorumCertificate`, or a sequence of structs with a field `signer`, `sender` or `member`.
     """
     for path, value in leaves(message):
         if isinstance(value, QuorumCertificate) and value.signatures:
-            weaker = value
-            while weaker.signatures:
-                weaker = without_a_signer(weaker)
-                yield with_value(message, path, weaker), value.statement.kind, len(value.signers)
-            unsigned = QuorumCertificate(value.statement, b"", ())
-            yield with_value(message, path, unsigned), value.statement.kind, len(value.signers)
-        elif isinstance(value, tuple) and all(hasattr(part, "signature") or hasattr(part, "signer") for part in value):
-            for count in range(len(value)):
-                padding = value[: min(count, 1)] * (len(value) - count)  # a repeated signer must not count twice
-                for fewer in (value[:count], padding + value[:count]):
-                    yield with_value(message, path, fewer), type(value[0]).__name__, len(value)
+            yield path, value.statement.kind, value.signers
+        elif isinstance(value, tuple) and value and all(_signer_of(part) is not None for part in value):
+            yield path, type(value[0]).__name__, list(map(_signer_of, value))
+
+
+def _signer_of(part: Any) -> Any:
+    return next((getattr(part, name) for name in ("signer", "sender", "member") if hasattr(part, name)), None)
+
+
+def _weakened(group: EngineGroup, message: Any, path: Path) -> Iterator[Any]:
+    """Yield copies of a message in which the signers of one certificate are not a quorum."""
+    value = dict(leaves(message))[path]
+    if isinstance(value, QuorumCertificate):
+        for signers in (*near_quorums(group.quorum), value.signers[:1], ()):
+            if not group.quorum.is_quorum(signers):
+                yield with_value(message, path, group.signing.certificate(value.statement, signers))
+        yield with_value(message, path, QuorumCertificate(value.statement, b"", ()))
+        return
+    for count in range(len(value)):
+        for fewer in combinations(value, count):
+            if not group.quorum.is_quorum(map(_signer_of, fewer)):
+                yield with_value(message, path, fewer)
+                # A repeated signer must not count twice.
+                yield with_value(message, path, fewer[:1] * (len(value) - count) + fewer)
 
 
 @promise("accusations", "faults", eventful, models=_BYZANTINE, once=True)

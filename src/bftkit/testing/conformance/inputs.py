@@ -73,7 +73,10 @@ class _Replica:
     def _other(self) -> EngineInput:
         random = self._trial.random
         if self._trial.spec.skips_away_members and random.random() < 1 / 3:
-            away, unreachable = (random.sample(range(self._trial.members), random.randrange(3)) for _ in range(2))
+            away, unreachable = (
+                random.sample(range(self._trial.members), random.randrange(min(3, self._trial.members + 1)))
+                for _ in range(2)
+            )
             return MembersAway(self._box.now, tuple(away), tuple(unreachable))
         if random.random() < 1 / 2:
             return TransferLeadership(self._box.now, random.randrange(self._trial.members))
@@ -144,7 +147,7 @@ def _nothing_new(instance: Instance, event: EngineInput, outputs: list[EngineOut
             expect(not named, f"{instance.name} proposes after the end of the epoch: {output.message}")
 
 
-@promise("reads", "inputs", search=attacks_with_reads, seeds=1, deep_seeds=7, steps=20_000)
+@promise("reads", "inputs", search=attacks_with_reads, seeds=2, steps=10_000, deep_steps=80_000)
 def reads(trial: Trial) -> None:
     """A read is answered at most once, with a position that covers everything decided before the request."""
     asked: dict[int, tuple[int, int]] = {}

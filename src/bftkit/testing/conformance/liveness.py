@@ -20,13 +20,13 @@ def despite_loss(trial: Trial) -> None:
 
 @promise("without-leader", "liveness", with_gone, needs_faults=True, needs_new_leader=True)
 def without_leader(trial: Trial) -> None:
-    """If f members crash permanently, including leaders, the others still decide batches."""
+    """If the tolerated members crash permanently, including leaders, the others still decide batches."""
     trial.play()
 
 
-@promise("without-followers", "liveness", with_followers_gone, needs_faults=True, seeds=1)
+@promise("without-followers", "liveness", with_followers_gone, needs_faults=True, seeds=2)
 def without_followers(trial: Trial) -> None:
-    """If f members other than the first leader crash permanently, the others still decide batches."""
+    """If the tolerated members other than the first leader crash permanently, the others still decide batches."""
     trial.play()
 
 
@@ -85,7 +85,7 @@ def explains(trial: Trial) -> None:
     Check the status of engines after each step, and again when the network is down.
     """
     known = _KnownBatches()
-    views: dict[tuple[int, int], int] = {}
+    views: dict[tuple[int, int, int], int] = {}
 
     def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
         if not instance.alive:
@@ -93,7 +93,7 @@ def explains(trial: Trial) -> None:
         known.note(instance, event)
         status: EngineStatus = instance.engine.status()
         name = f"{instance.name} reports {status}"
-        life = (instance.number, instance.life)
+        life = (instance.number, instance.life, status.position)  # a round may return to zero at each position
         expect(status.view >= views.get(life, 0), f"{name}: its view has fallen from {views.get(life)}")
         views[life] = status.view
         members = range(trial.members)
@@ -106,17 +106,16 @@ def explains(trial: Trial) -> None:
 
     group = trial.play(check)
     group.deliverable = lambda sender, receiver, what: False
-    if trial.members > 1:
-        group.submit("stuck")
-        group.run(_STUCK_MS)
+    group.submit("stuck")
+    group.run(_STUCK_MS)
     for instance in group.instances:
         if known.is_pending(instance):
             status = instance.engine.status()
             expect(status.waiting_for, f"{instance.name} has pending work, but `waiting_for` is empty: {status}")
-            # Without any message, an engine must be waiting for other members, unless there are none.
+            # Without any message, an engine must be waiting for other members, unless it is a quorum by itself.
             others = [one for one in status.waiting_on if one != instance.identity]
             expect(
-                others or trial.members == 1,
+                others or group.quorum.is_quorum([instance.identity]),
                 f"{instance.name} has pending work, but `waiting_on` names no other member: {status}",
             )
 

@@ -1,5 +1,6 @@
 """Message properties: encoding, signatures, batch references and redundancy."""
 
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -12,8 +13,10 @@ from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import SignedMessage
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.envelope import ROUTING_KEY_BYTES
-from bftkit.testing.byzantine.mutation import alterations, leaves
+from bftkit.testing.byzantine.message_kinds import describe_message
+from bftkit.testing.byzantine.mutation import alterations, leaves, with_value
 from bftkit.testing.checks.safety import Violation
+from bftkit.testing.conformance.adversary import eventful_then_attacks
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import Recording, SentMessage
@@ -67,20 +70,39 @@ def _values(message: Any) -> list[Any]:
     return [value for _, value in leaves(message, every=True)]
 
 
-@promise("sealed-fields", "messages", eventful, once=True)
+@promise("sealed-fields", "messages", eventful, search=eventful_then_attacks, once=True, steps=30_000)
 def sealed_fields(trial: Trial) -> None:
-    """Signatures cover every field of a signed message, so none can be changed in transit.
+    """Signatures cover every field of a signed message, so neither the network nor a forwarding member can change one.
 
     Change each value of each signed message, and check that `check` or a signature detects it.
     """
     recording = Recording(trial)
+    group = recording.group
     for sent in _one_of_each_shape(recording):
         if isinstance(sent.message, SignedMessage):
             for other in alterations(sent.message):
-                if not _refuses(recording.group, SentMessage(sent.sender, other)):
+                trial.extra_steps += 1
+                if not _refuses(group, SentMessage(sent.sender, other)):
                     raise Violation(
                         f"malleable message: {sent.message} can be changed to {other}, and its signature stays valid"
                     )
+    for sender, message in recording.messages:
+        for other in _with_changed_report(group, sender, message):
+            if group.accepted(group.instances[0].context, sender, other) is not None:
+                before, after = (describe_message(each, group.names) for each in (message, other))
+                raise Violation(
+                    f"malleable report: n{sender} can change what another member signed, from {before} to {after}"
+                )
+
+
+def _with_changed_report(group: EngineGroup, sender: int, message: Any) -> Iterator[Any]:
+    """Yield copies of a message in which a number differs in a nested struct that another member has signed."""
+    foreign = {claim.signature for claim in group.spec.claims(sender, message) if claim.signer != sender}
+    for path, part in leaves(message, every=True):
+        if isinstance(part, msgspec.Struct) and getattr(part, "signature", None) in foreign:
+            for name in part.__struct_fields__:
+                if type(number := getattr(part, name)) is int:
+                    yield from (with_value(message, (*path, name), number + step) for step in (-1, 1))
 
 
 def _one_of_each_shape(recording: Recording) -> list[SentMessage]:

@@ -5,17 +5,12 @@ from collections.abc import Iterator
 from random import Random
 
 from bftkit.testing.conformance.case import Trial
-from bftkit.testing.engines.group import EngineGroup
-from bftkit.testing.faults.adversary import EngineTraits
+from bftkit.testing.engines.group import EngineGroup, GroupSettings
+from bftkit.testing.engines.powers import draw_faulty, tolerated
 
 
 def _random(trial: Trial) -> Random:
     return Random(f"plan/{trial.property.name}/{trial.members}/{trial.seed}")
-
-
-def _cluster(trial: Trial, interval: int = 3, **settings: int) -> str:
-    words = [f"cluster {trial.members}", f"interval={interval}", f"seed={trial.seed}"]
-    return " ".join([*words, *(f"{name}={value}" for name, value in settings.items())])
 
 
 def _submits(random: Random, members: int, names: Iterator[str], count: int) -> list[str]:
@@ -29,7 +24,7 @@ def names() -> Iterator[str]:
 
 def calm(trial: Trial, batches: int = 12, interval: int = 3) -> list[str]:
     """Generate a scenario that submits batches sequentially without any faults."""
-    lines = [_cluster(trial, interval)]
+    lines = [trial.cluster(interval=interval)]
     for number in range(batches):
         lines += [f"submit b{number} of {number % trial.members}", "run 10"]
     return [*lines, f"settle {trial.bound_ms}"]
@@ -38,7 +33,7 @@ def calm(trial: Trial, batches: int = 12, interval: int = 3) -> list[str]:
 def eventful(trial: Trial) -> list[str]:
     """Generate a scenario with message loss, a leader crash and a partition, so that most message types occur."""
     random, name, members = _random(trial), names(), trial.members
-    lines = [_cluster(trial), "delay 1 20", "loss 10"]
+    lines = [trial.cluster(), "delay 1 20", "loss 10"]
     lines += [*_submits(random, members, name, 4), "run 400", "crash leader", *_submits(random, members, name, 3)]
     lines += ["run 4000", "restart all", *_submits(random, members, name, 3), "run 500"]
     lines += [f"cut {random.randrange(members)}", *_submits(random, members, name, 4), "run 3000"]
@@ -48,7 +43,7 @@ def eventful(trial: Trial) -> list[str]:
 def rough(trial: Trial) -> list[str]:
     """Submit batches during phases of message loss, duplication, delay, partitions and crashes."""
     random, name, members = _random(trial), names(), trial.members
-    lines = [_cluster(trial), f"delay 1 {random.choice([1, 30, 300])}"]
+    lines = [trial.cluster(), f"delay 1 {random.choice([1, 30, 300])}"]
     for _ in range(random.randint(3, 6)):
         lines += _troubles(random, members)
         for _ in range(random.randint(0, 5)):
@@ -78,7 +73,7 @@ def crashes_at_outputs(trial: Trial) -> list[str]:
     """Generate a scenario in which one member crashes repeatedly, each time after a random number of outputs."""
     random, name, members = _random(trial), names(), trial.members
     victim = random.choice(["leader", str(random.randrange(members))])
-    lines = [_cluster(trial, interval=2)]
+    lines = [trial.cluster(interval=2)]
     for _ in range(6):
         lines += [f"crash {victim} after {random.randint(0, 12)}", *_submits(random, members, name, 2), "run 300"]
         lines += ["restart all", "run 30"]
@@ -86,21 +81,22 @@ def crashes_at_outputs(trial: Trial) -> list[str]:
 
 
 def with_gone(trial: Trial) -> list[str]:
-    """Permanently crash f members, starting with the leader, while batches are pending."""
+    """Permanently crash one leader after the other while batches are pending, as far as the group tolerates it."""
     random, name, members = _random(trial), names(), trial.members
-    lines = [_cluster(trial), "delay 1 10", *_submits(random, members, name, 3), f"run {random.randint(0, 40)}"]
-    lines += ["crash leader permanently", *_submits(random, members, name, 3), f"run {random.randint(0, 2_000)}"]
-    for _ in range(trial.quorum.faults - 1):
-        lines += ["crash leader permanently", *_submits(random, members, name, 2), "run 100"]
+    lines = [trial.cluster(), "delay 1 10", *_submits(random, members, name, 3), f"run {random.randint(0, 40)}"]
+    lines += ["crash leader if tolerated", *_submits(random, members, name, 3), f"run {random.randint(0, 2_000)}"]
+    for _ in range(trial.quorum.max_faulty - 1):
+        lines += ["crash leader if tolerated", *_submits(random, members, name, 2), "run 100"]
     return [*lines, f"settle {trial.bound_ms}"]
 
 
 def with_followers_gone(trial: Trial) -> list[str]:
-    """Permanently crash f members other than the first leader while batches are pending."""
+    """Permanently crash the tolerated members other than the first leader while batches are pending."""
     random, name, members = _random(trial), names(), trial.members
-    leader = EngineGroup(trial.spec, members).start().instances[0].engine.status().leader
-    lines = [_cluster(trial), "delay 1 10", *_submits(random, members, name, 3), f"run {random.randint(0, 40)}"]
-    for member in random.sample([one for one in range(members) if one != leader], trial.quorum.faults):
+    group = EngineGroup(trial.spec, members, settings=GroupSettings(powers=trial.quorum.powers)).start()
+    followers = trial.quorum.others([group.instances[0].engine.status().leader])
+    lines = [trial.cluster(), "delay 1 10", *_submits(random, members, name, 3), f"run {random.randint(0, 40)}"]
+    for member in tolerated(trial.quorum, random.sample(followers, len(followers))):
         lines += [f"crash {member} permanently", *_submits(random, members, name, 3), "run 100"]
     return [*lines, f"settle {trial.bound_ms}"]
 
@@ -108,7 +104,7 @@ def with_followers_gone(trial: Trial) -> list[str]:
 def under_loss(trial: Trial) -> list[str]:
     """Submit batches while the network drops a fifth of the messages, and duplicates and reorders others."""
     random, name, members = _random(trial), names(), trial.members
-    lines = [_cluster(trial), "loss 20", "repeat 10", "delay 1 40"]
+    lines = [trial.cluster(), "loss 20", "repeat 10", "delay 1 40"]
     for _ in range(4):
         lines += [*_submits(random, members, name, 3), "run 200"]
     return [*lines, f"await {trial.bound_ms}"]
@@ -117,7 +113,7 @@ def under_loss(trial: Trial) -> list[str]:
 def repeated(trial: Trial) -> list[str]:
     """Submit batches while each message arrives twice and out of order, but none is lost."""
     random, name, members = _random(trial), names(), trial.members
-    lines = [_cluster(trial), "repeat 100", "delay 1 60"]
+    lines = [trial.cluster(), "repeat 100", "delay 1 60"]
     for _ in range(5):
         lines += [*_submits(random, members, name, 3), "run 300"]
     return [*lines, f"await {trial.bound_ms}"]
@@ -127,7 +123,7 @@ def long_cut(trial: Trial) -> list[str]:
     """Partition the group into halves, first for seconds and then for minutes, healing the network each time."""
     random, name, members = _random(trial), names(), trial.members
     half = " ".join(map(str, range(0, members, 2)))
-    lines = [_cluster(trial), *_submits(random, members, name, 2), "run 20"]
+    lines = [trial.cluster(), *_submits(random, members, name, 2), "run 20"]
     for duration in (random.choice([500, 5_000]), random.choice([50_000, 400_000])):
         lines += [f"cut {half}", *_submits(random, members, name, 2), f"run {duration}", "heal", "delay 1 20"]
         lines += [f"await {trial.bound_ms}"]
@@ -135,10 +131,10 @@ def long_cut(trial: Trial) -> list[str]:
 
 
 def with_byzantine(trial: Trial, behaviours: list[str]) -> list[str]:
-    """Make f members Byzantine, each with a randomly chosen behaviour, on a lossy network."""
+    """Make the tolerated members Byzantine, each with a randomly chosen behaviour, on a lossy network."""
     random, name, members = _random(trial), names(), trial.members
-    byzantine = sorted(random.sample(range(members), trial.quorum.faults))
-    lines = [_cluster(trial), f"delay 1 {random.choice([1, 30])}"]
+    byzantine = draw_faulty(trial.quorum, random)
+    lines = [trial.cluster(), f"delay 1 {random.choice([1, 30])}"]
     lines += [f"lie {random.choice(behaviours)} {member}" for member in byzantine]
     for _ in range(random.randint(2, 4)):
         lines += [f"loss {random.choice([0, 0, 10])}", *_submits(random, members, name, random.randint(1, 4))]
@@ -146,13 +142,13 @@ def with_byzantine(trial: Trial, behaviours: list[str]) -> list[str]:
     return [*lines, f"settle {trial.bound_ms}"]
 
 
-def power_cuts(trial: Trial, traits: EngineTraits) -> Iterator[list[str]]:
+def power_cuts(trial: Trial) -> Iterator[Trial]:
     """Yield scenarios in which all members crash together under load, often just after compacting their records."""
     random, members = _random(trial), trial.members
     while True:
-        lines, name = [_cluster(trial, interval=2), "submit first of 0", f"settle {trial.bound_ms}"], names()
+        lines, name = [trial.cluster(interval=2), "submit first of 0", f"settle {trial.bound_ms}"], names()
         lines.append(f"delay 1 {random.choice([1, 4])}")
         for _ in range(random.randint(2, 8)):
             lines += [*_submits(random, members, name, 1), f"run {random.randint(1, 5)}"]
         lines += [*(f"crash {member}" for member in range(members)), "run 10", "restart all"]
-        yield [*lines, *_submits(random, members, name, 2), f"settle {trial.bound_ms}"]
+        yield trial.again([*lines, *_submits(random, members, name, 2), f"settle {trial.bound_ms}"])

@@ -18,6 +18,7 @@ from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Eng
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send, SetTimer
 from bftkit.testing.conformance.case import Trial
+from bftkit.testing.engines.adversarial_group import AdversarialGroup
 from bftkit.testing.engines.group import START, EngineGroup, Instance
 
 MAX_OWN_MESSAGES = 200
@@ -34,7 +35,7 @@ class SentMessage(NamedTuple):
 class Recording:
     """The inputs, messages and records of one run."""
 
-    def __init__(self, trial: Trial) -> None:
+    def __init__(self, trial: Trial, *, thorough: bool = True) -> None:
         self.inputs: dict[int, list[EngineInput]] = {}
         """For each instance, the inputs of its engine up to the first crash."""
         self._seen: set[bytes] = set()
@@ -44,7 +45,7 @@ class Recording:
         self.refs: dict[bytes, BatchRef] = {}
         self.stables: dict[int, CheckpointCertificate] = {}
         self.timers: dict[str, None] = {}
-        self.group: EngineGroup = trial.play(self._note)
+        self.group: AdversarialGroup = trial.play(self._note, thorough=thorough)
         self.inputs = {one.number: self.inputs.get(one.number, []) for one in self.group.instances}
 
     def _note(self, instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:

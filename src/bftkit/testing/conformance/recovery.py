@@ -1,5 +1,6 @@
 """Recovery properties: an engine can restart from its records without contradicting an earlier statement."""
 
+from bftkit.core.inputs import CaughtUp
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import crashes_at_outputs, power_cuts, rough
 
@@ -10,7 +11,7 @@ def restarts(trial: Trial) -> None:
     trial.play()
 
 
-@promise("power-cuts", "records", search=power_cuts, seeds=1, deep_seeds=5, steps=5_000)
+@promise("power-cuts", "records", search=power_cuts, seeds=2, deep_seeds=4, steps=3_000)
 def all_restart(trial: Trial) -> None:
     """If all members crash at once, they keep all decisions after the restart, and continue."""
     trial.play()
@@ -29,9 +30,14 @@ def rebuilt(trial: Trial) -> None:
         built = []
         for _ in range(2):
             engine = trial.spec.build(instance.context, group.genesis, instance.stable, tuple(instance.records))
-            built.append((engine.start(group.now), engine.status()))
+            outputs = engine.start(group.now)
+            if entries := instance.log[instance.stable.position :]:
+                refs = tuple(ref for entry in entries for ref in entry.refs)
+                outputs += engine.step(CaughtUp(group.now, instance.position, refs, entries[-1].proof))
+            built.append((outputs, engine.status()))
         expect(built[0] == built[1], f"{instance.name} differs between two builds from the same records")
-        view, signed = built[0][1].view, instance.guard.min_view - raises
+        view = built[0][1].view
+        signed = max(instance.guard.min_view, instance.guard.min_view_at(instance.position + 1)) - raises
         expect(view >= signed, f"{instance.name} is in view {view} after a restart, but has signed in view {signed}")
 
 

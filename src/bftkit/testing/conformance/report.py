@@ -15,6 +15,7 @@ from bftkit.testing.conformance import (
     adversary,
     agreement,
     bounded_state,
+    commitments,
     declarations,
     determinism,
     durable_votes,
@@ -24,6 +25,7 @@ from bftkit.testing.conformance import (
     messages,
     recovery,
     robustness,
+    voting_power,
 )
 from bftkit.testing.conformance.case import BOUND_MS, Case, Coverage, Failure, NotConforming, Property, Settings
 from bftkit.testing.engines.group import EngineGroup
@@ -31,21 +33,28 @@ from bftkit.testing.engines.group import EngineGroup
 LARGEST_GROUP = 7
 """Size of the largest group to test."""
 
+_STRONGEST = (
+    adversary.adversary,
+    commitments.commitments,
+    voting_power.voting_power,
+    *durable_votes.PROPERTIES,
+    *fault_tolerance.PROPERTIES,
+    adversary.catches_up,
+)
+
 PROPERTIES: tuple[Property, ...] = (
     *declarations.PROPERTIES,
-    *messages.PROPERTIES,
-    *determinism.PROPERTIES,
-    *robustness.PROPERTIES,
+    *_STRONGEST,
     *agreement.PROPERTIES,
-    *bounded_state.PROPERTIES,
-    *liveness.PROPERTIES,
     *recovery.PROPERTIES,
-    *durable_votes.PROPERTIES,
     *inputs.PROPERTIES,
-    *fault_tolerance.PROPERTIES,
-    *adversary.PROPERTIES,
+    *messages.PROPERTIES,
+    *robustness.PROPERTIES,
+    *liveness.PROPERTIES,
+    *bounded_state.PROPERTIES,
+    *determinism.PROPERTIES,
 )
-"""All properties, in the order in which they are tested."""
+"""All properties, in the order in which they are tested: the declarations take no time, and the strongest follow."""
 
 
 class PropertyResult(msgspec.Struct, frozen=True):
@@ -119,7 +128,7 @@ def conformance_cases(
             of bftkit and of the engine.
 
     Returns:
-        The cases. Call `run` on each.
+        The cases, those that are most likely to find a defect first. Call `run` on each.
 
     Raises:
         ConfigurationError: A property is unknown, a group size is unsupported, or an interpreter is missing.
@@ -132,6 +141,8 @@ def conformance_cases(
     chosen = _chosen(properties)
     possible = sizes_of(spec)
     given = None if seeds is None else tuple(seeds)
+    if given == ():
+        raise ConfigurationError("`seeds` is empty, so nothing would be tested; pass at least one seed, or None")
     sizes = possible if members is None else tuple(members)
     for size in sizes:
         if size not in possible:
@@ -141,17 +152,21 @@ def conformance_cases(
     smallest = next((size for size in possible if Quorum.of(spec.fault_model, size).faults), None)
     # In a smaller group, there may be no message from a peer to examine.
     typical = [size for size in sizes if size >= (smallest or 0)][:1] or sizes[-1:]
-    return [
+    cases = [
         Case(spec, each, size, seed, settings)
         for each in chosen
         for size in (typical if each.once else sizes)
         if each.exemption(spec, size) is None
         for seed in (_default_seeds(each, deep=size == smallest) if given is None else given)
     ]
+    # Every property gets one case before any gets a second, and defects are easiest to reach in the typical group.
+    return sorted(cases, key=lambda case: (case.members not in typical, case.seed != cases[0].seed))
 
 
 def _default_seeds(tested: Property, *, deep: bool) -> range:
-    return range(1, 2 if tested.once else 1 + tested.seeds + deep * tested.deep_seeds)
+    if tested.once:  # with equal and with unequal powers, unless no group runs
+        return range(1, 2 if tested in declarations.PROPERTIES else 3)
+    return range(1, 1 + tested.seeds + deep * tested.deep_seeds)
 
 
 def _chosen(names: Iterable[str] | None) -> Sequence[Property]:
@@ -166,23 +181,26 @@ def _chosen(names: Iterable[str] | None) -> Sequence[Property]:
 
 
 def run_cases(
-    cases: Iterable[Case], progress: Callable[[Case], None] = lambda case: None, coverage: Coverage | None = None
+    cases: Iterable[Case],
+    progress: Callable[[Case], None] = lambda case: None,
+    coverage: Coverage | None = None,
+    *,
+    keep_going: bool = False,
 ) -> tuple[PropertyResult, ...]:
-    """Run test cases, skipping a property's remaining cases after its first failure.
+    """Run test cases until one fails or, with `keep_going`, skip only the remaining cases of a failed property.
 
-    After any failure, the remaining searches run only one case each, so that the report is not held up.
     `progress` is called before each case.
     """
     results: dict[str, PropertyResult] = {}
     for case in cases:
         what = case.property
         so_far = results.get(what.name, PropertyResult(what.name, what.group, what.promise, 0))
-        is_cut_short = what.search and so_far.cases and any(result.failure for result in results.values())
-        if so_far.failure is None and not is_cut_short:
+        if so_far.failure is None:
             progress(case)
             failure = case.failure(coverage)
-            so_far = msgspec.structs.replace(so_far, cases=so_far.cases + 1, failure=failure)
-        results[what.name] = so_far
+            results[what.name] = msgspec.structs.replace(so_far, cases=so_far.cases + 1, failure=failure)
+            if failure is not None and not keep_going:
+                break
     return tuple(results.values())
 
 
@@ -194,6 +212,7 @@ def check_engine(
     seeds: Iterable[int] | None = None,
     bound_ms: int = BOUND_MS,
     interpreters: Iterable[str] = (),
+    keep_going: bool = False,
 ) -> ConformanceReport:
     """Check an engine against the engine contract.
 
@@ -204,16 +223,23 @@ def check_engine(
         seeds: Seeds to use instead of each property's defaults.
         bound_ms: Virtual milliseconds within which a healed group must decide everything.
         interpreters: Paths of other Python interpreters that must produce identical runs.
+        keep_going: Whether to test the other properties after a failure.
 
     Returns:
         The result for each property.
 
     Raises:
-        NotConforming: The engine violates any property. The exception lists all failures.
+        NotConforming: The engine violates a property. The exception lists the failures.
         ConfigurationError: A property is unknown, a group size is unsupported, or an interpreter is missing.
     """
     report = examine_engine(
-        engine, properties=properties, members=members, seeds=seeds, bound_ms=bound_ms, interpreters=interpreters
+        engine,
+        properties=properties,
+        members=members,
+        seeds=seeds,
+        bound_ms=bound_ms,
+        interpreters=interpreters,
+        keep_going=keep_going,
     )
     if report.failures:
         raise NotConforming(report.failures)
@@ -228,6 +254,7 @@ def examine_engine(
     seeds: Iterable[int] | None = None,
     bound_ms: int = BOUND_MS,
     interpreters: Iterable[str] = (),
+    keep_going: bool = False,
     progress: Callable[[Case], None] = lambda case: None,
 ) -> ConformanceReport:
     """Like `check_engine`, but return failures in the report instead of raising them."""
@@ -240,4 +267,5 @@ def examine_engine(
     largest = max(sizes, default=spec.min_members)
     exempt = {each.name: reason for each in _chosen(names) if (reason := each.exemption(spec, largest))}
     coverage = Coverage()
-    return ConformanceReport(spec.name, str(spec.fault_model), run_cases(cases, progress, coverage), coverage, exempt)
+    results = run_cases(cases, progress, coverage, keep_going=keep_going)
+    return ConformanceReport(spec.name, str(spec.fault_model), results, coverage, exempt)

@@ -1,122 +1,406 @@
-"""An engine group whose network, timers, crashes and Byzantine members follow the adversarial scheduler."""
+"""An engine group whose network, timers, crashes and Byzantine members an adversary controls (decision 0146).
+
+During an attack, time does not deliver messages. The adversary sorts them into phases, and delivers one phase after the
+other to one member after the other. Before a phase begins, it makes its moves. Timers fire only when no message is left
+to deliver. Without moves, the group therefore behaves as on a perfect network, and each move is one deviation.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from random import Random
+import heapq
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
 
+from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.inputs import EngineInput, ReadIndexRequest
 from bftkit.core.log import CommitEntry
-from bftkit.core.outputs import Commit, EngineOutput, FetchBatches, ForwardBatches, SetTimer
-from bftkit.core.statement import SignedMessage
-from bftkit.testing.byzantine.message_kinds import describe_batches, describe_message
+from bftkit.core.outputs import Commit, EngineOutput, FetchBatches, ForwardBatches, Persist, SetTimer
+from bftkit.core.quorum import FaultModel
+from bftkit.core.statement import Statement
+from bftkit.testing.byzantine.message_kinds import describe_batches
+from bftkit.testing.checks.safety import Violation
+from bftkit.testing.engines.barriers import Barriers, Packet
+from bftkit.testing.engines.coalition import Coalition
 from bftkit.testing.engines.forger import Forger
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Handler, Instance
-from bftkit.testing.faults.adversary import BODIES, DECISION, Action, Adversary, Label, Rule, label_of
+from bftkit.testing.engines.moves import BODIES, DECISION, Move, Phase, Tactic
 
 HOSTED = (FetchBatches, ForwardBatches, CommitEntry, CheckpointCertificate)
 """Payloads that replicas exchange for their engines."""
 
-_POLL_MS = 50
-"""Interval at which `attack` checks whether it is finished."""
-_STEPS_PER_LINK = 30
-"""Number of steps that one view may take, per pair of instances."""
-_TIMERS_PER_JUMP = 200
-"""Maximum number of timers that one `TIMEOUT` rule fires at a member."""
-_REPLAYED = 24
-"""Maximum number of old messages that one `REPLAY` rule delivers to a member."""
+Strategy = Callable[["AdversarialGroup", Phase], Iterable[Move]]
+"""A function that chooses the moves for a phase that is about to begin."""
+
+_WAITS = 6
+"""Number of waits, each twice as long as the last, after which a group without a new phase counts as stalled."""
+_DELIVERIES_PER_PHASE = 16
+"""Bound on the rounds of deliveries per phase of an attack, which ends an endless exchange of messages."""
+
+_LOCAL_EVENTS = 1_000
+"""Bound on the events between two deliveries, which ends an endless series of self-addressed messages."""
+
+_SKEW_MS = 20
+"""Timers that expire within this time fire together, so that members time out before they hear of each other."""
+
+_ORDER = list(Tactic)
+
+
+class Fork(Violation):
+    """A violation that counts even if it is found in a step of a Byzantine member."""
 
 
 class AdversarialGroup(EngineGroup):
-    """An `EngineGroup` that applies the rules of an `Adversary`. Without rules, it behaves like its base class."""
+    """An `EngineGroup` that can be attacked. Outside `attack`, it behaves like its base class."""
+
+    now: int
+    sent: int
 
     def __init__(
         self, spec: EngineSpec, members: int, seed: int, *, identity: Sequence[ReplicaIndex], settings: GroupSettings
     ) -> None:
         super().__init__(spec, members, seed, identity=identity, settings=settings)
-        self.adversary: Adversary = Adversary()
+        self.strategy: Strategy | None = None
+        """Chooses further moves during an attack."""
+        self.moves: dict[Phase, list[Move]] = {}
+        """The planned moves, and those that the strategy has chosen."""
+        self.phases: dict[Phase, None] = {}
+        """The phases that have begun, in order."""
+        self.hits: Counter[Tactic] = Counter()
+        """Number of moves that have been made, by tactic."""
+        self.packets: dict[Phase, list[Packet]] = {}
+        """The distinct messages that have been sent during the attack."""
+        self.barriers: Barriers = Barriers(self.quorum)
+        self.forger: Forger = Forger(self)
+        self.checkpoints: dict[int, CheckpointCertificate] = {}
+        """The stable checkpoint that each instance has not been told of."""
+        self.decided_in: int = 0
+        """The view in which the last hidden position was first decided."""
+        self._coalition = Coalition(self, self.forger)
         self._attacking = False
-        self._forger = Forger(self)
-        self._forgeries: dict[tuple[Rule, bytes], Any] = {}
-        self._echoes: list[Instance] = []
-        self._sending = Label(0, "")
-        self._receiving: Label | None = None
+        self._known: dict[tuple[int, bytes], Packet] = {}
+        """The packets by sender and unsigned message, so that a retransmission is not signed and checked again."""
+        self._due: dict[Phase, dict[Instance, dict[Packet, None]]] = {}
+        self._local: deque[tuple[Handler, Instance, int, Any]] = deque()
+        """The events that take no time, each with the life of its instance."""
+        self._uncollected: dict[Statement, None] = {}
+        """Votes that were sent only to a Byzantine member, whose engine ignores them if it has proposed otherwise."""
+        self._receiving: Phase | None = None
+        self._forgetful: set[int] = set()
+        """The instances that have received nothing from a peer since they forgot a decision."""
+        self._own_batch: dict[int, bytes] = {}
+        self._writes = [0] * len(self.instances)
         self._ahead_ms = [0] * len(self.instances)
         """How far each instance's clock has jumped since the instance last started."""
         self._deadlines: dict[tuple[int, str], int] = {}
-        self._read_token = 0
-        self._batches = 0
+        self._paused_timers: list[tuple[Instance, tuple[str, int]]] = []
+        self._idle_timers: set[str] = set()
+        """The names of the timers whose last expiry had no new effect. They fire late, together with the next one."""
+        self._read_token = self._batches = 0
         self._first_deciders: dict[int, tuple[str, int]] = {}
-        self._inboxes: list[dict[object, tuple[Instance, Any, Label]]] = [{} for _ in self.instances]
-        """The distinct messages that were addressed to each instance, whether or not they arrived."""
-        self.shortest_timer_ms: int = 0
-        """Timers with a shorter delay fire late, after this delay."""
 
-    def add_rule(self, rule: Rule) -> None:
-        """Add a rule to the adversary's schedule."""
-        self._attacking = True
-        self.adversary.add([rule])
-
-    def echo(self, number: int) -> None:
-        """Make an instance Byzantine: instead of its own votes, it signs and sends a copy of every honest vote."""
-        self._attacking = True
-        self.instances[number].honest = False
-        self._echoes.append(self.instances[number])
-
-    def attack(self, views: int, stall_ms: int) -> None:
-        """Run until a member has left the first `views` views and two members have the longest log.
-
-        Stop earlier if one view takes more than `stall_ms`, or so many steps that the group must be idle or blocked.
-        """
-        highest, deadline, last_step = -1, self.now, self.steps
-        while self.now <= deadline and self.steps <= last_step and highest < 2 * views + self.members:
-            self.run(_POLL_MS)
-            view = max(instance.engine.view for instance in self.instances)
-            if view > highest:
-                highest, deadline = view, self.now + stall_ms
-                last_step = self.steps + _STEPS_PER_LINK * len(self.instances) ** 2
-            if highest >= views and sum(one.position == len(self.decided) for one in self.instances) > 1:
-                return
-
-    def end_attack(self) -> None:
-        """Discard all rules. Messages that are held back still arrive."""
-        self.adversary.stop()
-        self.shortest_timer_ms = 0
+    def plan(self, move: Move) -> None:
+        """Add a move to the next attack."""
+        self.moves.setdefault(move.phase, []).append(move)
 
     def read(self, instance: Instance) -> None:
         """Start a linearizable read at an instance."""
         self._read_token += 1
         self.step(instance, ReadIndexRequest(self.now, self._read_token))
 
+    def attack(self, phases: int) -> None:
+        """Attack the group for some phases, or until it stalls. Messages that are then held back are lost."""
+        self._attacking = True
+        self._intercept()
+        # A crash-tolerant leader that always had work would never send a heartbeat.
+        has_heartbeats = self.spec.fault_model is FaultModel.CRASH
+        end, waits, since = len(self.phases) + phases, 0, self.now
+        for _ in range(_DELIVERIES_PER_PHASE * phases):
+            begun = len(self.phases)
+            self._run_local_events()
+            if begun >= end:
+                break
+            if self._due:
+                self._deliver_next_phase()
+            elif (waits or not has_heartbeats) and self._keep_busy():
+                continue
+            elif waits < _WAITS and self._events:
+                waits += self._wait(since)
+            elif self._end_stall():
+                waits, since = 0, self.now
+            else:
+                break
+            if len(self.phases) > begun:
+                waits, since = 0, self.now
+        self._run_local_events()
+        self._attacking = False
+        while self._local:  # no network can lose these
+            handler, instance, life, argument = self._local.popleft()
+            if life == instance.life:
+                self._after(0, handler, instance, argument)
+        self._due.clear()
+        self.barriers.deciders.clear()
+        self._isolate(())
+        self._compact(range(len(self.instances)))
+        for phase in (each for each in self.moves if self.traced and each not in self.phases):
+            self.add_trace(f"adversary makes no move on {phase}, which has not occurred")
+
+    def _intercept(self) -> None:
+        """Take control of the messages that are in flight."""
+        flying = sorted(event for event in self._events if event[2] == self._receive)
+        self._events[:] = sorted(event for event in self._events if event[2] != self._receive)
+        for *_, receiver, _, (sender, message) in flying:
+            if sender.honest or not self.values.is_vote(sender.context, sender.identity, message):
+                key = (sender.number, canonical(message))
+                self._address(self._known.get(key) or self._store(key, Packet(self, sender, message)), receiver)
+
+    # --- Time ---
+
+    def _delay(self) -> int:
+        return 0 if self._attacking else super()._delay()
+
+    def _after(self, delay: int, handler: Handler, instance: Instance, argument: Any = None) -> None:
+        if self._attacking and not delay and handler != self._fire:
+            self._local.append((handler, instance, instance.life, argument))
+        else:
+            super()._after(delay, handler, instance, argument)
+
+    def _run_local_events(self) -> None:
+        """Deliver batch bodies and self-addressed messages, so that all members vote before any vote arrives."""
+        for _ in range(_LOCAL_EVENTS):
+            if not self._local:
+                return
+            handler, instance, life, argument = self._local.popleft()
+            if life == instance.life:
+                handler(instance, argument)
+
+    def _wait(self, since: int) -> bool:
+        """Fire the timers that are due, until one has an effect. If none is due, first double the time since `since`.
+
+        A timer that is set again fires only once in a wait, so retransmissions cost little.
+
+        Returns:
+            Whether time has passed.
+        """
+        events = self._events
+        while events and self._is_void(*events[0][2:]):
+            heapq.heappop(events)
+        has_waited = bool(events) and events[0][0] > self.now
+        if has_waited:
+            useful = (due for due, _, *event in events if self._is_useful(*event))
+            self.now = max(min(useful, default=events[0][0]), 2 * self.now - since)
+        until = self.now
+        while events and events[0][0] <= until:
+            due, had_effect = events[0][0], bool(self._due or self._local)
+            self._next()
+            if not had_effect and (self._due or self._local):
+                until = due + _SKEW_MS
+        return has_waited
+
+    def _is_void(self, handler: Handler, instance: Instance, life: int, argument: Any) -> bool:
+        return handler == self._fire and (life != instance.life or instance.timers.get(argument[0]) != argument[1])
+
+    def _is_useful(self, handler: Handler, instance: Instance, life: int, argument: Any) -> bool:
+        is_timer = handler == self._fire and not self._is_void(handler, instance, life, argument)
+        return is_timer and argument[0] not in self._idle_timers
+
+    def _fire(self, instance: Instance, timer: tuple[str, int]) -> None:
+        if self.barriers.is_isolated(instance):
+            self._paused_timers.append((instance, timer))
+        elif self._attacking and instance.timers.get(timer[0]) == timer[1]:
+            before = len(self._known), self._progress(instance), self._writes[instance.number]
+            super()._fire(instance, timer)
+            is_idle = before == (len(self._known), self._progress(instance), self._writes[instance.number])
+            (self._idle_timers.add if is_idle else self._idle_timers.discard)(timer[0])
+        else:
+            super()._fire(instance, timer)
+
+    def _on_set_timer(self, instance: Instance, output: SetTimer) -> None:
+        self._deadlines[instance.number, output.timer] = self.now + self._ahead_ms[instance.number] + output.delay_ms
+        super()._on_set_timer(instance, output)
+
+    def _time_out(self, instance: Instance) -> None:
+        """Advance an instance's clock and fire its timers, until the instance writes a record or enters a new phase."""
+        number, before = instance.number, (self._writes[instance.number], len(self.packets))
+        for wait in range(_WAITS):
+            if not instance.timers:
+                return
+            clock = self.now + self._ahead_ms[number]
+            timers = sorted((self._deadlines[number, name], name) for name in instance.timers)
+            self._ahead_ms[number] += max(0, timers[0][0] - clock) << max(0, wait - 1)
+            for deadline, name in timers:
+                if deadline <= self.now + self._ahead_ms[number] and name in instance.timers:
+                    super()._fire(instance, (name, instance.timers[name]))
+                    if (self._writes[number], len(self.packets)) != before:
+                        return
+
     def step(self, instance: Instance, event: EngineInput) -> None:
         """Pass an input to an engine, with the time on the instance's own clock."""
         if ahead_ms := self._ahead_ms[instance.number]:
             event = msgspec.structs.replace(event, now=event.now + ahead_ms)
-        super().step(instance, event)
+        if instance.honest or not self.phases:
+            super().step(instance, event)
+            return
+        try:
+            super().step(instance, event)
+        except Fork:
+            raise
+        except Exception:
+            # This engine receives votes under its own name that it has not cast, and others count its forgeries. No
+            # replica would allow that, so a failure here says nothing about the engine, and only ends its proposals.
+            self.crash(instance.number)
+
+    # --- Work and stalls ---
+
+    def _submit_own(self, instance: Instance) -> None:
+        self._batches += 1
+        self._own_batch[instance.number] = self.submit(f"b{self._batches}", instance.identity, [instance.number]).digest
+
+    def _keep_busy(self) -> bool:
+        """Keep an undecided batch at each member that no other member has, so that leaders propose rival values."""
+        steps = self.steps
+        for instance in self.instances:
+            own = self._own_batch.get(instance.number)
+            if instance.alive and not self.barriers.is_isolated(instance) and (own is None or own in instance.decided):
+                self._submit_own(instance)
+        return self.steps > steps
+
+    def _end_stall(self) -> bool:
+        """Remove the newest obstacles, except those that hide a decision. Return whether there were any."""
+        barriers, everyone = self.barriers, range(len(self.instances))
+        obstacles = barriers.obstacles()
+        # A Byzantine leader may be waiting for reports that carry a certificate, which the others still need not see.
+        byzantine = {one.number for one in self._coalition.members}
+        if unknown := [each for each in obstacles if byzantine & barriers.withheld.get(each, set())]:
+            for phase in unknown:
+                barriers.withheld[phase] -= byzantine
+            return True
+        if not (obstacles or barriers.isolated or self.checkpoints):
+            return False
+        newest = next((phase for phase in reversed(self.phases) if phase in obstacles), None)
+        if self.traced:
+            self.add_trace("adversary ends a stall" + (f" by revealing {newest}" if newest else ""))
+        self._isolate(())
+        self._compact(everyone)
+        if newest is not None:
+            self._reveal(newest, everyone)
+        return True
+
+    # --- Moves ---
+
+    def _begin(self, phase: Phase) -> list[Move]:
+        """Make the moves of a phase unless it has begun before, and return them."""
+        if phase not in self.phases:
+            if self.strategy is not None:
+                for move in self.strategy(self, phase):
+                    self.plan(move)
+            self.phases[phase] = None
+            for move in sorted(self.moves.get(phase, ()), key=lambda move: _ORDER.index(move.tactic)):
+                self.hits[move.tactic] += 1
+                if self.traced:
+                    self.add_trace(f"adversary {move}")
+                self._make(move)
+        return self.moves.get(phase, [])
+
+    def _make(self, move: Move) -> None:
+        match move.tactic:
+            case Tactic.WITHHOLD:
+                self.barriers.withheld.setdefault(move.phase, set()).update(move.members)
+            case Tactic.MUTE:
+                self.barriers.muted.setdefault(move.phase, set()).update(move.members)
+            case Tactic.THIN:
+                self.barriers.thinned[move.phase] = move
+            case Tactic.ISOLATE:
+                self._isolate(move.members)
+            case _ if move.phase.kind in (DECISION, BODIES):  # these begin in the middle of a step
+                for number in move.members:
+                    self._after(0, self._make_at, self.instances[number], move)
+            case _:
+                for number in move.members:
+                    self._make_at(self.instances[number], move)
+
+    def _make_at(self, instance: Instance, move: Move) -> None:
+        match move.tactic:
+            case Tactic.COMPACT:
+                self._compact([instance.number])
+            case Tactic.RESTART:
+                self.crash(instance.number)
+                self.restart(instance.number)
+            case Tactic.REVEAL if move.earlier is not None:
+                self._reveal(move.earlier, [instance.number])
+            case Tactic.TIMEOUT:
+                self._time_out(instance)
+            case Tactic.SUBMIT:
+                self._submit_own(instance)
+            case Tactic.READ:
+                self.read(instance)
+                for packet in list(self._known.values()) if self.barriers.is_isolated(instance) else ():
+                    if packet.sender is not instance and packet.receivers.get(instance):
+                        self._hand_over(instance, packet)
+
+    def _isolate(self, members: Iterable[int]) -> None:
+        self.barriers.isolated = set(members)
+        paused, self._paused_timers = self._paused_timers, []
+        for instance, timer in paused:
+            self._after(1, self._fire, instance, timer)
+
+    def _compact(self, members: Iterable[int]) -> None:
+        for number in members:
+            if certificate := self.checkpoints.pop(number, None):
+                super()._set_stable(self.instances[number], certificate)
+
+    def _set_stable(self, instance: Instance, certificate: CheckpointCertificate) -> None:
+        if not self._attacking:
+            super()._set_stable(instance, certificate)
+        elif (
+            self.checkpoints.get(instance.number, instance.stable).position < certificate.position <= instance.position
+        ):
+            self.checkpoints[instance.number] = certificate
 
     def _build(self, instance: Instance) -> None:
         self._ahead_ms[instance.number] = 0
+        self.barriers.seen.pop(instance.number, None)
         super()._build(instance)
 
-    # --- Events that start rules ---
+    def _reveal(self, phase: Phase, members: Iterable[int]) -> None:
+        """Deliver the messages of an earlier phase now, including those that have arrived before."""
+        receivers = [self.instances[number] for number in members]
+        self.barriers.lift(phase, set(members))
+        for statement in dict.fromkeys(one.statement for one in self.packets.get(phase, ()) if one.is_vote):
+            assert statement is not None
+            self._offer_certificate(statement, receivers)
+        for receiver in receivers:
+            packets = [packet for packet in self.packets.get(phase, ()) if receiver in packet.receivers]
+            for packet in packets:
+                packet.receivers[receiver] = None
+            self._deliver_to(receiver, phase, packets)
+
+    # --- Decisions ---
 
     def _perform(self, instance: Instance, outputs: list[EngineOutput]) -> None:
-        commits = [output for output in outputs if type(output) is Commit] if self._attacking else []
+        commits = [output for output in outputs if type(output) is Commit] if self._attacking else ()
         if commits and all(one.position < commits[-1].position for one in self.instances):
-            cause = self._receiving
-            if (certificate := commits[-1].proof.certificate) is not None:
-                cause = Label(certificate.statement.view, certificate.statement.kind)
-            label = Label(instance.engine.view if cause is None else cause.view, DECISION)
-            self._observe(instance, label, cause)
-            if self.adversary.take(Action.FORGET, instance.number, label):
-                self._forget(instance, commits)
-                return
+            position, certificate = commits[-1].position, commits[-1].proof.certificate
+            cause = self._receiving if certificate is None else Phase(*certificate.statement.slot)
+            phase = Phase(DECISION, instance.engine.view if cause is None else cause.view, position)
+            tactics = [move.tactic for move in self._begin(phase)]
+            if Tactic.FORGET in tactics or Tactic.HIDE in tactics:
+                if position > len(self.decided):
+                    self.decided_in = phase.view
+                if cause is not None:
+                    self.barriers.withheld[cause] = set(range(len(self.instances)))
+                    self.barriers.secrets.add(cause)
+                # A member that decides again without any peer would crash endlessly, so it is isolated instead.
+                must_forget = Tactic.FORGET in tactics or self.barriers.deciders or not instance.honest
+                if must_forget and instance.number not in self._forgetful:
+                    self._forget(instance, commits)
+                    return
+                self.barriers.deciders[instance.number] = position
         super()._perform(instance, outputs)
 
     def _forget(self, instance: Instance, commits: list[Commit]) -> None:
@@ -124,11 +408,12 @@ class AdversarialGroup(EngineGroup):
             entry = CommitEntry(commit.position, commit.refs, commit.proof)
             if self._proof_problem(instance, entry) is None:
                 if self.traced:
-                    self.add_trace(
-                        f"{instance.name} PROVES {entry.position} {describe_batches(entry.refs, self.names)}"
-                    )
+                    batches = describe_batches(entry.refs, self.names)
+                    self.add_trace(f"{instance.name} PROVES {entry.position} {batches}")
                 self._compare(instance, entry)
-        self._reboot(instance)
+        self._forgetful.add(instance.number)
+        self.crash(instance.number)
+        self._after(0, lambda one, _: self.restart(one.number), instance)
 
     def _check_commit(self, instance: Instance, output: Commit) -> CommitEntry | None:
         entry = super()._check_commit(instance, output)
@@ -142,155 +427,161 @@ class AdversarialGroup(EngineGroup):
         if self.traced and self.decided.get(entry.position, entry.refs) != entry.refs:
             own, other = (describe_batches(refs, self.names) for refs in (entry.refs, self.decided[entry.position]))
             self.add_trace(f"{instance.name} FORKS {entry.position} {own}: {first[0]} decided {other} at {first[1]} ms")
-        super()._compare(instance, entry)
+        try:
+            super()._compare(instance, entry)
+        except Violation as violation:
+            raise Fork(str(violation)) from None
 
     def _append(self, instance: Instance, entry: CommitEntry) -> None:
-        if entry.position == len(self.decided) and any(one.position == entry.position for one in self.instances):
-            self.adversary.confirm(instance.number)
         super()._append(instance, entry)
+        barriers = self.barriers
+        if barriers.deciders and instance.number not in barriers.deciders:  # hiding this decision is no longer useful
+            barriers.deciders = {number: each for number, each in barriers.deciders.items() if each > entry.position}
+            self._isolate(barriers.isolated)
 
-    def _observe(self, instance: Instance, label: Label, cause: Label | None = None) -> None:
-        handlers: dict[Action, Handler] = {
-            Action.CRASH: self._reboot,
-            Action.SUBMIT: self._submit_own,
-            Action.READ: self._read_and_replay,
-        }
-        for rule in self.adversary.observe(self.now, instance.number, label, cause):
-            if self.traced:
-                self.add_trace(f"{instance.name} triggers: {rule}")
-            if rule.action in handlers:
-                for number in rule.members:
-                    self._after(0, handlers[rule.action], self.instances[number], rule)
+    def has_hidden_decision(self) -> bool:
+        """Return whether a position is decided that no connected correct member has in its log."""
+        return all(
+            one.position < len(self.decided)
+            for one in self.instances
+            if one.honest and not self.barriers.is_isolated(one)
+        )
 
-    def _read_and_replay(self, instance: Instance, rule: Rule) -> None:
-        self.read(instance)
-        if rule.kind == DECISION:  # a deposed leader must not take old replies for a confirmation
-            self._replay(instance, rule)
+    def _on_persist(self, instance: Instance, output: Persist) -> None:
+        self._writes[instance.number] += 1
+        super()._on_persist(instance, output)
 
-    def _submit_own(self, instance: Instance, rule: Rule) -> None:
-        self._batches += 1
-        self.submit(f"x{self._batches}", instance.identity, [instance.number])
-
-    def _reboot(self, instance: Instance, rule: Rule | None = None) -> None:
-        self.crash(instance.number)
-        self._after(0 if rule is None else rule.duration_ms, lambda one, _: self.restart(one.number), instance)
-
-    # --- Messages ---
-
-    def _passes(self, sender: Instance, receiver: Instance, what: Any) -> bool:
-        if not super()._passes(sender, receiver, what):
-            return False
-        if type(what) is FetchBatches and self._attacking:
-            label = Label(receiver.engine.view, BODIES)
-            return self.adversary.delay_ms(self.now, sender.number, receiver.number, label) == 0
-        return type(what) not in HOSTED or self.adversary.connects(self.now, sender.number, receiver.number)
+    # --- Batch bodies ---
 
     def _fetch(self, instance: Instance, output: FetchBatches) -> None:
-        self._observe(instance, Label(instance.engine.view, BODIES))
+        if self._attacking:
+            self._begin(Phase(BODIES, instance.engine.view, 0))
         super()._fetch(instance, output)
+
+    def _find(self, instance: Instance, output: FetchBatches, refs: tuple[BatchRef, ...]) -> tuple[BatchRef, ...]:
+        found = super()._find(instance, output, refs)
+        if not self._attacking:
+            return found
+        phase, barriers = Phase(BODIES, instance.engine.view, 0), self.barriers
+        passing = (ref for ref in found if not barriers.thins(phase, instance, ref.digest))
+        allowed = set() if barriers.withholds(phase, instance) else set(passing)
+        return tuple(ref for ref in found if ref in allowed or instance.holds([ref]))
+
+    def _passes(self, sender: Instance, receiver: Instance, what: Any) -> bool:
+        is_cut = self.barriers.is_isolated(sender) or self.barriers.is_isolated(receiver)
+        # A member that received the batches of the others would propose the same value as they do.
+        if self._attacking and sender is not receiver and (is_cut or type(what) is ForwardBatches):
+            return False
+        return super()._passes(sender, receiver, what)
+
+    # --- Messages ---
 
     def _send(self, sender: Instance, message: Any, to: ReplicaIndex | None) -> None:
         if not self._attacking:
             super()._send(sender, message, to)
             return
-        label = self._sending = label_of(self.spec, sender.identity, message, sender.engine.view)
-        self._observe(sender, label)
-        self._forger.overhear(message)
-        if self._echoes and sender.honest and self._is_vote(sender, message):
-            for byzantine in self._echoes:
-                self._echo_vote(byzantine, sender, message, to)
-        super()._send(sender, message, to)
-        if rule := self.adversary.take(Action.RESTART, sender.number, label):
-            self._reboot(sender, rule)
-        if rule := self.adversary.take(Action.REPLAY, sender.number, label):
-            self.after_any_life(1, self._replay, sender, rule)
-
-    def _replay(self, receiver: Instance, rule: Rule) -> None:
-        """Deliver recent messages again: all in their original order, or a shuffled sample."""
-        random, old = Random(str(rule)), list(self._inboxes[receiver.number].values())[-_REPLAYED:]
-        if self.traced:
-            self.add_trace(f"{receiver.name} receives old messages")
-        for sender, message, label in random.choice((old, random.sample(old, len(old) // 2))):
-            if not self.adversary.hides(self.now, sender.number, label):
-                self._deliver(receiver, sender, message, label)
-
-    def _is_vote(self, sender: Instance, message: Any) -> bool:
-        """Return whether another member could have signed and sent the same message."""
-        if not isinstance(message, SignedMessage) or type(message) in self.spec.proposals:
-            return False
-        signed = self.sign(sender.identity, message)
-        return self.spec.check(sender.context, (sender.identity + 1) % self.members, signed) is None
-
-    def _echo_vote(self, byzantine: Instance, voter: Instance, vote: Any, to: ReplicaIndex | None) -> None:
-        copy = self.accepted(voter.context, byzantine.identity, vote) if byzantine.alive else None
-        if copy is not None:
-            for receiver in self.instances if to is None else self.of_identity[to]:
-                # A tally counts a member's first vote, so each voter first receives support for its own choice.
-                delay = 1 if receiver is voter else 1 + self._delay()
-                if receiver is not byzantine and not self._is_lost():
-                    self.after_any_life(delay, self._arrive, receiver, (byzantine, copy, self._sending))
-
-    def _transmit(self, sender: Instance, receiver: Instance, message: Any) -> None:
-        if self._attacking and not sender.honest:
-            if sender in self._echoes and self._is_vote(sender, message):
+        if not sender.honest and self.values.is_vote(sender.context, sender.identity, message):
+            return
+        key = (sender.number, canonical(message))
+        if (packet := self._known.get(key)) is None:
+            if (signed := self._sign_and_check(sender, message, to)) is None:
                 return
-            if rule := self.adversary.forges(self.now, receiver.number, self._sending):
-                if Random(f"original/{rule}").random() < 1 / 3:  # tempt the receiver into a second vote
-                    self.after_any_life(5 * self._delay(), self._arrive, receiver, (sender, message, self._sending))
-                message = self._forged(sender, message, rule)
-        super()._transmit(sender, receiver, message)
+            packet = self._store(key, Packet(self, sender, signed))
+        elif packet.statement is not None and not message.signature and not self.signing.admit(sender, message):
+            return
+        for receiver in self._receivers(sender, to):
+            self.sent += 1
+            if receiver is not sender or to is not None or self._is_news(packet, receiver):
+                self._address(packet, receiver)
+        if packet.is_vote and packet.statement is not None and to is not None and not self.of_identity[to][0].honest:
+            self._uncollected[packet.statement] = None
 
-    def _forged(self, sender: Instance, message: Any, rule: Rule) -> Any:
-        """Return the same forgery for all of a rule's receivers, so that the forgery can gather a quorum."""
-        forged = self._forgeries.get(key := (rule, canonical(message)))
-        if forged is None:
-            # Seeding from the rule keeps the forgery stable while shrinking removes other rules.
-            forged = self._forgeries[key] = self._forger.forge(sender, message, Random(str(rule)))
-            if forged != message:
-                self.adversary.hits[Action.FORGE] += 1
-                if self.traced:
-                    self.add_trace(f"{sender.name} FORGES {describe_message(forged, self.names)}")
+    def _store(self, key: tuple[int, bytes], packet: Packet) -> Packet:
+        self._known[key] = packet
+        self.packets.setdefault(packet.phase, []).append(packet)
+        self.barriers.note_sent(packet)
+        self.forger.overhear(packet.sender, packet.message, packet.statement)
+        return packet
+
+    def _address(self, packet: Packet, receiver: Instance) -> None:
+        if receiver is packet.sender:
+            self._after(0, self._hand_over, receiver, packet)  # no network can hold this back
+        else:
+            self._post(packet, receiver)
+
+    def _post(self, packet: Packet, receiver: Instance) -> None:
+        packet.receivers.setdefault(receiver, None)
+        if self._is_news(packet, receiver):
+            self._due.setdefault(packet.phase, {}).setdefault(receiver, {})[packet] = None
+
+    def _is_news(self, packet: Packet, receiver: Instance) -> bool:
+        """Return whether a receiver has not had a message, or has made progress since. Other copies are dropped."""
+        return packet.receivers.get(receiver) != self._progress(receiver)
+
+    def _progress(self, instance: Instance) -> tuple[int, int, int]:
+        return instance.life, instance.position, instance.engine.view
+
+    def _deliver_next_phase(self) -> None:
+        self.now += 1
+        phase = next(iter(self._due))
+        self._begin(phase)
+        self._run_local_events()
+        due = self._due.pop(phase, {})
+        # The Byzantine members go last: if a correct member decides, they must not move on to the next position.
+        for receiver in sorted(due, key=lambda one: (not one.honest, one.number)):
+            self._deliver_to(receiver, phase, list(due[receiver]))
+        for statement in [each for each in self._uncollected if each.slot == phase]:
+            del self._uncollected[statement]
+            waiting = (packet for each in self._due.values() for packets in each.values() for packet in packets)
+            is_sent = any(statement in packet.signers and not packet.is_vote for packet in waiting)
+            if not is_sent and not any(self.barriers.withholds(phase, one) for one in self._coalition.members):
+                self._offer_certificate(statement, self.instances)
+
+    def _deliver_to(self, receiver: Instance, phase: Phase, packets: list[Packet]) -> None:
+        """Deliver messages of one phase to one member, after what the Byzantine members add to them."""
+        added: list[Packet] = []
+        if any(packet.is_vote for packet in packets):
+            added = self._coalition.votes(
+                self.packets[phase], receiver, dissent=self.barriers.withholds(phase, receiver)
+            )
+        for move in self.moves.get(phase, ()):
+            if move.tactic is Tactic.FORGE and receiver.number in move.members:
+                originals = [packet for packet in (*added, *packets) if not packet.sender.honest]
+                added[:0] = [forged for packet in originals if (forged := self._forged(move, packet, receiver))]
+        # A leader that acts on the first reports that form a quorum gets the least informative ones.
+        packets.sort(key=lambda packet: packet.evidence if packet.is_vote else -1)
+        life = receiver.life
+        for packet in (*added, *packets):
+            if receiver.life != life or not self._is_news(packet, receiver):
+                continue
+            is_connected = packet.sender is receiver or self._passes(packet.sender, receiver, packet.message)
+            if is_connected and not self.barriers.holds_back(packet, receiver):
+                self._hand_over(receiver, packet)
+
+    def _hand_over(self, receiver: Instance, packet: Packet) -> None:
+        if receiver.alive:
+            self.barriers.note_arrival(packet, receiver)
+            if packet.sender is not receiver:
+                self._forgetful.discard(receiver.number)
+            self._receiving = packet.phase
+            self._receive(receiver, (packet.sender, packet.message))
+            self._receiving = None
+            packet.receivers[receiver] = self._progress(receiver)
+
+    def _forged(self, move: Move, original: Packet, receiver: Instance) -> Packet | None:
+        """Return a move's variant of a message, after showing the receiver the certificate that it builds on."""
+        forged, basis = self._coalition.forgery(move, original) or (None, None)
+        earlier = original.phase if basis is None else Phase(*basis.slot)
+        is_open = earlier != original.phase and earlier not in self.barriers.secrets
+        if is_open and self.barriers.withholds(earlier, receiver):
+            self._reveal(earlier, [receiver.number])
         return forged
 
-    def _post(self, sender: Instance, receiver: Instance, message: Any) -> None:
-        self.after_any_life(self._delay(), self._arrive, receiver, (sender, message, self._sending))
-
-    def _arrive(self, receiver: Instance, sent: tuple[Instance, Any, Label]) -> None:
-        sender, message, label = sent
-        if self._attacking:
-            if not self.adversary.hides(self.now, sender.number, label):
-                self._inboxes[receiver.number][sender, canonical(message), label] = sent
-            delay = self.adversary.delay_ms(self.now, sender.number, receiver.number, label)
-            if delay:
-                self.after_any_life(delay, self._arrive, receiver, sent)
-            if delay != 0:
-                return
-            if rule := self.adversary.take(Action.TIMEOUT, receiver.number, label):
-                self._jump(receiver, rule.duration_ms)
-        self._deliver(receiver, sender, message, label)
-
-    def _deliver(self, receiver: Instance, sender: Instance, message: Any, label: Label) -> None:
-        self._receiving = label
-        self._receive(receiver, (sender, message))
-        self._receiving = None
-
-    # --- Timers ---
-
-    def _on_set_timer(self, instance: Instance, output: SetTimer) -> None:
-        if output.delay_ms < self.shortest_timer_ms:
-            output = SetTimer(output.timer, self.shortest_timer_ms, output.jitter_ms)
-        self._deadlines[instance.number, output.timer] = self.now + self._ahead_ms[instance.number] + output.delay_ms
-        super()._on_set_timer(instance, output)
-
-    def _jump(self, instance: Instance, duration_ms: int) -> None:
-        """Advance an instance's clock through the timers that expire within `duration_ms`, and fire them in order."""
-        number = instance.number
-        end = self.now + self._ahead_ms[number] + duration_ms
-        for _ in range(_TIMERS_PER_JUMP):
-            if not instance.timers:
-                return
-            deadline, name = min((self._deadlines[number, name], name) for name in instance.timers)
-            if deadline > end:
-                return
-            self._ahead_ms[number] = max(self._ahead_ms[number], deadline - self.now)
-            self._fire(instance, (name, instance.timers[name]))
+    def _offer_certificate(self, statement: Statement, receivers: Sequence[Instance]) -> None:
+        """Make a Byzantine member send the certificate for a statement, in each form that the engine has shown."""
+        for member in self._coalition.members[:1]:
+            for message in self.forger.carriers(member, statement):
+                key = (member.number, canonical(message))
+                packet = self._known.get(key) or self._store(key, self._coalition.packet(member, message))
+                for receiver in receivers:
+                    self._post(packet, receiver)

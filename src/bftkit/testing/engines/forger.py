@@ -1,119 +1,288 @@
-"""Build false but well-formed messages for any engine from the messages that a run has produced."""
+"""Build false but well-formed messages for any engine from the messages and votes that a run has produced."""
 
-from collections import defaultdict
+from collections.abc import Iterator
+from enum import Enum
+from functools import cache
 from random import Random
-from typing import Any
+from types import NoneType
+from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.ids import canonical
-from bftkit.core.statement import SignedMessage
+from bftkit.core.ids import DIGEST_BYTES, ZERO_DIGEST, ReplicaIndex, canonical
+from bftkit.core.statement import SignedMessage, Statement
 from bftkit.testing.byzantine.mutation import Path, with_value
 from bftkit.testing.engines.group import EngineGroup, Instance
+from bftkit.testing.engines.values import Log, conflict
 
-_ATTEMPTS = 12
+_ATTEMPTS = 32
 """Maximum number of candidates to try for one forgery."""
-_HISTORY = 5
-"""Number of recent distinct messages of each type from which forgeries take their parts."""
+
+_ATTEMPTS_PER_STYLE = 4
+
+_ATOMS = (BatchRef, QuorumCertificate)
+"""Types that are useful only as a whole."""
+
+
+class Forgery(NamedTuple):
+    """A signed message that receivers accept."""
+
+    message: Any
+    basis: Statement | None
+    """The earlier vote on which the message builds."""
 
 
 class Forger:
-    """Alters the messages of Byzantine members so that they still pass `check` and signature verification.
+    """Holds all that the Byzantine members have overheard, and builds messages that pass `check` from it.
 
-    Changing one field usually makes a message inconsistent. For example, a block that extends an older parent needs
-    that parent's certificate and another height. The forger therefore also combines the fields of two real messages.
+    A message with a random field rarely means anything. A forgery therefore has a *basis*, an earlier vote, and takes
+    its new fields from that vote's certificate and from the proposal for which it was cast. The result repeats that
+    proposal, extends it, or competes with it.
     """
 
     def __init__(self, group: EngineGroup) -> None:
         self._group = group
-        self._history: defaultdict[type, dict[bytes, Any]] = defaultdict(dict)
+        self.votes: dict[Statement, dict[ReplicaIndex, bytes]] = {}
+        """The signatures of correct members, by statement."""
+        self._messages: list[Any] = []
+        self._parts: dict[type, dict[bytes, Any]] = {}
+        """The distinct messages and nested structs, by type and encoding."""
+        self._carriers: dict[tuple[type, str], tuple[Any, Statement]] = {}
+        """The last message of each type that delivers a certificate of each kind, with the certified statement."""
 
-    def overhear(self, message: Any) -> None:
-        """Store a message that any member has sent."""
-        recent = self._history[type(message)]
-        recent[canonical(message)] = message
-        if len(recent) > _HISTORY:
-            del recent[next(iter(recent))]
+    def overhear(self, sender: Instance, message: Any, statement: Statement | None) -> None:
+        """Store a message that a member sends for the first time, and the statement that the member has signed."""
+        self._messages.append(message)
+        if statement is not None and sender.honest:
+            self.votes.setdefault(statement, {})[sender.identity] = message.signature
 
-    def forge(self, sender: Instance, message: Any, random: Random) -> Any:
-        """Return a signed variant of a message, or the message itself if receivers would reject every candidate."""
-        strategy = random.choice((self._make_stale, self._make_stale, self._omit, self._change_one_field, None))
-        forged = message if strategy is None else strategy(sender, message, random)
-        if forged == message or random.random() < 2 / 3:
-            forged = self._accepted(sender, with_other_batch(self._group, sender, forged)) or forged
-        return forged
+    def _index(self) -> None:
+        """Take apart the messages that were stored since the last call, which many runs never need."""
+        for message in self._messages:
+            structs = [message, *(part for _, part in mutable_parts(message) if isinstance(part, msgspec.Struct))]
+            for struct in structs:
+                self._parts.setdefault(type(struct), {})[canonical(struct)] = struct
+            certificates = [part for part in structs if isinstance(part, QuorumCertificate)]
+            if len(certificates) == 1 and not self._group.values.is_proposal(message):
+                self._carriers[type(message), certificates[0].statement.kind] = message, certificates[0].statement
+        self._messages.clear()
 
-    def _make_stale(self, sender: Instance, message: Any, random: Random) -> Any:
-        """Take as many fields as possible from an earlier message of the same type."""
-        slot = _slot(message)
-        donors = [other for other in self._history[type(message)].values() if slot is None or _slot(other) != slot]
-        if not donors:
-            return message
-        old = [(path, value) for path, value in mutable_parts(random.choice(donors)) if int not in map(type, path)]
-        forged = self._change_all(sender, message, old)
-        # If `check` insists on the original certificates, the other stale fields would only contradict them.
-        before, after = (list(self._group.spec.claims(sender.identity, one))[1:] for one in (message, forged))
-        return message if before and before == after else forged
+    def _byzantine(self) -> list[ReplicaIndex]:
+        return [one.identity for one in self._group.instances if not one.honest]
 
-    def _omit(self, sender: Instance, message: Any, random: Random) -> Any:
-        """Remove as many elements as possible from each sequence."""
-        changes: list[tuple[Path, Any]] = []
-        for path, value in mutable_parts(message):
-            if value and isinstance(value, tuple):
-                changes += [(path, value[1:]), (path, (random.choice(value),)), (path, ())]
-        return self._change_all(sender, message, changes)
+    def is_certified(self, statement: Statement) -> bool:
+        """Return whether the Byzantine members could complete a certificate for a statement."""
+        return self._group.quorum.is_quorum([*self.votes.get(statement, ()), *self._byzantine()])
 
-    def _change_all(self, sender: Instance, message: Any, changes: list[tuple[Path, Any]]) -> Any:
-        """Apply each change that leaves the message acceptable for its original slot."""
-        slot, parts = _slot(message), dict(mutable_parts(message))
-        for path, value in changes:
-            if parts.get(path, value) != value:
-                forged = self._accepted(sender, with_value(message, path, value))
-                if forged is not None and _slot(forged) == slot:
-                    message, parts = forged, dict(mutable_parts(forged))
-        return message
+    def open_votes(self, *, and_last: bool = False) -> dict[Statement, Log]:
+        """Return the votes for positions that a quorum does not have in its logs, each with the decisions it implies.
 
-    def _change_one_field(self, sender: Instance, message: Any, random: Random) -> Any:
-        for _ in range(_ATTEMPTS):
-            forged = self._accepted(sender, self._mutate(sender, message, random))
+        Args:
+            and_last: Whether to include the last position that a quorum has.
+        """
+        values, settled = self._group.values.by_digest, self._settled() - and_last
+        logs = ((each, values[each.content].log(each.position)) for each in self.votes if each.content in values)
+        return {each: {key: log[key] for key in log if key > settled} for each, log in logs if max(log) > settled}
+
+    def leading(self, logs: dict[Statement, Log]) -> Log:
+        """Return what the votes in `logs` compete with: a hidden decision, or else the newest certified value."""
+        if len(self._group.decided) > self._settled():
+            return self._group.decided
+        return next((logs[each] for each in reversed(logs) if self.is_certified(each)), {})
+
+    def _settled(self) -> int:
+        return self._group.quorum.reached_by_quorum([same[0].position for same in self._group.of_identity])
+
+    def certificate(self, statement: Statement) -> QuorumCertificate:
+        """Return the best certificate that the Byzantine members can build, even if it lacks a quorum."""
+        group = self._group
+        own = {member: group.signing.signature(member, canonical(statement)) for member in self._byzantine()}
+        signatures = list((own | self.votes.get(statement, {})).items())[: group.quorum.max_signers]
+        return QuorumCertificate.of(statement, dict(signatures), group.members)
+
+    def dissent(self, sender: Instance, vote: Any) -> Any:
+        """Return a vote for nil or for an unknown value in the same slot, or None if the engine has no such vote."""
+        statement = vote.statement()
+        for path, value in mutable_parts(vote):
+            if value == statement.content:
+                for other in (None, ZERO_DIGEST, b"\xff" * DIGEST_BYTES):
+                    forged = self._accepted(sender, with_value(vote, path, other))
+                    if forged is not None and forged.statement() != statement:
+                        return forged
+        return None
+
+    def carriers(self, sender: Instance, statement: Statement) -> Iterator[Any]:
+        """Yield messages that deliver a statement's certificate, modelled on those that delivered an earlier one."""
+        self._index()
+        value = self._group.values.by_digest.get(statement.content)
+        for (_, kind), (message, old) in self._carriers.items():
+            if kind != statement.kind or not self.is_certified(statement):
+                continue
+            forged = message
+            for path, part in mutable_parts(message):
+                if isinstance(part, QuorumCertificate):
+                    forged = with_value(forged, path, self.certificate(statement))
+                elif part == old.content:
+                    forged = with_value(forged, path, statement.content)
+                elif value is not None and _are_batches(part):
+                    forged = with_value(forged, path, value.refs)
+            # A field that equals the old view may as well be a position, so let `check` decide.
+            views = [path for path, part in mutable_parts(message) if type(part) is int and part == old.view]
+            candidates = [with_value(forged, path, statement.view) for path in views]
+            accepted = (self._accepted(sender, each) for each in (*candidates, forged))
+            if (first := next((each for each in accepted if each is not None), None)) is not None:
+                yield first
+
+    def forge(self, sender: Instance, message: Any, random: Random) -> Forgery | None:
+        """Return a variant of a message for the same view, or None if receivers would reject every candidate."""
+        self._index()
+        logs = self.open_votes(and_last=True)
+        certified = [statement for statement in logs if self.is_certified(statement)]
+        leading = self.leading(logs)
+        rivals = [statement for statement in certified if conflict(logs[statement], leading)]
+        style, basis = _Style.FRESH, None
+        for attempt in range(_ATTEMPTS):
+            if attempt % _ATTEMPTS_PER_STYLE == 0:
+                basis = random.choice(random.choice((rivals, rivals, certified, list(logs))) or certified or [None])
+                styles = list(_Style) if basis else [_Style.FRESH, _Style.BARE, _Style.RANDOM]
+                # A rival that has a certificate is the most direct challenge to a lock.
+                style = _Style.REPEAT if basis in rivals and random.random() < 1 / 2 else random.choice(styles)
+            model = None if basis is None else self._group.values.by_digest[basis.content].proposal
+            forged = self._accepted(sender, _Rewrite(self, sender, style, basis, random).of(message, model))
             if forged is not None and forged != message:
-                return forged
-        return message
+                return Forgery(forged, None if style in (_Style.FRESH, _Style.BARE) else basis)
+        return None
 
     def _accepted(self, sender: Instance, message: Any) -> Any:
         return self._group.accepted(sender.context, sender.identity, message)
 
-    def _mutate(self, sender: Instance, message: Any, random: Random) -> Any:
-        parts = mutable_parts(message)
-        if not parts:
-            return message
-        path, value = random.choice(parts)
-        match value:
-            case bool():
-                other: Any = not value
-            case int():
-                other = value + random.choice((-1, 1))
-            case tuple():
-                other = random.choice(((), value[1:], value[:-1], value[:1], value[:1] * len(value)))
-            case QuorumCertificate() if random.random() < 1 / 2:
-                other = self._self_signed(sender, value, random)
-            case _:
-                donor = random.choice(list(random.choice(list(self._history.values())).values()) or [message])
-                other = random.choice([None, *(part for _, part in mutable_parts(donor) if type(part) is type(value))])
-        return with_value(message, path, other)
+    def new_batches(self, sender: Instance, random: Random) -> tuple[BatchRef, ...]:
+        """Create a batch that receivers can fetch from a Byzantine member."""
+        ref = self._group.batch(f"z{random.randrange(100)}", sender.identity)
+        sender.bodies[ref.digest] = ref
+        return (ref,)
 
-    def _self_signed(self, sender: Instance, certificate: QuorumCertificate, random: Random) -> QuorumCertificate:
-        """Return a certificate for the same or a later view that only the sender has signed."""
-        view = certificate.statement.view + random.randrange(2)
-        statement = msgspec.structs.replace(certificate.statement, view=view)
-        signature = self._group.signing.signature(sender.identity, canonical(statement))
-        return QuorumCertificate.of(statement, {sender.identity: signature}, self._group.members)
+    def batches_of(self, statement: Statement) -> tuple[BatchRef, ...]:
+        """Return the batches that a vote is for."""
+        return self._group.values.by_digest[statement.content].refs
+
+    def parts(self, types: tuple[type, ...], basis: Statement | None) -> list[Any]:
+        """List the overheard structs of some types: those that mention the basis, if any do."""
+        found = [item for kind in types for item in self._parts.get(kind, {}).items()]
+        related = [part for encoded, part in found if basis is not None and basis.content in encoded]
+        return related or [part for _, part in found]
 
 
-_ATOMS = (BatchRef, QuorumCertificate)
-"""Types that are useful only as a whole."""
+class _Style(Enum):
+    """How a forgery relates to its basis."""
+
+    FRESH = "has new batches, and is otherwise unchanged"
+    BARE = "has new batches, and omits its justification"
+    REPEAT = "has the batches of the basis, and cites its certificate"
+    EXTEND = "has new batches, and follows the basis with its certificate"
+    RIVAL = "has the justification of the basis's proposal, and the same or new batches"
+    RANDOM = "has some fields of each other style"
+
+
+class _Rewrite:
+    """One attempt at a forgery."""
+
+    def __init__(
+        self, forger: Forger, sender: Instance, style: _Style, basis: Statement | None, random: Random
+    ) -> None:
+        self._forger = forger
+        self._sender = sender
+        self._style = style
+        self._basis = basis
+        self._random = random
+
+    def of(self, struct: Any, model: Any) -> Any:
+        """Return a changed copy of a struct. `model` is the corresponding part of the basis's proposal, if any."""
+        kind: type = type(struct)
+        for name, types in _field_types(kind).items():
+            old, style = getattr(struct, name), self._style
+            if style is _Style.RANDOM:
+                style = self._random.choice(list(_Style)[: -1 if self._basis else 2])
+                if self._random.random() < 1 / 2:
+                    continue
+            other = getattr(model, name) if type(model) is type(struct) else old
+            changed = with_value(struct, (name,), self._field(style, old, other, types))
+            if type(old) is not int or self._may_change(name, struct, changed):
+                struct = changed
+        return struct
+
+    def _may_change(self, name: str, old: Any, new: Any) -> bool:
+        """Return whether a changed number leaves a message with its sender, in its view and at its position."""
+        if name in _SENDER_FIELDS or not isinstance(old, SignedMessage):
+            return name not in (*_SENDER_FIELDS, *_VIEW_FIELDS)
+        before, after = old.statement(), new.statement()
+        return before.view == after.view and (before.position == after.position or self._style is _Style.RIVAL)
+
+    def _field(self, style: _Style, old: Any, model: Any, types: tuple[type, ...]) -> Any:
+        forger, random = self._forger, self._random
+        if BatchRef in types and isinstance(old, tuple):
+            repeats = style is _Style.REPEAT or (style is _Style.RIVAL and random.random() < 1 / 2)
+            return (
+                forger.batches_of(self._basis) if repeats and self._basis else forger.new_batches(self._sender, random)
+            )
+        is_nested = isinstance(old, msgspec.Struct) and not isinstance(old, _ATOMS)
+        if is_nested and NoneType not in types:
+            return self.of(old, model)
+        if style is _Style.FRESH:
+            return old
+        # `check` may insist on any part of the original, such as the proof that the previous view has ended.
+        if is_nested or isinstance(old, tuple):
+            return random.choice([old, random.choice(self._replacements(style, old, model, types))])
+        return random.choice(self._replacements(style, old, model, types))
+
+    def _replacements(self, style: _Style, old: Any, model: Any, types: tuple[type, ...]) -> list[Any]:
+        forger, basis, random = self._forger, self._basis, self._random
+        if isinstance(old, tuple):
+            place = random.randrange(len(old) or 1)
+            changed = tuple(self.of(one, None) for one in old[place : place + 1] if isinstance(one, msgspec.Struct))
+            return [model, (), old[:place] + old[place + 1 :], old[:place] + changed + old[place + 1 :]]
+        if isinstance(old, bool):
+            return [old, not old]
+        if style is _Style.RIVAL:
+            return [model]
+        if style is _Style.BARE or basis is None:
+            return (
+                [None]
+                if NoneType in types
+                else [-1, 0, old]
+                if type(old) is int
+                else forger.parts(types, None) or [old]
+            )
+        if QuorumCertificate in types:
+            return [forger.certificate(basis)]
+        if int in types:
+            return [basis.view if style is _Style.REPEAT else (model or 0) + 1] * 3 + [old]
+        if bytes in types and (old is None or len(old) == DIGEST_BYTES):
+            return [basis.content]
+        nested = [self.of(old, model)] if isinstance(old, msgspec.Struct) and not isinstance(old, _ATOMS) else []
+        return [*nested, *forger.parts(types, basis)[-1:], None if NoneType in types else old]
+
+
+_VIEW_FIELDS = ("view", "round", "term", "epoch", "ballot")
+"""Names of the field that holds the view. A forgery for another view would be ignored."""
+
+_SENDER_FIELDS = ("author", "proposer", "leader", "sender", "signer")
+
+
+@cache
+def _field_types(kind: type) -> dict[str, tuple[type, ...]]:
+    """Return the classes that each field of a struct, except its signature, may hold directly or in a collection."""
+
+    def classes(annotation: Any) -> Iterator[type]:
+        arguments = get_args(annotation)
+        if isinstance(annotation, type) and not arguments:
+            yield annotation
+        for argument in arguments[:1] if get_origin(annotation) is Annotated else arguments:
+            yield from classes(argument)
+
+    return {each.name: tuple(classes(each.type)) for each in msgspec.structs.fields(kind) if each.name != "signature"}
 
 
 def mutable_parts(value: Any, path: Path = ()) -> list[tuple[Path, Any]]:
@@ -126,15 +295,5 @@ def mutable_parts(value: Any, path: Path = ()) -> list[tuple[Path, Any]]:
     return [part for step, child in children for part in (((*path, step), child), *mutable_parts(child, (*path, step)))]
 
 
-def _slot(message: Any) -> tuple[str, int, int] | None:
-    return message.statement().slot if isinstance(message, SignedMessage) else None
-
-
-def with_other_batch(group: EngineGroup, sender: Instance, message: Any) -> Any:
-    """Replace the first batch in a message with a new batch, which receivers can fetch from the sender."""
-    for path, value in mutable_parts(message):
-        if isinstance(value, BatchRef):
-            ref = group.batch(group.names.get(value.digest, "") + "'", sender.identity)
-            sender.bodies[ref.digest] = ref
-            return with_value(message, path, ref)
-    return message
+def _are_batches(value: Any) -> bool:
+    return isinstance(value, tuple) and bool(value) and isinstance(value[0], BatchRef)

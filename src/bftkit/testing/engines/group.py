@@ -22,7 +22,6 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import Genesis
@@ -52,6 +51,7 @@ from bftkit.testing.checks.engine_invariants import EngineInvariants, JudgesProo
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.instance import NEVER, START, GroupSettings, Instance, Rewrite, genesis_of, membership_of
 from bftkit.testing.engines.signing import GroupSigning
+from bftkit.testing.engines.values import Values
 
 __all__ = ["START", "Deliverable", "EngineGroup", "GroupSettings", "Instance", "OnStep", "Rewrite"]
 
@@ -92,6 +92,8 @@ class EngineGroup:
         settings: Engine options, voting powers, checkpoint interval and optional checks.
     """
 
+    _planned = 0
+
     def __init__(
         self,
         spec: EngineSpec,
@@ -102,8 +104,8 @@ class EngineGroup:
         settings: GroupSettings | None = None,
     ) -> None:
         self.spec = spec
-        self.settings: GroupSettings = settings or GroupSettings()
         self.members = members
+        self.settings: GroupSettings = settings or GroupSettings()
         self.random: random.Random = random.Random(seed)
         self.options: Any = spec.options_type() if self.settings.options is None else self.settings.options
         self.membership: Membership = membership_of(spec, members, self.settings.powers)
@@ -131,7 +133,8 @@ class EngineGroup:
         self.traced: bool = self.settings.traced
         self.trace: list[str] = []
         self.names: dict[bytes, str] = {}
-        """The name that traces show for each batch, keyed by digest."""
+        """The name that traces show for each batch and for each value that has received a vote, keyed by digest."""
+        self.values: Values = Values(spec, self.names)
         self.accused: list[tuple[Instance, ReportEquivocation]] = []
         self.reads: list[tuple[Instance, ReadIndexReady]] = []
         self.watch: EngineInvariants | None = load_invariants(spec.name, members) if self.settings.invariants else None
@@ -142,8 +145,9 @@ class EngineGroup:
         self.decided: dict[int, tuple[BatchRef, ...]] = {}
         """The batches that honest instances have decided, by position."""
         self._votes: dict[int, dict[Checkpoint, list[ReplicaIndex]]] = {}
-        self._certificates: dict[int, CheckpointCertificate] = {}
-        identities = tuple(range(members)) if identity is None else tuple(identity)
+        self.certificates: dict[int, CheckpointCertificate] = {}
+        """The certified checkpoints, by position."""
+        identities = tuple(range(members) if identity is None else identity)
         self.instances: list[Instance] = [
             Instance(spec, number, who, self.make_context(number, who), honest=identities.count(who) == 1)
             for number, who in enumerate(identities)
@@ -152,9 +156,7 @@ class EngineGroup:
             [one for one in self.instances if one.identity == who] for who in range(members)
         ]
         self._events: list[tuple[int, int, Handler, Instance, int, Any]] = []
-        self._planned = 0
-        self._messages = msgspec.msgpack.Decoder(spec.messages)
-        self._records = msgspec.msgpack.Decoder(spec.records)
+        self._messages, self._records = msgspec.msgpack.Decoder(spec.messages), msgspec.msgpack.Decoder(spec.records)
         self._performers: dict[type, Handler] = self._make_performers()
 
     def make_context(self, number: int, identity: ReplicaIndex) -> EngineContext:
@@ -208,7 +210,8 @@ class EngineGroup:
         heapq.heappush(self._events, (self.now + delay, self._planned, handler, instance, _ANY_LIFE, argument))
 
     def _next(self) -> None:
-        self.now, _, handler, instance, life, argument = heapq.heappop(self._events)
+        due, _, handler, instance, life, argument = heapq.heappop(self._events)
+        self.now = max(self.now, due)  # an adversary makes events late
         if life in (_ANY_LIFE, instance.life):
             handler(instance, argument)
 
@@ -313,6 +316,7 @@ class EngineGroup:
         if not instance.alive:
             return
         self.steps += 1
+        self.values.note_input(instance.number, event)
         outputs = instance.engine.step(event)
         if outputs:
             self._perform(instance, outputs)
@@ -373,7 +377,7 @@ class EngineGroup:
             self.step(instance, BatchesAvailable(self.now, waiting))
         if instance.life == life:
             self._exchange(instance)
-            for position, certificate in self._certificates.items():  # the crash may have lost every copy
+            for position, certificate in self.certificates.items():  # the crash may have lost every copy
                 if max(one.stable.position for one in self.instances) < position <= len(instance.log):
                     self._send_certificate(instance, certificate)
 
@@ -480,32 +484,37 @@ class EngineGroup:
     # --- Messages ---
 
     def _send(self, sender: Instance, message: Any, to: ReplicaIndex | None) -> None:
-        if isinstance(message, SignedMessage) and not getattr(message, "signature", b""):
-            if not self.signing.admit(sender, message):
-                return
-            message = self.signing.sign(sender.identity, message)
+        message = self._sign_and_check(sender, message, to)
+        for receiver in () if message is None else self._receivers(sender, to):
+            self.sent += 1
+            if receiver is sender:
+                self._after(self._delay(), self._receive, receiver, (sender, message))
+            else:
+                self._transmit(sender, receiver, message)
+
+    def _sign_and_check(self, sender: Instance, message: Any, to: ReplicaIndex | None) -> Any:
+        """Return an outgoing message as it arrives, or None if a Byzantine member's guard refuses to sign it."""
+        self.values.note_sent(sender.number, message)
         if self.traced:
             target = "all" if to is None else f"n{to}"
             self.add_trace(f"{sender.name} {describe_message(message, self.names)} -> {target}")
+        if isinstance(message, SignedMessage) and not getattr(message, "signature", b""):
+            if not self.signing.admit(sender, message):
+                return None
+            message = self.signing.sign(sender.identity, message)
         if self.settings.thorough:
             original, message = message, _reencoded(self._messages, message)
             if message != original:
                 raise Violation(f"encoding error: {sender.name} sends a message that does not round-trip: {original}")
             tuple(self.spec.references(message))
             self.spec.routing_key(message)
-        problem = self.signing.claims_problem(sender.identity, message)
-        if problem is not None:
+        if (problem := self.signing.claims_problem(sender.identity, message)) is not None:
             raise Violation(f"{sender.name} sends a message with an invalid claim: {problem}: {message}")
-        receivers = self.instances if to is None else self.of_identity[to]
+        return message
+
+    def _receivers(self, sender: Instance, to: ReplicaIndex | None) -> list[Instance]:
         # A self-addressed message stays in this instance: a twin does not receive it.
-        if to == sender.identity:
-            receivers = [sender]
-        for receiver in receivers:
-            self.sent += 1
-            if receiver is sender:
-                self._after(self._delay(), self._receive, receiver, (sender, message))
-            else:
-                self._transmit(sender, receiver, message)
+        return self.instances if to is None else [sender] if to == sender.identity else self.of_identity[to]
 
     def _transmit(self, sender: Instance, receiver: Instance, message: Any) -> None:
         """Send a message, applying the sender's Byzantine behaviour and the network faults."""
@@ -518,12 +527,9 @@ class EngineGroup:
                 return
         if not self._passes(sender, receiver, message) or self._is_lost():
             return
-        self._post(sender, receiver, message)
-        if self.repeat and self.random.random() < self.repeat:
-            self._post(sender, receiver, message)
-
-    def _post(self, sender: Instance, receiver: Instance, message: Any) -> None:
         self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
+        if self.repeat and self.random.random() < self.repeat:
+            self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
 
     def _receive(self, instance: Instance, sent: tuple[Instance, Any]) -> None:
         if not instance.alive:
@@ -590,8 +596,7 @@ class EngineGroup:
         if position != len(instance.log) + 1:
             raise Violation(f"log gap: {instance.name} commits position {position} after {len(instance.log)}")
         entry = CommitEntry(position, output.refs, output.proof)
-        problem = self._proof_problem(instance, entry)
-        if problem is not None:
+        if (problem := self._proof_problem(instance, entry)) is not None:
             raise Violation(f"{instance.name} commits position {position} with a bad proof: {problem}")
         if instance.honest:
             self._compare(instance, entry)
@@ -604,8 +609,8 @@ class EngineGroup:
             # A decided batch must survive f failures, so a quorum has to hold its body at the time of the decision.
             holders = sorted({one.identity for one in self.instances if not one.honest or one.holds(entry.refs)})
             if not self.quorum.is_quorum(holders):
-                names = " ".join(f"n{holder}" for holder in holders) or "no members"
-                raise Violation(f"position {entry.position} is decided, but only {names} hold its batch bodies")
+                names = ", ".join(f"n{holder}" for holder in holders) or "no member"
+                raise Violation(f"position {entry.position} is decided, but only {names} stored its batches")
         elif first != entry.refs:
             mine, theirs = describe_batches(entry.refs, self.names), describe_batches(first, self.names)
             raise Violation(
@@ -613,8 +618,7 @@ class EngineGroup:
             )
 
     def _proof_problem(self, instance: Instance, entry: CommitEntry) -> str | None:
-        problem = self.spec.commit_problem(instance.context, entry)
-        if problem is not None:
+        if (problem := self.spec.commit_problem(instance.context, entry)) is not None:
             return problem
         if entry.proof.certificate is None:
             crash = self.spec.fault_model is FaultModel.CRASH
@@ -638,17 +642,15 @@ class EngineGroup:
 
     def _vote(self, instance: Instance, position: int) -> None:
         checkpoint = Checkpoint(position, instance.height, instance.log_root, ZERO_DIGEST, ZERO_DIGEST)
-        certificate = self._certificates.get(position)
+        certificate = self.certificates.get(position)
         if certificate is None:
             votes = self._votes.setdefault(position, {}).setdefault(checkpoint, [])
             if instance.identity not in votes:
                 votes.append(instance.identity)
             if not self.quorum.is_quorum(votes):
                 return
-            statement = checkpoint.statement()
-            signatures = {who: self.signing.signature(who, canonical(statement)) for who in votes}
-            signed = QuorumCertificate.of(statement, signatures, self.members)
-            certificate = self._certificates[position] = CheckpointCertificate(checkpoint, signed)
+            signed = self.signing.certificate(checkpoint.statement(), votes)
+            certificate = self.certificates[position] = CheckpointCertificate(checkpoint, signed)
             del self._votes[position]
             for one in self.instances:
                 if one is not instance and len(one.log) >= position:

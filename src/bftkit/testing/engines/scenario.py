@@ -11,19 +11,20 @@ replayed, it must give the same trace, so a change of the protocol shows as a ch
     cut MEMBER ...                                partition these members from the others
     lose TYPE [of MEMBER to MEMBER ...]           drop the messages of a type on these links, or on all
     loss PERCENT | repeat PERCENT | delay SHORTEST LONGEST
-    timers at least MILLISECONDS                  make shorter timers fire late
-    heal                                          clear all network and timer faults, and all rules
+    heal                                          clear all network faults
     lie NAME MEMBER                               give a member the named Byzantine behaviour
-    echo MEMBER                                   make a member sign a copy of every honest vote
-    view VIEW on KIND [after N] ACTION MEMBER ... [for MILLISECONDS]      add a rule to the adversarial scheduler
+    byzantine MEMBER ...                          give these members to the adversary
+    on KIND vVIEW pPOSITION TACTIC ...            plan a move of the adversary: see `bftkit.testing.engines.moves`
     crash MEMBER [after OUTPUTS | permanently]    now, after OUTPUTS more outputs, or permanently
+    crash MEMBER if tolerated                     permanently, unless the members that are gone would be too powerful
     restart MEMBER | restart all
     run MILLISECONDS
-    attack VIEWS views of MILLISECONDS            run through these views, unless one of them takes longer
+    attack PHASES                                 let the adversary run the group for this many phases
     await MILLISECONDS                            wait until all live members have decided everything
     settle MILLISECONDS                           heal, restart all, and wait likewise
     status
 
+In `first_leaders`, `A*N` makes member A lead N views.
 The first T members have twins, which are numbered after the members. `leader` in place of a member's number means the
 leader according to the first live member. A member that crashed permanently is never restarted. `await` and `settle`
 raise `Violation` if not everything is decided in time.
@@ -38,6 +39,7 @@ from typing import Any, get_args
 
 import msgspec
 
+from bftkit.core.checkpoint import CHECKPOINT_KIND
 from bftkit.core.engine import EngineSpec
 from bftkit.core.inputs import EpochEnded, TransferLeadership
 from bftkit.core.leader_schedule import LeaderSchedule
@@ -45,13 +47,9 @@ from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.adversarial_group import HOSTED, AdversarialGroup
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Rewrite
 from bftkit.testing.engines.instance import NEVER, Instance, membership_of
-from bftkit.testing.faults.adversary import Action, Rule, kinds_of
+from bftkit.testing.engines.moves import BODIES, DECISION, Move, Phase, Tactic
 
 BEGIN_OF_TRACE = "----"
-
-
-_INSTANT = (Action.RESTART, Action.CRASH, Action.REPLAY, Action.SUBMIT, Action.READ)
-"""The actions that have an effect without a duration."""
 
 Lie = Callable[[int, EngineGroup], Rewrite]
 """A function that creates a Byzantine behaviour, given the member's index and the group."""
@@ -83,7 +81,7 @@ class Scenario:
         prepare: Callable[[AdversarialGroup], None] = lambda group: None,
     ) -> None:
         self._spec = spec
-        self._kinds = kinds_of(spec)
+        self._types = [each.__name__ for each in get_args(spec.messages) or (spec.messages,)]
         self._lies = lies or {}
         self._settings = settings or GroupSettings(traced=True)
         self._prepare = prepare
@@ -147,7 +145,10 @@ class Scenario:
     def _cluster(self, members: str, settings: str) -> None:
         values = dict(setting.split("=", 1) for setting in settings.split())
         seed, interval, twins = (int(values.pop(key, default)) for key, default in _OWN_SETTINGS.items())
-        first = tuple(_below(int(members), word) for word in re.findall(r"\d+", values.pop("first_leaders", "")))
+        runs = re.findall(r"(\d+)(?:\*(\d{1,3}))?", values.pop("first_leaders", ""))
+        first = tuple(_below(int(members), leader) for leader, count in runs for _ in range(int(count or 1)))
+        if not re.fullmatch(r"\d+(,\d+)*", values.get("powers", "1")):
+            raise ScenarioError("`powers` must list one positive integer for each member, such as powers=33,1,33,33")
         try:
             powers = tuple(map(int, values.pop("powers").split(","))) if "powers" in values else None
             rotation = membership_of(self._spec, int(members), powers).leaders()
@@ -193,8 +194,7 @@ class Scenario:
         self._away = self._instances(members)
 
     def _lose(self, kind: str, sender: str | None, receivers: str | None) -> None:
-        messages = get_args(self._spec.messages) or (self._spec.messages,)
-        kinds = [one.__name__ for one in (*messages, *HOSTED)]
+        kinds = [*self._types, *(one.__name__ for one in HOSTED)]
         if kind not in kinds:
             raise ScenarioError(
                 f"unknown message type for {self._spec.name}: {kind!r}; expected one of {', '.join(kinds)}"
@@ -202,22 +202,32 @@ class Scenario:
         every = range(len(self.group.instances))
         self._losses.update(product([kind], self._instances(sender) or every, self._instances(receivers) or every))
 
-    def _rule(self, view: str, kind: str, after: str | None, action: str, members: str, duration: str | None) -> None:
-        numbers = tuple(self._instances(members))
-        if kind not in self._kinds:
-            raise ScenarioError(f"unknown kind {kind!r}; expected one of {', '.join(self._kinds)}")
-        if duration is None and action not in _INSTANT:
-            raise ScenarioError(f"missing duration: {action} needs `for MILLISECONDS`")
-        self.group.add_rule(Rule(int(view), kind, Action(action), numbers, int(duration or 0), int(after or 0)))
+    def _move(self, phase: str, tactic: str, earlier: str | None, variant: str | None, members: str | None) -> None:
+        needs_members = tactic not in (Tactic.HIDE, Tactic.FORGET)
+        if (earlier is None, variant is None) != (tactic != Tactic.REVEAL, tactic not in (Tactic.FORGE, Tactic.THIN)):
+            raise ScenarioError(
+                "expected `reveal KIND vVIEW pPOSITION to MEMBER ...` or `forge|thin #NUMBER to MEMBER ...`"
+            )
+        if needs_members != (members is not None):
+            raise ScenarioError(f"{tactic} {'needs at least one member' if needs_members else 'takes no members'}")
+        shown = None if earlier is None else self._phase(earlier)
+        self.group.plan(
+            Move(self._phase(phase), Tactic(tactic), tuple(self._instances(members)), shown, int(variant or 0))
+        )
 
-    def _timers(self, milliseconds: str) -> None:
-        self.group.shortest_timer_ms = int(milliseconds)
+    def _phase(self, words: str) -> Phase:
+        kind, view, position = words.rsplit(maxsplit=2)
+        kinds = [*self._spec.signing, *self._types, CHECKPOINT_KIND, DECISION, BODIES]
+        if kind not in kinds:
+            raise ScenarioError(f"unknown kind {kind!r}; expected one of {', '.join(kinds)}")
+        return Phase(kind, int(view[1:]), int(position[1:]))
 
-    def _echo(self, member: str) -> None:
-        self.group.echo(*self._instances(member))
+    def _byzantine(self, members: str) -> None:
+        for number in self._instances(members):
+            self.group.instances[number].honest = False
 
-    def _attack(self, views: str, milliseconds: str) -> None:
-        self.group.attack(int(views), int(milliseconds))
+    def _attack(self, phases: str) -> None:
+        self.group.attack(int(phases))
 
     def _loss(self, percent: str) -> None:
         self.group.loss = int(percent) / 100
@@ -231,7 +241,6 @@ class Scenario:
     def _heal(self) -> None:
         self._away, self._losses = [], set()
         if self._group is not None:
-            self._group.end_attack()
             self._group.loss, self._group.repeat, self._group.delay_ms = 0.0, 0.0, (1, 1)
 
     def _lie(self, name: str, member: str) -> None:
@@ -242,6 +251,8 @@ class Scenario:
 
     def _crash(self, member: str, outputs: str | None, permanently: str | None) -> None:
         (victim,) = self._instances(member)
+        if permanently == "if tolerated" and not self.group.quorum.tolerates([*self._gone, victim]):
+            return
         if permanently is not None:
             self._gone.append(victim)
         if outputs is None:
@@ -302,6 +313,7 @@ Any other setting is passed to the engine as an option.
 
 _MEMBER, _NUMBER = r"(\d+|leader)", r"(\d+)"
 _MEMBERS = r"((?:\d+|leader)(?: (?:\d+|leader))*)"
+_PHASE = r"(.+? v\d+ p\d+)"
 
 _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
     "cluster": ("cluster MEMBERS [SETTING=VALUE ...]", rf"{_NUMBER}((?: \w+=\S+)*)", Scenario._cluster),
@@ -315,22 +327,23 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
     "seal": ("seal MEMBER at POSITION", f"{_MEMBER} at {_NUMBER}", Scenario._seal),
     "cut": ("cut MEMBER ...", _MEMBERS, Scenario._cut),
     "lose": ("lose TYPE [of MEMBER to MEMBER ...]", rf"(\w+)(?: of {_MEMBER} to {_MEMBERS})?", Scenario._lose),
-    "view": (
-        f"view VIEW on KIND [after N] {'|'.join(Action)} MEMBER ... [for MILLISECONDS]",
-        rf"{_NUMBER} on (.+?)(?: after {_NUMBER})? ({'|'.join(Action)}) {_MEMBERS}(?: for {_NUMBER})?",
-        Scenario._rule,
+    "on": (
+        "on KIND vVIEW pPOSITION, followed by `withhold from MEMBER ...`, `reveal KIND vVIEW pPOSITION to MEMBER ...`, "
+        "`forge|thin #NUMBER to MEMBER ...`, `mute|isolate|compact|restart|timeout|submit|read MEMBER ...` "
+        "or `hide|forget`",
+        rf"{_PHASE} ({'|'.join(Tactic)})(?: {_PHASE} to| #{_NUMBER} to| from)?(?: {_MEMBERS})?",
+        Scenario._move,
     ),
-    "timers": ("timers at least MILLISECONDS", f"at least {_NUMBER}", Scenario._timers),
-    "echo": ("echo MEMBER", _MEMBER, Scenario._echo),
-    "attack": ("attack VIEWS views of MILLISECONDS", f"{_NUMBER} views of {_NUMBER}", Scenario._attack),
+    "byzantine": ("byzantine MEMBER ...", _MEMBERS, Scenario._byzantine),
+    "attack": ("attack PHASES", _NUMBER, Scenario._attack),
     "loss": ("loss PERCENT", _NUMBER, Scenario._loss),
     "repeat": ("repeat PERCENT", _NUMBER, Scenario._repeat),
     "delay": ("delay SHORTEST LONGEST", f"{_NUMBER} {_NUMBER}", Scenario._delay),
     "heal": ("heal", "", Scenario._heal),
     "lie": ("lie NAME MEMBER", rf"(\S+) {_MEMBER}", Scenario._lie),
     "crash": (
-        "crash MEMBER [after OUTPUTS | permanently]",
-        f"{_MEMBER}(?: after {_NUMBER}| (permanently))?",
+        "crash MEMBER [after OUTPUTS | permanently | if tolerated]",
+        f"{_MEMBER}(?: after {_NUMBER}| (permanently|if tolerated))?",
         Scenario._crash,
     ),
     "restart": ("restart MEMBER | restart all", r"(\d+|all)", Scenario._restart),

@@ -1,13 +1,15 @@
 """Simulated, unforgeable signatures for an `EngineGroup`, subject to each instance's double-signing guard."""
 
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
 
+from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.membership import Membership
-from bftkit.core.statement import MemberSignature, SignedMessage
+from bftkit.core.statement import MemberSignature, SignedMessage, Statement
 from bftkit.testing.checks.engine_invariants import EngineInvariants
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.instance import Instance
@@ -51,6 +53,11 @@ class GroupSigning:
         """Return a copy of the message signed by member `identity`."""
         signature = self.signature(identity, canonical(message.statement()))
         return msgspec.structs.replace(message, signature=signature)
+
+    def certificate(self, statement: Statement, signers: Iterable[ReplicaIndex]) -> QuorumCertificate:
+        """Return a certificate that some members have signed, whether or not they would."""
+        signatures = {signer: self.signature(signer, canonical(statement)) for signer in signers}
+        return QuorumCertificate.of(statement, signatures, len(self._keys))
 
     def is_signed(self, claim: MemberSignature) -> bool:
         """Return whether a claimed signature is valid."""

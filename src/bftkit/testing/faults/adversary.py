@@ -1,4 +1,4 @@
-"""The adversarial scheduler, which attacks any engine by view, message kind and receiver.
+"""The simulator's adversarial scheduler, which attacks any engine by view, message kind and receiver.
 
 Independent random losses rarely break a consensus protocol, because retransmission repairs them. A fork needs
 correlated faults: for example, only one member receives the final votes of a view, and is then cut off while the others
@@ -7,19 +7,18 @@ message for several timeouts (round-based faults; Winter et al., "Randomized Tes
 Algorithms", OOPSLA 2023). A rule takes effect after a random number of events, like a change point in probabilistic
 concurrency testing (Burckhardt et al., ASPLOS 2010).
 
-The scheduler only makes decisions. The conformance kit applies them to bare engines, and the simulator to whole
-members.
+The scheduler only makes decisions, and the simulator applies them to whole members. A simulated run is too expensive to
+replay thousands of times, so each schedule is independent. For bare engines, see `bftkit.testing.engines.search`.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from random import Random
-from typing import Any, NamedTuple, get_args
+from typing import Any, NamedTuple
 
 import msgspec
 
-from bftkit.core.checkpoint import CHECKPOINT_KIND
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import SignedMessage, Statement
@@ -57,13 +56,6 @@ def label_of(spec: EngineSpec, sender: ReplicaIndex, message: Any, sender_view: 
     return Label(statement.view, type(message).__name__ if type(message) in spec.proposals else statement.kind)
 
 
-def kinds_of(spec: EngineSpec) -> list[str]:
-    """List the kinds that a rule for this engine may name."""
-    types = get_args(spec.messages) or (spec.messages,)
-    named = [each.__name__ for each in types if each in spec.proposals or not issubclass(each, SignedMessage)]
-    return [*spec.signing, *named, CHECKPOINT_KIND, DECISION, BODIES, ANY]
-
-
 class Action(StrEnum):
     """The effect of a rule on the members that it lists."""
 
@@ -81,27 +73,16 @@ class Action(StrEnum):
     After a decision, the votes that led to it reach no other member. The others must then decide the same position
     again, so only a later decision ends this isolation early.
     """
-    FORGET = "forget"
-    """A member that has just built a commit proof crashes before using it, and the votes reach no other member.
-
-    The decision still counts, because a Byzantine member could build the same proof and present it at any time.
-    """
-    REPLAY = "replay"
-    """Right after each member sends its first matching message, it receives old messages, including lost ones."""
     RESTART = "restart"
     """Each member crashes right after it sends its first matching message."""
     CRASH = "crash"
     """The members crash together."""
-    FORGE = "forge"
-    """A Byzantine sender alters its matching messages to the members."""
     SUBMIT = "submit"
     """Each member receives a new batch that no other member has."""
-    READ = "read"
-    """Each member starts a linearizable read."""
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """One step of an attack. Its string form is a scenario command."""
+    """One step of an attack."""
 
     view: int
     kind: str
@@ -123,8 +104,6 @@ class Adversary:
     """Applies rules to the events of one run. All times are in virtual milliseconds."""
 
     def __init__(self) -> None:
-        self.hits: Counter[Action] = Counter()
-        """Number of times that each action has taken effect."""
         self._waiting: dict[Label, list[Rule]] = {}
         self._events: Counter[Label] = Counter()
         self._active: dict[Label, list[tuple[Rule, int]]] = {}
@@ -138,16 +117,10 @@ class Adversary:
         for rule in rules:
             self._waiting.setdefault(Label(rule.view, rule.kind), []).append(rule)
 
-    def stop(self) -> None:
-        """End all faults, and discard the remaining rules."""
-        for table in (self._waiting, self._active, self._hidden):
-            table.clear()
-        self._isolated_until = self._decider_until = 0
-
     def observe(self, now: int, member: int, label: Label, cause: Label | None = None) -> list[Rule]:
         """Count a sent message or a decision, and return the rules that take effect.
 
-        The caller performs the `CRASH`, `SUBMIT` and `READ` rules among them. For a decision, `cause` is the message
+        The caller performs the `CRASH` and `SUBMIT` rules among them. For a decision, `cause` is the message
         that led to it.
         """
         started: list[Rule] = []
@@ -165,10 +138,6 @@ class Adversary:
                 self._isolated, self._isolated_until = member, now + rule.duration_ms
                 if label.kind == DECISION:
                     self._decider_until = self._hidden[cause or label] = self._isolated_until
-            elif rule.action is Action.FORGET:
-                self._hidden[cause or label] = now + rule.duration_ms
-            if rule.action in (Action.ISOLATE, Action.CRASH, Action.SUBMIT, Action.READ):
-                self.hits[rule.action] += 1
         return started
 
     def _can_start(self, rule: Rule, now: int, member: int) -> bool:
@@ -180,10 +149,6 @@ class Adversary:
         """Note that a second member has made the latest decision, so hiding it is no longer useful."""
         if self._decider_until and member != self._isolated:
             self._isolated_until = self._decider_until = 0
-
-    def hides(self, now: int, sender: int, label: Label) -> bool:
-        """Return whether a message could reveal a decision that only the isolated member knows."""
-        return (sender == self._isolated and now < self._decider_until) or self._hidden.get(label, now) > now
 
     def connects(self, now: int, sender: int, receiver: int) -> bool:
         """Return whether neither member is isolated."""
@@ -200,7 +165,6 @@ class Adversary:
             if rule.action is Action.PARTITION:
                 affected = affected != (sender in rule.members)
             if affected and rule.action in (Action.DROP, Action.DELAY, Action.PARTITION):
-                self.hits[rule.action] += 1
                 return until - now if rule.action is Action.DELAY else None
         return 0
 
@@ -209,14 +173,6 @@ class Adversary:
         for rule, _ in self._matching(label):
             if rule.action is action and member in rule.members and (rule, member) not in self._used:
                 self._used.add((rule, member))
-                self.hits[action] += 1
-                return rule
-        return None
-
-    def forges(self, now: int, receiver: int, label: Label) -> Rule | None:
-        """Return the `FORGE` rule for a message from a Byzantine member."""
-        for rule, until in self._matching(label):
-            if rule.action is Action.FORGE and receiver in rule.members and now < until:
                 return rule
         return None
 
@@ -244,25 +200,22 @@ class Strategy:
     (Groce et al., "Swarm Testing", ISSTA 2012).
     """
 
-    def __init__(self, random: Random, traits: EngineTraits, instances: int, actions: Iterable[Action]) -> None:
+    def __init__(self, random: Random, traits: EngineTraits, instances: int) -> None:
         self._random = random
         self._traits = traits
         self._all = tuple(range(instances))
-        actions = tuple(actions)
-        self._rates = {action: random.choice(_RATES[action]) for action in actions if action in _RATES}
-        self._hide = Action.FORGET if Action.FORGET in actions and random.random() < 2 / 3 else Action.ISOLATE
+        self._rates = {action: random.choice(_RATES[action]) for action in Action}
         self._drops_bodies = random.random() < 1 / 3
         self._decisions_per_view = random.choice((1, 1, 3))
-        self._hiding = random.choice((0.5, 1.0, 1.0)) if Action.ISOLATE in self._rates else 0.0
+        self._hiding = random.choice((0.5, 1.0, 1.0))
 
     def rules(self, view: int) -> Iterator[Rule]:
         """Yield random rules for one view."""
         random, normal, other = self._random, self._traits.normal_kinds, self._traits.other_kinds
         if random.random() < self._hiding:
             after = random.randrange(self._decisions_per_view)
-            yield Rule(view, DECISION, self._hide, self._all, _LONG * self._traits.timeout_ms, after)
-            if Action.SUBMIT in self._rates:
-                yield Rule(view, DECISION, Action.SUBMIT, self._some(), 0, after)
+            yield Rule(view, DECISION, Action.ISOLATE, self._all, _LONG * self._traits.timeout_ms, after)
+            yield Rule(view, DECISION, Action.SUBMIT, self._some(), 0, after)
         for action, rate in self._rates.items():
             kinds = (*normal, *other)
             match action:
@@ -272,7 +225,7 @@ class Strategy:
                     kinds = (ANY,)
                 case Action.ISOLATE | Action.SUBMIT:
                     kinds = normal
-                case Action.CRASH | Action.READ:
+                case Action.CRASH:
                     kinds = (DECISION, *normal)
             for kind in kinds:
                 # Blocking a view change mostly postpones it, which explores nothing new.
@@ -292,8 +245,6 @@ class Strategy:
                 return Rule(view, kind, action, self._all, self._duration(), after)
             case Action.TIMEOUT:
                 return Rule(view, kind, action, members, self._duration(), after)
-            case Action.FORGE:
-                return Rule(view, kind, action, members, self._duration())
         return Rule(view, kind, action, members, 0, after)
 
     def _some(self) -> tuple[int, ...]:
@@ -318,11 +269,8 @@ _RATES = {
     Action.PARTITION: (0.0, 0.0, 0.3, 0.8),
     Action.TIMEOUT: (0.0, 0.1, 0.3),
     Action.ISOLATE: (0.0, 0.0, 0.2, 0.6),
-    Action.REPLAY: (0.0, 0.2, 0.6),
     Action.RESTART: (0.0, 0.0, 0.3),
     Action.CRASH: (0.0, 0.0, 0.2),
-    Action.FORGE: (0.3, 1.0),
     Action.SUBMIT: (0.1, 0.4),
-    Action.READ: (0.5, 1.0),
 }
 """For each action, the probabilities per view and message kind from which a run draws one."""

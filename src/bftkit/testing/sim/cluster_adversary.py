@@ -31,9 +31,6 @@ LATEST_START = 4
 MAX_VIEWS = 24
 """Maximum number of attacked views per epoch."""
 
-ACTIONS = tuple(action for action in Action if action not in (Action.FORGE, Action.FORGET, Action.READ, Action.REPLAY))
-"""The actions that the simulator applies. Forgeries and reads come from the profile's Byzantine members and clients."""
-
 
 class _Schedule:
     """The rules for one epoch."""
@@ -45,7 +42,7 @@ class _Schedule:
         self._instances = tuple(range(instances))
         self._random = context.choices.random("adversary", self.epoch)
         traits = observe_traits(settings.spec, len(settings.membership), settings.context.options)
-        self._strategy = Strategy(self._random, traits, instances, ACTIONS)
+        self._strategy = Strategy(self._random, traits, instances)
         self._drops_catch_up = self._random.random() < CATCH_UP_LOSS
         self._views: set[int] = set()
 
