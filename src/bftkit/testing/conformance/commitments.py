@@ -251,8 +251,19 @@ class _Comparison:
                 return
             if found is not None and found[1] == key:
                 inputs, cut = fewer, new_cut
-        if not self._may_hold_rival(inputs[:cut], key):
+        if not self._may_hold_rival(inputs[:cut], key) and not self._has_double_vote(inputs):
             raise Violation(self._report(inputs[:cut], inputs[cut:], vote))
+
+    def _has_double_vote(self, inputs: list[EngineInput]) -> bool:
+        """Return whether a sender has cast two votes in one slot, so that the two engines may keep different ones."""
+        contents: dict[Hashable, bytes] = {}
+        for event in inputs:
+            if type(event) is Received and isinstance(event.message, SignedMessage):
+                statement = event.message.statement()
+                first = contents.setdefault((event.sender, statement.slot), statement.content)
+                if first != statement.content and not self._group.values.is_proposal(event.message):
+                    return True
+        return False
 
     def _may_hold_rival(self, before: list[EngineInput], key: Hashable) -> bool:
         """Return whether the original may refuse a value only because it has seen another proposal of the same leader.

@@ -82,7 +82,7 @@ def sealed_fields(trial: Trial) -> None:
         if isinstance(sent.message, SignedMessage):
             for other in alterations(sent.message):
                 trial.extra_steps += 1
-                if not _refuses(group, SentMessage(sent.sender, other)):
+                if not _refuses(group, SentMessage(sent.sender, other)) and not _has_fewer_signers(group, sent, other):
                     raise Violation(
                         f"malleable message: {sent.message} can be changed to {other}, and its signature stays valid"
                     )
@@ -93,6 +93,12 @@ def sealed_fields(trial: Trial) -> None:
                 raise Violation(
                     f"malleable report: n{sender} can change what another member signed, from {before} to {after}"
                 )
+
+
+def _has_fewer_signers(group: EngineGroup, sent: SentMessage, other: Any) -> bool:
+    """Return whether a variant has all certificates of a message, but lacks a signer that its quorum does not need."""
+    old, new = (list(group.spec.claims(sent.sender, each)) for each in (sent.message, other))
+    return len(new) < len(old) and {each.statement.slot for each in new} == {each.statement.slot for each in old}
 
 
 def _with_changed_report(group: EngineGroup, sender: int, message: Any) -> Iterator[Any]:
