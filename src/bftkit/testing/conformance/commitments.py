@@ -15,7 +15,7 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import contained_batches
 from bftkit.core.ids import canonical
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, Received, TimerFired
+from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, TimerFired
 from bftkit.core.outputs import (
     Broadcast,
     CancelTimer,
@@ -30,8 +30,9 @@ from bftkit.testing.byzantine.message_kinds import describe_batches, describe_me
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.adversary import attacks
 from bftkit.testing.conformance.case import Trial, promise
-from bftkit.testing.conformance.recordings import MAX_OWN_MESSAGES, EngineSandbox, Recording
+from bftkit.testing.conformance.recordings import MAX_OWN_MESSAGES, EngineSandbox, Recording, restored_records
 from bftkit.testing.engines.group import START, EngineGroup
+from bftkit.testing.engines.instance import caught_up
 from bftkit.testing.engines.moves import Tactic
 
 _CUTS = 2
@@ -131,14 +132,11 @@ class _Member(EngineSandbox):
 
     def rebuilt(self) -> "_Member":
         """Return the engine that a restart at this moment would build."""
-        durable = self.written[: len(self.written) - self._unsynced]
-        first = max((place for place, output in enumerate(durable) if output.replaces_earlier), default=0)
-        records = [output.record for output in durable[first:]]
+        records = restored_records(self.written[: len(self.written) - self._unsynced])
         new = _Member(self._recording, self.context.own, self._stable, records, self.now)
         new.votes = dict(self.votes)
         if entries := self._recording.entries[self.stable : self.position]:
-            refs = tuple(ref for entry in entries for ref in entry.refs)
-            new.feed(CaughtUp(self.now, self.position, refs, entries[-1].proof))
+            new.feed(caught_up(self.now, self.position, entries))
         decided = self.decided()
         new.feed(BatchesAvailable(self.now, tuple(ref for ref in self._stored if ref not in decided)))
         return new

@@ -20,6 +20,7 @@ from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send, 
 from bftkit.testing.conformance.case import Trial
 from bftkit.testing.engines.adversarial_group import AdversarialGroup
 from bftkit.testing.engines.group import START, EngineGroup, Instance
+from bftkit.testing.engines.instance import caught_up
 
 MAX_OWN_MESSAGES = 200
 """Maximum number of self-addressed messages to deliver after one input, to prevent infinite loops."""
@@ -30,6 +31,12 @@ class SentMessage(NamedTuple):
 
     sender: ReplicaIndex
     message: Any
+
+
+def restored_records(durable: list[Persist]) -> tuple[Any, ...]:
+    """Return the records that `build` receives after a restart: those from the last compaction onwards."""
+    first = max((place for place, output in enumerate(durable) if output.replaces_earlier), default=0)
+    return tuple(output.record for output in durable[first:])
 
 
 class Recording:
@@ -83,12 +90,10 @@ class Recording:
 
     def restarted(self, box: EngineSandbox, durable: list[Persist]) -> EngineSandbox:
         """Return a new engine for the same member, restored from the given records and the member's log."""
-        first = max((place for place, output in enumerate(durable) if output.replaces_earlier), default=0)
-        records = tuple(output.record for output in durable[first:])
+        records = restored_records(durable)
         new = EngineSandbox(self.group, box.context.own, self.stables.get(box.stable, START), records, box.now)
         if entries := self.entries[box.stable : box.position]:
-            refs = tuple(ref for entry in entries for ref in entry.refs)
-            new.step(CaughtUp(box.now, box.position, refs, entries[-1].proof))
+            new.step(caught_up(box.now, box.position, entries))
         return new
 
 

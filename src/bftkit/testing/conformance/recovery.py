@@ -1,6 +1,5 @@
 """Recovery properties: an engine can restart from its records without contradicting an earlier statement."""
 
-from bftkit.core.inputs import CaughtUp
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import crashes_at_outputs, power_cuts, rough
 
@@ -31,9 +30,8 @@ def rebuilt(trial: Trial) -> None:
         for _ in range(2):
             engine = trial.spec.build(instance.context, group.genesis, instance.stable, tuple(instance.records))
             outputs = engine.start(group.now)
-            if entries := instance.log[instance.stable.position :]:
-                refs = tuple(ref for entry in entries for ref in entry.refs)
-                outputs += engine.step(CaughtUp(group.now, instance.position, refs, entries[-1].proof))
+            if instance.position > instance.stable.position:
+                outputs += engine.step(instance.decisions_after(instance.stable.position, group.now))
             built.append((outputs, engine.status()))
         expect(built[0] == built[1], f"{instance.name} differs between two builds from the same records")
         view = built[0][1].view

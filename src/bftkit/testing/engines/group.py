@@ -26,7 +26,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, Received, TimerFired
+from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, TimerFired
 from bftkit.core.log import CommitEntry, extend_log_root
 from bftkit.core.membership import Membership
 from bftkit.core.outputs import (
@@ -368,10 +368,8 @@ class EngineGroup:
         instance.alive = True
         life = instance.life
         self._build(instance)
-        if len(instance.log) > instance.stable.position:
-            refs = tuple(ref for entry in instance.log[instance.stable.position :] for ref in entry.refs)
-            if instance.life == life:
-                self.step(instance, CaughtUp(self.now, len(instance.log), refs, instance.log[-1].proof))
+        if instance.life == life and instance.position > instance.stable.position:
+            self.step(instance, instance.decisions_after(instance.stable.position, self.now))
         waiting = tuple(ref for digest, ref in instance.bodies.items() if digest not in instance.decided)
         if waiting and instance.life == life:
             self.step(instance, BatchesAvailable(self.now, waiting))
@@ -764,11 +762,10 @@ class EngineGroup:
             if instance.honest:
                 self._compare(instance, entry)
             self._append(instance, entry)
-        if len(instance.log) > before:
-            refs = tuple(ref for entry in instance.log[before:] for ref in entry.refs)
+        if instance.position > before:
             if self.traced:
                 self.add_trace(f"{instance.name} synced {len(instance.log)}")
-            self.step(instance, CaughtUp(self.now, len(instance.log), refs, instance.log[-1].proof))
+            self.step(instance, instance.decisions_after(before, self.now))
         self._set_stable(instance, best.stable)
 
     # --- Tracing ---

@@ -11,6 +11,7 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
+from bftkit.core.inputs import CaughtUp
 from bftkit.core.leader_schedule import LeaderSchedule
 from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Member, Membership
@@ -75,6 +76,10 @@ class Instance:
         """Return the last position in the log."""
         return len(self.log)
 
+    def decisions_after(self, position: int, now: int) -> CaughtUp:
+        """Return the input that reports the log after `position`, which must not be the last one."""
+        return caught_up(now, self.position, self.log[position:])
+
     def holds(self, refs: Sequence[BatchRef]) -> bool:
         """Return whether the instance stores all the given batch bodies."""
         bodies = self.bodies
@@ -108,6 +113,11 @@ class GroupSettings(msgspec.Struct, frozen=True):
     """
     traced: bool = False
     """Whether to write `EngineGroup.trace`."""
+
+
+def caught_up(now: int, position: int, entries: Sequence[CommitEntry]) -> CaughtUp:
+    """Return the input that reports one or more log entries, up to `position`, to an engine."""
+    return CaughtUp(now, position, tuple(ref for entry in entries for ref in entry.refs), entries[-1].proof)
 
 
 def membership_of(spec: EngineSpec, members: int, powers: Sequence[int] | None = None) -> Membership:

@@ -74,8 +74,8 @@ def _state_of_votes(group: AdversarialGroup) -> ProtocolState:
     else:
         is_weak = earlier > 0 and not progress([each for each in support if each.view == since], _CERTIFIED + 1)
     # Where views restart at each position, a certificate of the previous position can outrank the decision.
-    previous = (each for each in forger.open_votes(and_last=True) if each not in logs and each.view > since)
-    is_outranked = is_hidden and not earlier and any(map(forger.is_certified, previous))
+    previous = forger.open_votes(and_last=True) if is_hidden and not earlier else {}
+    is_outranked = any(each not in logs and each.view > since and forger.is_certified(each) for each in previous)
     views = sorted({each.view for each in votes})[-2:]
     recent = frozenset(
         (views.index(each.view), each.kind, forger.is_certified(each), each in logs and (each in rivals, len(voters)))
