@@ -124,8 +124,10 @@ class SlowLeaderTracker:
     def slowest(self) -> list[ReplicaIndex]:
         """Return as many members as may be faulty: those with the most timeouts in a row, then the latest penalties."""
         slowest: list[ReplicaIndex] = []
+        powers, remaining = self._quorum.powers, self._quorum.faults
         for member in sorted(range(self._quorum.members), key=lambda who: (-self._failed[who], -self._until[who], who)):
-            if self._quorum.tolerates([*slowest, member]):
+            if powers[member] <= remaining:
+                remaining -= powers[member]
                 slowest.append(member)
         return slowest
 

@@ -200,7 +200,8 @@ THRESHOLDS = [
     ),
     *_in(
         "bftkit_hotstuff.slow_leaders",
-        ("SlowLeaderTracker.slowest", "{self._quorum}.tolerates", hotstuff.test_slow_leaders_count_as_the_slowest),
+        ("SlowLeaderTracker.slowest", "{self._quorum}.powers, {self._quorum}.faults",
+         hotstuff.test_slow_leaders_count_as_the_slowest),
         ("SlowLeaderTracker._knows_usual", "{self._quorum}.tolerates",
          hotstuff.test_a_leader_is_found_slow_without_measurements_of_some_members),
         ("SlowLeaderTracker._penalty_factor", "{quorum}.max_faulty…{quorum}.faults // {quorum}.powers",
