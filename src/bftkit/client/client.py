@@ -35,7 +35,7 @@ from bftkit.client.repeated import RepeatedCommand
 from bftkit.client.replies import blame_slow_code
 from bftkit.client.runtime import ClientRuntime
 from bftkit.client.tracing import find_spans
-from bftkit.core.epoch import Limits, power_refusal, powers_problem
+from bftkit.core.epoch import Limits, power_problem, powers_problem
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.host.embedding.background import BackgroundTask
@@ -376,5 +376,5 @@ def _require_power_one(quorum: Quorum, settings: ClientSettings) -> None:
         if epoch is not None and (problem := powers_problem(epoch.config.members + epoch.config.learners)):
             raise ConfigurationError(problem)
     for index, power in enumerate(quorum.powers):
-        if power != 1:
-            raise ConfigurationError(power_refusal(f"member {index}", power))
+        if problem := power_problem(f"member {index}", power):
+            raise ConfigurationError(problem)

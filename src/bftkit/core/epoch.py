@@ -31,21 +31,23 @@ def powers_problem(replicas: Iterable[Member]) -> str | None:
         An error message, or None if every power is 1.
     """
     for replica in replicas:
-        if type(replica.power) is not int or replica.power != 1:
-            return power_refusal(replica.name, replica.power)
+        if problem := power_problem(replica.name, replica.power):
+            return problem
     return None
 
 
-def power_refusal(name: str, power: object) -> str:
-    """Explain why `Node` and its clients refuse a voting power.
+def power_problem(name: str, power: object) -> str | None:
+    """Check that a voting power is the integer 1, as `Node` and its clients require.
 
     Args:
         name: The member's name.
         power: The power that was requested.
 
     Returns:
-        The error message.
+        An error message, or None if the power is 1.
     """
+    if type(power) is int and power == 1:
+        return None
     return f"{name} has voting power {power!r}, but every member of a Node cluster must have power 1"
 
 

@@ -66,7 +66,7 @@ class Quorum(msgspec.Struct, frozen=True):
             The thresholds that tolerate as many faults as possible.
 
         Raises:
-            ValueError: There is no member, a power is not a positive integer, or the total exceeds `MAX_POWER`.
+            ValueError: The group is empty, a power is not a positive integer, or the total exceeds `MAX_POWER`.
         """
         lightest: Sequence[int]  # the total power of the k lightest members, for k from 1 to n
         if isinstance(members, int):

@@ -22,7 +22,7 @@ MUTANTS = (
         "node: a client accepts any powers",
         "A client counts replies, so its thresholds are numbers of members.",
         "bftkit.client.client:_require_power_one",
-        rewriting("power != 1", "False"),
+        rewriting("enumerate(quorum.powers)", "()"),
         fails(refused.test_a_client_refuses_a_quorum_with_powers),
     ),
 )

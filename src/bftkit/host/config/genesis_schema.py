@@ -8,7 +8,7 @@ import msgspec
 
 from bftkit.core.authority import Authority
 from bftkit.core.checkpoint import Checkpoint
-from bftkit.core.epoch import Limits, Operators, power_refusal
+from bftkit.core.epoch import Limits, Operators, power_problem
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
 from bftkit.core.leader_schedule import MAX_LEADER_SHARE
 from bftkit.core.limits import HIGHEST
@@ -272,9 +272,10 @@ def remove_powers(content: dict[str, Any]) -> list[tuple[int, str]]:
     """
     members, problems = content.get("members"), []
     for index, member in enumerate(members if isinstance(members, list) else ()):
-        power = member.pop("power", 1) if isinstance(member, dict) else 1
-        if type(power) is not int or power != 1:
-            problems.append((index, power_refusal(member.get("name", "a member"), power)))
+        if not isinstance(member, dict):
+            continue
+        if problem := power_problem(member.get("name", "a member"), member.pop("power", 1)):
+            problems.append((index, problem))
     return problems
 
 
