@@ -383,7 +383,7 @@ def test_a_stranger_cannot_keep_a_snapshot_chosen_that_the_validators_have_left(
     assert download.current.state.height == 12
 
 
-def test_a_claim_of_pruning_is_no_failure_of_another_source():
+def test_a_claim_of_pruning_ends_no_download():
     world, node, download, old, new = downloading((9, 9, 9, 1, 0))
     offer(node, world.keys[0], old)
     node.machine.context.now += 1_000
@@ -391,7 +391,38 @@ def test_a_claim_of_pruning_is_no_failure_of_another_source():
     assert download.current.state.height == 11
     node.machine.peers.on_status(world.keys[LIAR], Status(20, first_block=10**9))
     offer(node, world.keys[LIAR], new)
-    assert (download.current.state.height, download._suspended) == (12, {})
+    assert (download.current.state.height, download._suspended) == (11, {})
+
+
+def test_an_offer_that_crosses_the_choice_is_no_failure():
+    world, node, download, old, new = downloading((9, 9, 9, 1, 0))
+    offer(node, world.keys[0], old)
+    node.machine.context.now += 1_000
+    download._asked.add(world.keys[0])
+    download._advance()
+    download.on_offer(world.keys[0], new)
+    assert (download.current.state.height, download._suspended) == (11, {})
+
+
+def test_a_source_that_withdraws_the_chosen_snapshot_has_failed():
+    world, node, download, old, new = downloading((9, 9, 9, 1, 0))
+    offer(node, world.keys[LIAR], old)
+    node.machine.context.now += 1_000
+    download._advance()
+    offer(node, world.keys[LIAR], new)
+    assert list(download._suspended) == [world.keys[LIAR]]
+
+
+def test_a_heavy_liar_cannot_declare_every_snapshot_pruned():
+    def behaviour(machine, random, message):
+        if isinstance(message, Status):
+            return [replace(message, first_block=10**9)]
+        return [] if isinstance(message, SnapshotOffer) else [message]
+
+    world = pruned((1, 9, 9, 8, 0))
+    world.corrupt(LIAR, behaviour)
+    world.drops = lambda sender, receiver, _: receiver == NEW and sender in (1, 2)
+    expect_level(world, world.join(NEW))
 
 
 def test_a_resumed_snapshot_must_be_chosen_again():

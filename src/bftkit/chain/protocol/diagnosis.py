@@ -69,7 +69,7 @@ def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
     if ordering is not None and machine.peers.lacks_validators():  # a full node hears only a few validators
         return "validators with more than two thirds of the power", [key for key in keys if machine.peers.is_away(key)]
     if ahead := [key for key in ahead if key in machine.state.validators]:
-        pruned = sum(machine.peers.has_pruned(key, height.number) for key in ahead)
+        pruned = sum(machine.peers.first_block(key) > height.number for key in ahead)
         hint = f", which {pruned} of {len(ahead)} validators have pruned" if pruned else ""
         return f"the final blocks from height {height.number}{hint}", ahead
     if ordering is None:

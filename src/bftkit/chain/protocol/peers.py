@@ -133,10 +133,10 @@ class Peers:
             [self._context.key, *(key for key in self.heard() if key not in ahead)]
         )
 
-    def has_pruned(self, key: bytes, height: int) -> bool:
-        """Return whether a peer has reported that it no longer has a block."""
+    def first_block(self, key: bytes) -> int:
+        """Return the lowest block that a peer claims to keep, or 0 without its status."""
         peer = self._peers.get(key)
-        return peer is not None and peer.status is not None and peer.status.first_block > height
+        return peer.status.first_block if peer and peer.status else 0
 
     def time_ms(self) -> int:
         """Return the wall clock, but not much more than a correct validator is known to have.

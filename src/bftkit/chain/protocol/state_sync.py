@@ -5,8 +5,8 @@ header is genuine if more than a third of the trusted validators' power has sign
 then computed both hashes itself. The snapshot must not be older than the trusted header, or validators that have left
 could sign the blocks after it.
 
-Only the snapshot's bytes are a claim, until the application has restored them. So the node prefers what most power
-offers, and suspends every source that fails it for twice as long as before.
+Only the snapshot's bytes are a claim, until the application has restored them. So the node prefers what validators
+offer, and suspends every source that fails it for twice as long as before.
 
 The peers that offer a snapshot when it is chosen are its *sponsors*. Later sources may help, but the node chooses again
 when the last sponsor has failed. So every attempt that ends without an agreed rival costs its sponsors their rank.
@@ -78,19 +78,15 @@ def lacks_state(settings: StateSync | None, state: ChainState, saved: Saved) -> 
 
 
 class _Rank(NamedTuple):
-    """How much speaks for a snapshot."""
+    """How much speaks for a snapshot. The defaults are for one that no validator offers."""
 
-    is_agreed: bool
-    has_power: bool
-    minus_failures: int
-    is_kept: bool
-    """False if a validator with a newer snapshot has pruned the block after this one."""
-    is_begun: bool
-    power: int
-
-    @property
-    def is_flawless(self) -> bool:
-        return self.has_power and self.is_kept and not self.minus_failures
+    is_agreed: bool = False
+    has_power: bool = False
+    minus_failures: int = 0
+    height: int = 0
+    """The blocks after a newer snapshot are kept for longer."""
+    is_begun: bool = False
+    power: int = 0
 
 
 class Download:
@@ -128,7 +124,6 @@ class Download:
         self._sponsors: list[bytes] = []
         self._backers: dict[bytes, None] = {}
         """The first peers that have offered the current snapshot, also if they no longer do."""
-        self._claimants: set[bytes] = set()
         self._missing: dict[int, None] = {}
         self._patience = self._slow_at = 0
         self.requests: dict[bytes, tuple[int, int]] = {}
@@ -261,56 +256,49 @@ class Download:
     def _sources_of(self, snapshot: Snapshot) -> list[bytes]:
         return [key for key, each in self.offers.items() if each.name == snapshot.name]
 
-    def _is_dead_end(self, snapshot: Snapshot, validators: ValidatorSet) -> bool:
-        """Return whether over two thirds of the power that this node hears have pruned the block after a snapshot."""
-        heard = [key for key in dict.fromkeys(chain(self._peers.heard(), self.offers)) if key in validators]
-        pruned = [key for key in heard if self._peers.has_pruned(key, snapshot.state.height + 1)]
-        powers = validators.powers
-        return 3 * sum(powers[key] for key in pruned) > 2 * sum(powers[key] for key in heard)
+    def _rank(self, keys: list[bytes], validators: ValidatorSet) -> _Rank:
+        """Rank the snapshot that these peers offer."""
+        snapshot, staked = self.offers[keys[0]], [key for key in keys if key in validators]
+        if not staked:  # a new key has no failures, and must not inherit a snapshot that has failed
+            return _Rank()
+        return _Rank(
+            is_agreed=_holds_a_third(validators, staked),
+            has_power=True,
+            minus_failures=-min(self._suspended.get(key, (0, 0))[0] for key in staked),
+            height=snapshot.state.height,
+            is_begun=self.current is not None and snapshot.name == self.current.name,
+            power=sum(validators.stakes[validators.indices[key]][1] for key in staked),
+        )
 
     def _advance(self) -> None:
         """Choose a snapshot if the current one has no sponsor or has a better rival, and request chunks."""
         context, validators = self._context, self.validators
         if validators is None or not self.offers or self.is_complete:
             return
+        first_block = validators.quorum.reached_by_correct([self._peers.first_block(key) for key in validators.keys])
         sources: dict[bytes, list[bytes]] = {}
         for key in dict.fromkeys(chain(self._peers.heard(), self.offers)):  # the oldest peers first, who win a tie
-            if key in self.offers and not self._is_dead_end(self.offers[key], validators):
+            if key in self.offers and self.offers[key].state.height + 1 >= first_block:
                 sources.setdefault(self.offers[key].name, []).append(key)
         if not sources:
             self.requests, self._problem = {}, "; the validators have pruned the blocks after every offered snapshot"
             return
-
-        def rank(keys: list[bytes]) -> _Rank:
-            power = sum(validators.stakes[validators.indices[key]][1] for key in keys if key in validators)
-            # A new key has no failures, so those of other peers count only through their suspensions.
-            failures = min((self._suspended.get(key, (0, 0))[0] for key in keys if key in validators), default=0)
-            height = self.offers[keys[0]].state.height
-            newer = [key for key, each in self.offers.items() if each.state.height > height and key in validators]
-            is_kept = not any(self._peers.has_pruned(key, height + 1) for key in newer)
-            is_begun = keys == own and power > 0  # new keys must not inherit a snapshot that has failed
-            return _Rank(_holds_a_third(validators, keys), power > 0, -failures, is_kept, is_begun, power)
-
         own = sources.get(self.current.name if self.current else b"", [])
-        best = max(sources.values(), key=rank)
+        best = max(sources.values(), key=lambda keys: self._rank(keys, validators))
         self._sponsors = [key for key in self._sponsors if key in own]
         is_agreed = bool(self._sponsors) and _holds_a_third(validators, own)
-        if self._sponsors and not is_agreed and not rank(best).is_agreed:
-            is_slow = len(sources) > 1 and context.now >= self._slow_at
-            # Pruning is only a claim. It is no failure of the sponsors, and each validator ends one attempt with it.
-            claimants = {key for key in best if key in validators} - self._claimants
-            if is_slow or (claimants and rank(best).is_flawless and not rank(own).is_kept):
-                self._patience += is_slow
-                self._claimants |= set() if is_slow else claimants
-                for key in self._sponsors * is_slow:
+        if self._sponsors and not is_agreed and not _holds_a_third(validators, best):
+            if len(sources) > 1 and context.now >= self._slow_at:
+                self._patience += 1
+                for key in self._sponsors:
                     self._suspend(key, "it sends its snapshot too slowly")
                 # Choose at once, so that the rival's sources must keep to the offer with which they have won.
-                self.requests, self._sponsors, self._choose_at = {}, [], context.now
+                self.requests, self._choose_at = {}, context.now
                 self._advance()
                 return
         elif not is_agreed:
             self._choose_at = self._choose_at or context.now + COLLECTING_TIMEOUTS * context.timeout_ms
-            if context.now < self._choose_at and not rank(best).is_agreed:
+            if context.now < self._choose_at and not _holds_a_third(validators, best):
                 return
             if best != own:
                 self._begin(self.offers[best[0]])
@@ -340,6 +328,7 @@ class Download:
         owed = [index for index, _ in self.requests.values()]
         index = next((index for index in self._missing if index not in owed), next(iter(self._missing)))
         self.requests[peer] = index, self._context.now
+        self._asked.discard(peer)  # its answer would date from before this snapshot was chosen
         self._context.send([peer], FetchChunk(self.current.state.height, index))
 
     def on_chunk(self, peer: bytes, chunk: Chunk) -> None:

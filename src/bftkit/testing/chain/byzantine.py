@@ -87,9 +87,10 @@ def withhold(machine: Machine, random: Random, message: Any) -> list[Any]:
 
 
 def forge_history(machine: Machine, random: Random, message: Any) -> list[Any]:
-    """Claim to be ahead, and answer with blocks that are changed, or certified by this key alone."""
+    """Claim to be ahead or to have pruned, and answer with blocks that are changed, or certified by this key alone."""
     if isinstance(message, Status):
-        return [replace(message, height=message.height + random.choice((0, 1, 2, 1_000)))]
+        height = message.height + random.choice((0, 1, 2, 1_000))
+        return [replace(message, height=height, first_block=random.choice((message.first_block, height)))]
     if isinstance(message, Chunk):
         return [replace(message, data=message.data[::-1])]
     if isinstance(message, SnapshotOffer):
