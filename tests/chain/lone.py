@@ -216,6 +216,7 @@ class Lone:
             state.validators.hash,
             state.hash(),
             state.epoch.engine,
+            "1",
             validators,
             requests[0].engine if requests else engine,
         )

@@ -83,6 +83,7 @@ class SignedChain:
             state.validators.hash,
             state.hash(),
             state.epoch.engine,
+            "1",
         )
         return Block(replace(header, **fields), payload, state.certificate, evidence, swap_requests)
 

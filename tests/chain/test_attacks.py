@@ -40,7 +40,7 @@ def after(state: ChainState, genesis: Genesis, powers=None, evidence=()) -> Chai
     """Return the state after a block that names new validators."""
     validators, height = powers and ValidatorSet.of(powers), state.height + 1
     zero = bytes(32)
-    header = Header("a", height, height, zero, zero, zero, zero, b"", zero, zero, state.epoch.engine, validators)
+    header = Header("a", height, height, zero, zero, zero, zero, b"", zero, zero, state.epoch.engine, "1", validators)
     block = Block(header, b"", state.certificate, evidence)
     return state.after(FinalBlock(block, Certificate(height, block.hash, ())), genesis)
 
@@ -121,7 +121,7 @@ def test_blocks_whose_validation_is_slow_to_raise_do_not_keep_others_from_propos
     state, context = liar.state, liar.context
     start = "simulated", state.height + 1, context.wall_ms, context.key, state.certificate.block_hash
     header = Header(
-        *start, bytes(32), bytes(32), liar.result.app_hash, state.validators.hash, state.hash(), state.epoch.engine
+        *start, bytes(32), bytes(32), liar.result.app_hash, state.validators.hash, state.hash(), state.epoch.engine, "1"
     )
     one, two = (signed(liar, Block(header, payload, state.certificate)) for payload in (b"bomb 1", b"bomb 2"))
     for node in world.nodes[:3]:
@@ -293,6 +293,18 @@ def test_the_version_of_the_engine_outlasts_a_change_of_stakes():
             assert (node.machine.engine_error is None) == (version == "1")
     world.set_busy(is_busy=True)
     world.expect_blocks(3)
+
+
+def test_a_new_validator_learns_the_version_of_the_engine_from_the_blocks():
+    world, specs = ChainWorld((1, 1, 1, 1, 0)), {"pbft": replace(spec_of("pbft"), version="2")}
+    world.checks.reported = lambda _: None
+    world.changes = lambda height: (world.stakes((9, 9, 9, 9, 1)) if height == 2 else None, None)
+    node = world.nodes[4]
+    node._new_context, node.may_halt = partial(_context_with, specs, node._new_context), True
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(5)
+    assert "runs version 1 of pbft, but version 2 is installed" in str(node.machine.engine_error)
 
 
 def _context_with(specs, original):

@@ -50,6 +50,7 @@ INVALID = {
     "another consensus state": lambda lone: lone.block(state_hash=OTHER),
     "another set's hash": lambda lone: lone.block(validators_hash=OTHER),
     "another engine's name": lambda lone: lone.block(engine=EngineChoice("raft")),
+    "another version of the engine": lambda lone: lone.block(engine_version="2"),
     "too early": lambda lone: lone.block(time_ms=lone.state.time_ms + 9),
     "from the future": lambda lone: lone.block(time_ms=WALL + lone.now + TIMEOUT + 1),
     "too long": lambda lone: lone.block(bytes(101)),

@@ -161,8 +161,8 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
          machine.test_a_false_accusation_is_not_proposed),
     ],
     "protocol.machine": [
-        ("the version of the engine outlasts an epoch", "Machine._pin_engine_version", "ended is not None", "False",
-         attacks.test_the_version_of_the_engine_outlasts_a_change_of_stakes),
+        ("a block states the version of the engine", "Machine._block_problem", "!= self.ordering.version", "is None",
+         _INVALID, "another version of the engine"),
         ("a vote is signed", "Machine._on_vote", "not context.verify(peer, data, vote.signature)", "False",
          machine.test_a_forged_vote_does_not_count),
         ("only validators vote", "Machine._on_vote", " or peer not in votes.validators", "",

@@ -169,6 +169,8 @@ class Header(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, d
     """The hash of the consensus state after the parent, with which a node starts from a snapshot."""
     engine: EngineChoice
     """The engine that ordered this block."""
+    engine_version: Name
+    """The version of that engine. Different versions cannot run together."""
     next_validators: ValidatorSet | None = None
     """The validators from the next block on, or None if they stay the same."""
     next_engine: EngineChoice | None = None

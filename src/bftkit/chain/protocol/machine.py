@@ -34,7 +34,7 @@ from bftkit.chain.protocol.block import (
     signed_bytes,
 )
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.engines import FIRST_POSITION, check_usable
+from bftkit.chain.protocol.engines import check_usable
 from bftkit.chain.protocol.events import (
     Admit,
     Answered,
@@ -59,7 +59,6 @@ from bftkit.chain.protocol.events import (
     Store,
     Validate,
     Woken,
-    Write,
 )
 from bftkit.chain.protocol.gossip import Gossip
 from bftkit.chain.protocol.height import Height
@@ -94,7 +93,7 @@ from bftkit.chain.protocol.messages import (
 from bftkit.chain.protocol.ordering import Ordering
 from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.pool import Admission
-from bftkit.chain.protocol.records import EngineVersion, LiveRecords
+from bftkit.chain.protocol.records import LiveRecords
 from bftkit.chain.protocol.state import ChainState, block_problem, result_problem
 from bftkit.chain.protocol.state_sync import Download, Saved, Snapshot, lacks_state
 from bftkit.chain.protocol.swap import SwapRequests
@@ -139,7 +138,7 @@ class Machine:
         _check_log(state, saved)
         self.context: Context = context
         self.state: ChainState = state
-        self._saved, self._engine_version = saved, saved.engine_version
+        self._saved = saved
         self.peers: Peers = Peers(context, state.validators, state.height)
         settings = context.state_sync
         self.syncing: Download | None = None
@@ -473,7 +472,6 @@ class Machine:
             for counts in (self.missed_votes, self.missed_proposals):
                 for key in [key for key in counts if key not in state.validators]:
                     del counts[key]
-            self._pin_engine_version()
             self.ordering = self._start_engine()
         elif self.ordering is not None:
             self.ordering.finalized(state.height)
@@ -495,24 +493,13 @@ class Machine:
         if self.ordering is not None:  # a full node may not hear the passes
             self.missed_proposals.update(self.height.turns.missed(block.proposer))
 
-    def _pin_engine_version(self) -> None:
-        """Keep the version with which the ending epoch has decided, unless the engine is swapped."""
-        ended, swap_height = self.ordering, self.state.swap_height
-        if ended is not None and ended.epoch >= swap_height and ended.progress[0] > FIRST_POSITION:
-            pin = EngineVersion(swap_height, ended.version)
-            if pin != self._engine_version:
-                self._engine_version = pin
-                self.context.outputs.append(Write(pin))
-
     def _start_engine(self) -> Ordering | None:
         validators, self.engine_error = self.state.validators, None
         if self.context.key not in validators or self.syncing is not None:
             return None
         saved = self._saved if self._saved.epoch == self.state.epoch.number else LiveRecords()
-        pin = self._engine_version
-        saved = replace(saved, engine_version=pin if pin and pin.swap_height == self.state.swap_height else None)
         try:
-            ordering = Ordering(self.context, self.state.epoch, self.state.height, saved)
+            ordering = Ordering(self.context, self.state, saved)
         except EngineError as error:
             if self.state.height < self.context.genesis.initial_height:
                 raise
@@ -601,6 +588,8 @@ class Machine:
         context, header = self.context, block.header
         problem = block_problem(block, self.state, context.genesis, context.verify)
         problem = problem or result_problem(header, self.result, has_requests=bool(block.swap_requests))
+        if problem is None and self.ordering is not None and header.engine_version != self.ordering.version:
+            return "it names another version of the engine"
         if problem is None and block.swap_requests:
             return self.swaps.problem(block.swap_requests[0].engine, header.next_validators or self.state.validators)
         return problem
@@ -692,6 +681,7 @@ class Machine:
             state.validators.hash,
             state.hash(),
             state.epoch.engine,
+            self.context.find_engine(state.epoch.engine.name).version,
             validators,
             self._swap[0].engine if self._swap else engine,
         )

@@ -29,7 +29,7 @@ from bftkit.chain.protocol.messages import (
     Status,
 )
 from bftkit.chain.protocol.records import Decision, LiveRecords, Stable, Step
-from bftkit.chain.protocol.state import Epoch
+from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import short
 from bftkit.core import inputs, outputs
 from bftkit.core.batch import BatchRef
@@ -97,14 +97,14 @@ class Ordering:
         EngineError: The engine is not installed, cannot run this epoch, or has raised an exception.
     """
 
-    def __init__(self, context: Context, epoch: Epoch, final_height: int, saved: LiveRecords) -> None:
-        self._context = context
+    def __init__(self, context: Context, state: ChainState, saved: LiveRecords) -> None:
+        self._context, epoch, final_height = context, state.epoch, state.height
         self.epoch: int = epoch.number
         self._keys, self._indices = epoch.validators.keys, epoch.validators.indices
         self._spec = spec = context.find_engine(epoch.engine.name)
         self.version: str = spec.version
-        pins = (saved.engine_version, *saved.steps.values())
-        if other := next((each.version for each in pins if each is not None and each.version != spec.version), None):
+        versions = state.engine_version, *(step.version for step in saved.steps.values())
+        if other := next((each for each in versions if each and each != spec.version), None):
             raise EngineError(
                 f"the chain runs version {other} of {spec.name}, but version {spec.version} is installed; "
                 "reinstall the old one, and swap to another engine before you upgrade this one"

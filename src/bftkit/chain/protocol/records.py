@@ -45,14 +45,7 @@ class Stable(msgspec.Struct, frozen=True, array_like=True, tag=104):
     checkpoint: CheckpointCertificate
 
 
-class EngineVersion(msgspec.Struct, frozen=True, array_like=True, tag=105):
-    """The version with which a quorum has run the engine since a swap. It outlasts changes of stakes."""
-
-    swap_height: int
-    version: str
-
-
-Record = Proposal | Vote | Preference | EngineVersion | Step | Decision | Stable
+Record = Proposal | Vote | Preference | Step | Decision | Stable
 """All records. A `Proposal` is one that the application has accepted, and a `Vote` is the validator's own."""
 
 
@@ -67,7 +60,6 @@ class LiveRecords:
     """The accepted blocks of the next height, in the order of their acceptance."""
     vote: Vote | None = None
     preference: Preference | None = None
-    engine_version: EngineVersion | None = None
     epoch: int = 0
     steps: dict[int, Step] = field(default_factory=dict)
     decisions: dict[int, Decision] = field(default_factory=dict)
@@ -82,8 +74,6 @@ class LiveRecords:
             self.vote = record
         elif isinstance(record, Preference):
             self.preference = record
-        elif isinstance(record, EngineVersion):
-            self.engine_version = record
         elif record.epoch >= self.epoch:
             self.drop_final(0, record.epoch)
             self._apply_to_epoch(record)
@@ -114,7 +104,7 @@ class LiveRecords:
         return max(self.epoch + 1, self.vote.height if self.vote else 0, *heights)
 
     def __iter__(self) -> Iterator[Record]:
-        yield from (each for each in (self.preference, self.engine_version, self.vote, self.stable) if each is not None)
+        yield from (each for each in (self.preference, self.vote, self.stable) if each is not None)
         yield from self.proposals.values()
         yield from self.steps.values()
         yield from self.decisions.values()

@@ -62,6 +62,8 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
     """The height up to which evidence against a key is refused: its last reported equivocation, or its entry."""
     priorities: tuple[int, ...] = ()
     """How much each validator is owed turns as the first proposer, in the order of the keys. The lowest is 0."""
+    engine_version: str = ""
+    """The version of the engine for the next block, or empty if the chain has not stated one yet."""
 
     @classmethod
     def at(cls, genesis: Genesis) -> "ChainState":
@@ -87,7 +89,8 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
         running = epoch.number, epoch.handoff, epoch.validators.hash, epoch.engine, epoch.recent_voters
         tables = (tuple(sorted(table.items())) for table in (self.departed, self.offenders))
         app_hash = () if self.app_hash is None else (self.app_hash,)
-        return hash_of("state", *last, app_hash, *running, self.swap_height, *tables, self.priorities)
+        rest = self.priorities, self.engine_version
+        return hash_of("state", *last, app_hash, *running, self.swap_height, *tables, *rest)
 
     @property
     def first_proposer(self) -> int:
@@ -133,6 +136,9 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
                     departed[key] = max(power, departed.get(key, (0, 0))[0]), block.height
             departed = dict(sorted(departed.items(), key=lambda each: (each[1], each[0]))[-MAX_DEPARTED:])
             epoch = Epoch(block.height, block.hash, validators, engine, block.parent_certificate.signers)
+        version = header.engine_version
+        if header.next_engine is not None:
+            version = block.swap_requests[0].version if block.swap_requests else ""
         return ChainState(
             final.certificate,
             block.time_ms,
@@ -143,6 +149,7 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
             departed,
             {key: at for key, at in offenders.items() if at > expired and (key in epoch.validators or key in departed)},
             self._next_priorities(epoch.validators),
+            version,
         )
 
     def earliest_time_ms(self, genesis: Genesis) -> int:
