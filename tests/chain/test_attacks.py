@@ -6,6 +6,7 @@ from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec import msgpack
@@ -22,7 +23,7 @@ from bftkit.chain.protocol.messages import CODEC, Blocks, EngineMessage, FetchBl
 from bftkit.chain.protocol.peers import SERVING_TIMEOUTS
 from bftkit.chain.protocol.pool import Admission, _sequence_problem
 from bftkit.chain.protocol.state import MAX_DEPARTED, ChainState, Epoch
-from bftkit.chain.protocol.turns import MAX_WAITS
+from bftkit.chain.protocol.turns import MAX_WAITS, Turns
 from bftkit.errors import ApplicationError
 from bftkit.testing.chain.byzantine import signed
 from bftkit.testing.chain.node import ChainNode
@@ -305,6 +306,39 @@ def test_a_new_validator_learns_the_version_of_the_engine_from_the_blocks():
     world.start()
     world.expect_blocks(5)
     assert "runs version 1 of pbft, but version 2 is installed" in str(node.machine.engine_error)
+
+
+class SlowRecheck(ChainNode):
+    """A correct node needs more than a turn to check its pool again."""
+
+    def _perform(self, output, store) -> None:
+        if isinstance(output, events.Admit) and self.machine.intake.is_rechecking:
+            return self._later(1_500_000, self._call, output, store)
+        return super()._perform(output, store)
+
+
+class SlowWorld(ChainWorld):
+    node_type = SlowRecheck
+
+
+def test_a_proposer_that_skips_the_recheck_of_its_pool_gains_no_turns():
+    def admit(transactions):
+        return [Admission(sender=each, sequence=5 * (each == b"gap"), next_sequence=0) for each in transactions]
+
+    world = SlowWorld((1, 1, 1, 1), "pbft", EXACT)
+    world.use_mempools(1 << 18)
+    liar, is_own_turn = world.corrupt(3), Turns.is_own_turn
+    liar.mempool, liar.ledger.propose = None, lambda context: b""
+    for node in world.nodes:
+        node.ledger.admit = admit
+    with patch.object(Turns, "is_own_turn", lambda turns: turns._context.key == liar.key or is_own_turn(turns)):
+        world.start()
+        for node in world.correct:  # it waits for a sequence number that never comes
+            node.submit(events.Received(liar.key, CODEC.encode(Transactions(1, (b"gap",)))))
+        world.run(3_000)
+        world.submit(b"honest \xff", 0)
+        blocks = world.checks.blocks
+        world.expect("a correct block", lambda: any(b"honest" in each.payload for each in blocks.values()), 12_000)
 
 
 def _context_with(specs, original):

@@ -161,6 +161,8 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
          machine.test_a_false_accusation_is_not_proposed),
     ],
     "protocol.machine": [
+        ("turns begin after the recheck", "Machine._on_answer", "if self.intake.is_rechecking", "if False",
+         attacks.test_a_proposer_that_skips_the_recheck_of_its_pool_gains_no_turns),
         ("a block states the version of the engine", "Machine._block_problem", "!= self.ordering.version", "is None",
          _INVALID, "another version of the engine"),
         ("a vote is signed", "Machine._on_vote", "not context.verify(peer, data, vote.signature)", "False",

@@ -194,6 +194,11 @@ class Intake:
             self._acknowledge()
         return Admit(values) if values else None
 
+    @property
+    def is_rechecking(self) -> bool:
+        """Whether the running call checks the pool again after a block."""
+        return bool(self._asked[0])
+
     def _release_in_turns(self) -> list[Entry]:
         entries: list[Entry] = []
         for has_power, room in MAX_ADMITTED.items():
@@ -267,7 +272,7 @@ class Intake:
     def expire(self) -> None:
         """Drop the transactions that have waited too long for an earlier one."""
         context = self._context
-        if context.now < self._next_expiry or self.is_stale or self._asked[0]:
+        if context.now < self._next_expiry or self.is_stale or self.is_rechecking:
             return  # during a recheck, a block may have closed the gap
         self._next_expiry = context.now + GAP_TIMEOUTS * context.timeout_ms // 8
         oldest = context.now - GAP_TIMEOUTS * context.timeout_ms

@@ -643,6 +643,8 @@ class Machine:
                     raise ApplicationError("with a mempool, finalize must return Finalized(..., transactions=[...])")
                 self.intake.on_finalized(value.height, value.transactions or ())
         elif isinstance(call, Admit) and self.intake is not None:
+            if self.intake.is_rechecking:  # a Byzantine proposer skips the check, and must not gain a turn by that
+                self.height.turns.begin()
             self.height.turns.has_work |= self.intake.on_admissions(cast("list[Admission | str]", value))
         elif isinstance(call, Validate):
             if type(value) is not bool:
