@@ -4,6 +4,7 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import compress
 
 import anyio
 from google.protobuf.message import DecodeError
@@ -46,6 +47,12 @@ def transactions_of(payload: bytes) -> list[bytes] | None:
         if len(listed := Transactions.FromString(payload).txs) <= MAX_BLOCK_TRANSACTIONS:
             return list(listed) if Transactions(txs=listed).SerializeToString() == payload else None
     return None
+
+
+def _size_of(transactions: Sequence[bytes]) -> int:
+    """Return the size of transactions in a payload. As in CometBFT, each one's tag and length count too."""
+    size: int = Transactions(txs=transactions).ByteSize()
+    return size
 
 
 class AbciApplication:
@@ -91,11 +98,15 @@ class AbciApplication:
     async def _check(self, transactions: list[Transaction]) -> list[TransactionRejected | None]:
         # CheckTx may change the application's state, so a transaction that cannot fit does not get that far.
         limit = self._state.parameters.max_transaction_bytes
-        fitting = [each for each in transactions if len(each.data) <= limit]
+        fits = [self._fits([each.data]) for each in transactions]
+        fitting = compress(transactions, fits)
         requests = [Request(check_tx={"tx": each.data, "type": int(each.gas_wanted is not None)}) for each in fitting]
         responses = iter(await self.connections.mempool.exchange(requests))
-        too_long = TransactionRejected(f"it is longer than a block's {limit:,} bytes")
-        return [self._verdict(each, next(responses)) if len(each.data) <= limit else too_long for each in transactions]
+        too_long = TransactionRejected(f"with its framing, it is longer than a block's {limit:,} bytes")
+        return [
+            self._verdict(each, next(responses)) if is_sent else too_long
+            for each, is_sent in zip(transactions, fits, strict=True)
+        ]
 
     def _verdict(self, transaction: Transaction, response: Message) -> TransactionRejected | None:
         parameters = self._state.parameters
@@ -117,7 +128,7 @@ class AbciApplication:
         parameters, taken = self._state.parameters, list[bytes]()
         room, gas = parameters.max_transaction_bytes, parameters.max_gas
         for transaction in await self.mempool.check(pending[:MAX_BLOCK_TRANSACTIONS]):
-            room, gas = room - len(transaction.data), gas - (transaction.gas_wanted or 0)
+            room, gas = room - _size_of([transaction.data]), gas - (transaction.gas_wanted or 0)
             if room < 0 or gas < 0 <= parameters.max_gas:
                 break
             taken.append(transaction.data)
@@ -127,7 +138,7 @@ class AbciApplication:
 
     def _fits(self, transactions: Sequence[bytes]) -> bool:
         limit = self._state.parameters.max_transaction_bytes
-        return len(transactions) <= MAX_BLOCK_TRANSACTIONS and sum(map(len, transactions)) <= limit
+        return len(transactions) <= MAX_BLOCK_TRANSACTIONS and _size_of(transactions) <= limit
 
     async def propose(self, context: ProposalContext) -> bytes | None:
         """Take transactions from the mempool, and in 0.38 let `PrepareProposal` change them."""
@@ -144,7 +155,8 @@ class AbciApplication:
             )
             if not self._fits(transactions := list(response.txs)):
                 raise ApplicationError(
-                    f"PrepareProposal has returned more than {limit:,} bytes or {MAX_BLOCK_TRANSACTIONS:,} transactions"
+                    f"PrepareProposal has returned more than {MAX_BLOCK_TRANSACTIONS:,} transactions, or more than "
+                    f"{limit:,} bytes with each transaction's tag and length"
                 )
         return Transactions(txs=transactions).SerializeToString() if transactions else None
 

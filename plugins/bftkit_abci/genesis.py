@@ -12,7 +12,7 @@ from bftkit import SigningKey
 from bftkit.chain import Genesis, ValidatorSet
 from bftkit_abci.client import Version
 from bftkit_abci.messages import Request, time_of
-from bftkit_abci.state import EVIDENCE_MAX_AGE, MAX_PAYLOAD_BYTES, Parameters, address_of, in_order
+from bftkit_abci.state import EVIDENCE_MAX_AGE, MAX_BLOCK_BYTES, Parameters, address_of, in_order
 
 PUBLIC_KEY_TYPE = "tendermint/PubKeyEd25519"
 
@@ -133,7 +133,7 @@ class GenesisDocument:
             engine=self.rules.engine,
             block_interval_ms=self.rules.block_interval_ms,
             empty_blocks=self.rules.empty_blocks,
-            max_payload_bytes=MAX_PAYLOAD_BYTES,
+            max_payload_bytes=MAX_BLOCK_BYTES,
             evidence_max_age=EVIDENCE_MAX_AGE,
             initial_height=self.initial_height,
             time_ms=max(0, self.time_ns // 10**6),

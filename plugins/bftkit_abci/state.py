@@ -13,13 +13,10 @@ from bftkit.chain import Finalized, ValidatorSet
 from bftkit_abci.messages import Message, time_of
 
 MAX_BLOCK_BYTES = 8 << 20
-"""The most bytes of transactions in a block, even if the consensus parameters allow more."""
+"""The size of the largest payload, even if the consensus parameters allow more."""
 
 MAX_BLOCK_TRANSACTIONS = 50_000
 """The most transactions in a block, which bounds the work for a block of empty ones."""
-
-MAX_PAYLOAD_BYTES = MAX_BLOCK_BYTES + 5 * MAX_BLOCK_TRANSACTIONS
-"""The size of such a block with each transaction's tag and length."""
 
 EVIDENCE_MAX_AGE = 100
 """Number of blocks within which an equivocation can be reported. Every node keeps that many headers."""
@@ -42,7 +39,7 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def max_transaction_bytes(self) -> int:
-        """The total length of the transactions that a block may have."""
+        """The size that a block's transactions may have, each with its tag and length."""
         return MAX_BLOCK_BYTES if self.max_bytes == -1 else min(self.max_bytes, MAX_BLOCK_BYTES)
 
     def updated(self, updates: Message) -> "Parameters":

@@ -119,7 +119,7 @@ async def test_parameters_limit_the_bytes_and_the_gas_of_a_block(tmp_path, versi
         await node.start()
         await node.commit(b"99=" + bytes(30))
         assert (await node.rpc("consensus_params"))["consensus_params"]["block"]["max_gas"] == "10"
-        for transaction, reason in ((b"11=", "wants 11 gas"), (b"-1=", "wants -1 gas"), (b"1=" + bytes(19), "longer")):
+        for transaction, reason in ((b"11=", "wants 11 gas"), (b"-1=", "wants -1 gas"), (b"1=" + bytes(17), "longer")):
             assert reason in (await node.reply("broadcast_tx_sync", tx=transaction))["error"]["data"]
 
         async def hold(_, fields):
@@ -129,13 +129,23 @@ async def test_parameters_limit_the_bytes_and_the_gas_of_a_block(tmp_path, versi
         edits["commit"] = hold
         await node.rpc("broadcast_tx_sync", tx=b"0=")
         await until(lambda: len(node.application.calls("commit")) == 3)
-        for transaction in (b"6=a", b"6=b", b"1=" + bytes(16)):
+        for transaction in (b"6=a", b"6=b", b"1=" + bytes(12)):
             await node.rpc("broadcast_tx_async", tx=transaction)
         released.set()
         await node.commit(b"1=end")
         found = (await node.rpc("tx_search", query="tx.height>3"))["txs"]
         assert len({each["height"] for each in found}) == len(found) == 4
         assert [each.type for each in node.application.calls("check_tx") if each.tx == b"6=b"][:2] == [0, 1]
+
+
+async def test_empty_transactions_count_towards_the_size_of_a_block(tmp_path):
+    async with members(tmp_path, version="0.34") as [node]:
+        node.edit_genesis(consensus_params={"block": {"max_bytes": "20", "max_gas": "-1"}})
+        await node.start()
+        block, _ = await node.validator.block(await node.commit(b"a=1"))
+        for count, is_valid in ((10, True), (11, False)):
+            payload = messages.Transactions(txs=[b""] * count).SerializeToString()
+            assert await node.validator._application.validate(replace(block, payload=payload)) is is_valid
 
 
 async def test_a_recheck_drops_a_transaction(tmp_path):
