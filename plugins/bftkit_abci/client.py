@@ -19,8 +19,8 @@ from bftkit_abci.messages import Message, Request, Response, text
 
 Version = Literal["0.34", "0.38"]
 
-MAX_RESPONSE_BYTES = 100 << 20
-"""The size of the largest response, as in CometBFT."""
+MAX_RESPONSE_BYTES = 2**31 - 1
+"""The size of protobuf's largest message. A lower limit could keep every node from executing a decided block."""
 
 REPORT_INTERVAL_S = 10
 """Time between two log lines about an application that is unreachable or does not answer."""
@@ -62,7 +62,7 @@ def take_frame(buffer: bytearray, version: Version) -> bytes | None:
                 break
             if len(buffer) < (end := index + 1 + length):
                 return None
-            data = bytes(buffer[index + 1 : end])
+            data = bytes(memoryview(buffer)[index + 1 : end])
             del buffer[:end]
             return data
     else:

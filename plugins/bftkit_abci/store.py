@@ -23,6 +23,12 @@ from bftkit_abci.state import EVIDENCE_MAX_AGE, Parameters, State
 PRUNED_PER_BLOCK = 100
 """The most heights that are deleted together with one new block."""
 
+MAX_RESULT_BYTES = 64 << 20
+"""The size of the largest response that is stored whole, and of a block's results that a client may read at once.
+
+Only clients read the responses. SQLite refuses a row above 1 GB, which must not keep a block from being committed.
+"""
+
 READ_TIMEOUT_S = 2.0
 """The time after which a client's search is interrupted."""
 
@@ -66,6 +72,21 @@ class Located(NamedTuple):
 def attribute_name(key: bytes, value: bytes) -> bytes:
     """Return the index's entry for an attribute, such as b"transfer.sender", with a value."""
     return sha256(len(key).to_bytes(4) + key + value).digest()
+
+
+def _stored(response: Message) -> bytes | None:
+    """Encode a response, or return None if it is too long to be stored."""
+    data: bytes = response.SerializeToString()
+    return data if len(data) <= MAX_RESULT_BYTES else None
+
+
+def _stored_result(result: Message) -> bytes:
+    """Encode a transaction's result, or only its code and gas if it is too long to be stored."""
+    if (data := _stored(result)) is None:
+        log = f"the result is not stored, because it has more than {MAX_RESULT_BYTES:,} bytes".encode()
+        summary = TxResult(code=result.code, gas_wanted=result.gas_wanted, gas_used=result.gas_used, log=log)
+        return bytes(summary.SerializeToString())
+    return data
 
 
 @contextmanager
@@ -167,21 +188,21 @@ class Database:
     def append(self, state: State, header: Header, execution: Execution, retain_height: int) -> None:
         """Durably add a block in place of any that were rolled back, and prune some of the old ones."""
         height, (transactions, results, opening, closing_response) = state.height, execution
-        rows = [
-            (height, position, sha256(data).digest(), result.code, data, result.SerializeToString())
+        rows = (
+            (height, position, sha256(data).digest(), result.code, data, _stored_result(result))
             for position, (data, result) in enumerate(zip(transactions, results, strict=True))
-        ]
-        attributes = [
+        )
+        attributes = (
             (attribute_name(event.type + b"." + attribute.key, attribute.value), height, position)
             for position, result in enumerate(results)
             for event in result.events
             for attribute in event.attributes
             if attribute.index
-        ]
+        )
         with self._errors(), self._connection:
             self._delete(">=", height)
             self._rows("DELETE FROM validators WHERE height >= ?", height + 2)
-            responses = opening.SerializeToString(), closing_response.SerializeToString()
+            responses = _stored(opening), _stored(closing_response)
             self._rows("INSERT INTO blocks VALUES (?, ?, NULL, ?, ?)", height, _encode(header), *responses)
             self._put_state(state)
             if state.next_validators != state.validators:
@@ -247,9 +268,16 @@ class Database:
         return [(self._decoded(data, Header), self.validators(height)) for height, data in rows if data]
 
     def execution(self, height: int) -> Execution | None:
-        """Return a block's results, if they are stored."""
+        """Return a block's results, if they are stored.
+
+        Raises:
+            OverflowError: They have more than `MAX_RESULT_BYTES`.
+        """
         for opening, closing_response in self._rows("SELECT opening, closing FROM blocks WHERE height = ?", height):
-            if opening is not None:
+            if opening is not None and closing_response is not None:
+                size = self._value("SELECT total(length(result)) FROM transactions WHERE height = ?", height)
+                if size + len(opening) + len(closing_response) > MAX_RESULT_BYTES:
+                    raise OverflowError
                 rows = self._rows("SELECT data, result FROM transactions WHERE height = ? ORDER BY position", height)
                 return Execution(
                     [data for data, _ in rows],

@@ -25,10 +25,17 @@ def test_frames_survive_any_division(version, lengths, step):
     assert (received, buffer) == (sent, b"")
 
 
-@pytest.mark.parametrize(("data", "version"), [(b"\x01", "0.34"), (b"\xff" * 5, "0.38"), (b"\xff\xff\xff\x7f", "0.38")])
+@pytest.mark.parametrize(
+    ("data", "version"), [(b"\x01", "0.34"), (b"\xff" * 5, "0.38"), (b"\x80\x80\x80\x80\x08", "0.38")]
+)
 def test_an_impossible_length_is_refused_before_its_bytes_arrive(data, version):
     with pytest.raises(ValueError, match="negative or exceeds"):
         take_frame(bytearray(data), version)
+
+
+@pytest.mark.parametrize(("data", "version"), [(b"\xfe\xff\xff\xff\x0f", "0.34"), (b"\xff\xff\xff\xff\x07", "0.38")])
+def test_the_longest_message_of_protobuf_is_awaited(data, version):
+    assert take_frame(bytearray(data), version) is None
 
 
 def test_a_list_of_transactions_has_one_encoding():

@@ -1,5 +1,6 @@
 """Applications that crash, hang, restart or answer nonsense, and what operators do about them."""
 
+import sqlite3
 import tempfile
 from contextlib import suppress
 
@@ -100,6 +101,35 @@ async def test_the_handshake_continues_wherever_the_application_is(tmp_path, ver
         assert [each.height for each in node.application.calls(closing)] == list(range(first, 5))
         assert node.validator.status().power == 5
         assert (await node.rpc("tx_search", query="tx.height>0"))["total_count"] == "2"
+
+
+async def test_a_block_is_committed_although_its_results_are_too_long_for_the_database(tmp_path, monkeypatch):
+    connect, long = sqlite3.connect, bytes(30_000)
+
+    def with_short_rows(*arguments, **options):
+        connection = connect(*arguments, **options)
+        connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 25_000)
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", with_short_rows)
+    for module in ("store", "rpc.methods"):
+        monkeypatch.setattr(f"bftkit_abci.{module}.MAX_RESULT_BYTES", 10_000, raising=False)
+    responses = {
+        1: {"tx_results": [{"code": 7, "log": long}]},
+        2: {"events": [{"type": long}]},
+        3: {"tx_results": [{"log": long[:6_000]}], "events": [{"type": long[:6_000]}]},
+    }
+    async with members(tmp_path) as [node]:
+        node.application.edits["finalize_block"] = lambda request, fields: fields | responses.get(request.height, {})
+        node.application.edits["query"] = lambda *_: {"value": long}
+        await node.start()
+        assert [await node.commit(transaction) for transaction in (b"a=1", b"a=2")] == [1, 3]
+        [result] = (await node.rpc("block_results", height=1))["txs_results"]
+        assert (result["code"], result["log"][:24]) == (7, "the result is not stored")
+        assert "could not find results" in (await node.reply("block_results", height=2))["error"]["data"]
+        assert "use tx_search" in (await node.reply("block_results", height=3))["error"]["data"]
+        assert len((await node.rpc("tx_search", query="tx.height=3"))["txs"][0]["tx_result"]["log"]) == 6_000
+        assert "more than 10,000 bytes" in (await node.reply("abci_query"))["error"]["data"]
 
 
 async def test_a_hanging_application_pauses_its_node(tmp_path, monkeypatch, caplog):

@@ -19,7 +19,7 @@ from bftkit_abci.rpc.arguments import Kind, RpcError
 from bftkit_abci.rpc.documents import Document, upper_hex
 from bftkit_abci.rpc.query import Query
 from bftkit_abci.state import State, address_of, in_order
-from bftkit_abci.store import Database, Execution, attribute_name
+from bftkit_abci.store import MAX_RESULT_BYTES, Database, Execution, attribute_name
 
 TIMEOUT_S = 10.0
 """How long a call waits for the application, or for a transaction's block."""
@@ -140,7 +140,13 @@ class Methods:
 
     async def execution_at(self, height: int) -> Execution:
         """Return the results of a committed block."""
-        if (execution := await self._store.run(Database.execution, height)) is None:
+        try:
+            execution = await self._store.run(Database.execution, height)
+        except OverflowError:
+            raise RpcError(
+                f"the results for height #{height} have more than {MAX_RESULT_BYTES:,} bytes; use tx_search"
+            ) from None
+        if execution is None:
             raise RpcError(f"could not find results for height #{height}")
         return execution
 
@@ -243,6 +249,8 @@ class Methods:
         with anyio.move_on_after(TIMEOUT_S):
             connection = self._application.connections.query
             response = await connection.call("query", path=path, data=data, height=height, prove=prove)
+            if response.ByteSize() > MAX_RESULT_BYTES:
+                raise RpcError(f"the application's response has more than {MAX_RESULT_BYTES:,} bytes")
             return {"response": documents.query_result(response)}
         raise RpcError("timed out waiting for the application")
 
