@@ -18,7 +18,7 @@ from bftkit_abci.rpc.connections import listen
 from bftkit_abci.rpc.methods import Methods
 from bftkit_abci.rpc.server import serve
 from bftkit_abci.snapshots import Exporter, Importer
-from bftkit_abci.store import Database, locked
+from bftkit_abci.store import Database, Reader, locked
 
 LINGER_TIMEOUTS = 3
 """How long a node that has reached its halt height still serves that block to its peers, in proposer timeouts."""
@@ -57,7 +57,7 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
     with (
         locked(home.data_dir),
         closing(Database(home.data_dir)) as store,
-        closing(Database(home.data_dir)) as reader,
+        closing(Reader(home.data_dir, store)) as reader,
         ExitStack() as listening,
         _first_error(),
     ):

@@ -29,6 +29,9 @@ MAX_RESULT_BYTES = 64 << 20
 Only clients read the responses. SQLite refuses a row above 1 GB, which must not keep a block from being committed.
 """
 
+MAX_LOG_BYTES = 32 << 20
+"""The size of the write-ahead log above which it is emptied before a client's next read."""
+
 READ_TIMEOUT_S = 2.0
 """The time after which a client's search is interrupted."""
 
@@ -119,7 +122,8 @@ class Database:
         self._limiter: anyio.CapacityLimiter | None = None
         with self._errors():
             self._connection = sqlite3.connect(self._path, check_same_thread=False)
-            settings = "journal_mode = WAL", "synchronous = FULL", "fullfsync = ON", f"journal_size_limit = {32 << 20}"
+            settings = ["journal_mode = WAL", "synchronous = FULL", "fullfsync = ON"]
+            settings.append(f"journal_size_limit = {MAX_LOG_BYTES}")
             try:
                 self._connection.executescript("".join(f"PRAGMA {each};" for each in settings) + _TABLES)
             except sqlite3.Error:
@@ -325,3 +329,27 @@ class Database:
         if len(rows) > 1 and sum(size for _, size in rows) > room:
             raise OverflowError
         return total, [self._located(row) for row, _ in rows]
+
+
+class Reader(Database):
+    """The connection for clients, which reads while another connection writes.
+
+    SQLite reuses its log only after a moment in which neither connection is busy. Clients can prevent such a moment
+    with one read after another, so the reader makes one. The writer waits for that checkpoint, but never for a read.
+    """
+
+    def __init__(self, directory: Path, writer: Database) -> None:
+        super().__init__(directory)
+        self._writer, self._log = writer, self._path.with_name(f"{self._path.name}-wal")
+        self._turn = anyio.Lock()
+
+    async def run(self, method: Callable[..., _T], *arguments: object) -> _T:
+        """Call a method that only reads in a thread, after the earlier calls."""
+        async with self._turn:
+            if self._log.stat().st_size > MAX_LOG_BYTES:
+                await self._writer.run(lambda _: self._empty_log())
+            return await super().run(method, *arguments)
+
+    def _empty_log(self) -> None:
+        self._rows("PRAGMA busy_timeout = 0")  # the writer must not wait for another program, such as a backup
+        self._rows("PRAGMA wal_checkpoint(TRUNCATE)")

@@ -2,6 +2,7 @@
 
 import json
 import socket
+import threading
 from contextlib import ExitStack
 from hashlib import sha256
 
@@ -109,6 +110,28 @@ async def test_a_search_combines_conditions_and_has_pages(node):
     )
     await node.commit(b"c=1")
     assert await heights("set.key='c'") == (0, []), "the attribute is not marked for the index"
+
+
+async def test_searches_that_overlap_every_block_do_not_let_the_log_grow(node, monkeypatch):
+    monkeypatch.setattr("bftkit_abci.store.MAX_LOG_BYTES", 200_000, raising=False)
+    begun, ended, sizes = [], threading.Semaphore(0), []
+
+    def slow_search(store, *_):
+        rows = store._connection.execute("SELECT * FROM properties")  # holds a snapshot until it is closed
+        begun.append(True)
+        ended.acquire(timeout=60)
+        rows.close()
+        return 0, []
+
+    monkeypatch.setattr(Database, "search", slow_search)
+    for number in range(10):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(node.get, '/tx_search?query="tx.height>0"')
+            await until(lambda: begun and begun.pop())
+            await node.commit(b"%d=" % number + bytes(100_000))
+            sizes.append((node.home.data_dir / "results.db-wal").stat().st_size)
+            ended.release()
+    assert max(sizes) < 600_000
 
 
 async def test_subscriptions(node):
