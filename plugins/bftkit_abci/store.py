@@ -146,6 +146,20 @@ class Database:
         except (sqlite3.Error, msgspec.MsgspecError) as error:
             raise StorageError(f"cannot use {self._path}: {error}") from error
 
+    @contextmanager
+    def _deadline(self) -> Iterator[None]:
+        """Raise TimeoutError from a read whose work grows with the chain, once it has taken too long."""
+        deadline = time.monotonic() + READ_TIMEOUT_S
+        self._connection.set_progress_handler(lambda: time.monotonic() > deadline, 10_000)
+        try:
+            yield
+        except StorageError:
+            if time.monotonic() > deadline:
+                raise TimeoutError from None
+            raise
+        finally:
+            self._connection.set_progress_handler(None, 0)
+
     def _rows(self, statement: str, *values: object) -> list[Any]:
         with self._errors():
             return self._connection.execute(statement, values).fetchall()
@@ -292,9 +306,15 @@ class Database:
         return None
 
     def transaction(self, digest: bytes, highest: int) -> Located | None:
-        """Find a transaction by its hash. If blocks repeat it, prefer the latest execution that has succeeded."""
+        """Find a transaction by its hash. If blocks repeat it, prefer the latest execution that has succeeded.
+
+        Raises:
+            TimeoutError: Blocks repeat it so often that the search takes too long.
+        """
         order = "ORDER BY code != 0, height DESC, position DESC LIMIT 1"
-        found = self._rows(f"SELECT rowid FROM transactions WHERE hash = ? AND +height <= ? {order}", digest, highest)
+        selection = f"SELECT rowid FROM transactions WHERE hash = ? AND +height <= ? {order}"
+        with self._deadline():
+            found = self._rows(selection, digest, highest)
         return self._located(found[0][0]) if found else None
 
     def _located(self, row: int) -> Located:
@@ -314,18 +334,10 @@ class Database:
         conditions += ["(height, position) IN (SELECT height, position FROM attributes WHERE name = ?)"] * len(names)
         where, values = " AND ".join(conditions), (heights.start, heights.stop, *hashes, *names)
         order = "height DESC, position DESC" if descending else "height, position"
-        deadline = time.monotonic() + READ_TIMEOUT_S
-        self._connection.set_progress_handler(lambda: time.monotonic() > deadline, 10_000)
-        try:
+        with self._deadline():
             total = self._value(f"SELECT count(*) FROM transactions WHERE {where}", *values)
             selection = f"SELECT rowid, length(data) + length(result) FROM transactions WHERE {where} ORDER BY {order}"
             rows = self._rows(f"{selection} LIMIT ? OFFSET ?", *values, len(page), page.start)
-        except StorageError:
-            if time.monotonic() > deadline:
-                raise TimeoutError from None
-            raise
-        finally:
-            self._connection.set_progress_handler(None, 0)
         if len(rows) > 1 and sum(size for _, size in rows) > room:
             raise OverflowError
         return total, [self._located(row) for row, _ in rows]

@@ -112,6 +112,14 @@ async def test_a_search_combines_conditions_and_has_pages(node):
     assert await heights("set.key='c'") == (0, []), "the attribute is not marked for the index"
 
 
+async def test_every_search_has_a_deadline(node, monkeypatch):
+    node.application.edits["prepare_proposal"] = lambda request, _: {"txs": list(request.txs) * 5_000}
+    await node.commit(b"a=1")
+    monkeypatch.setattr("bftkit_abci.store.READ_TIMEOUT_S", -1)
+    for method, params in (("tx", {"hash": sha256(b"a=1").digest()}), ("tx_search", {"query": "set.key='a'"})):
+        assert "the search takes too long" in (await node.reply(method, **params))["error"]["data"]
+
+
 async def test_searches_that_overlap_every_block_do_not_let_the_log_grow(node, monkeypatch):
     monkeypatch.setattr("bftkit_abci.store.MAX_LOG_BYTES", 200_000, raising=False)
     begun, ended, sizes = [], threading.Semaphore(0), []

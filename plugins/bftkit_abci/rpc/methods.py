@@ -325,7 +325,11 @@ class Methods:
         """Find an executed transaction."""
         if prove:
             raise RpcError(f"prove is not supported: {NO_LIGHT_CLIENTS}")
-        if (found := await self._store.run(Database.transaction, hash, self.height)) is None:
+        try:
+            found = await self._store.run(Database.transaction, hash, self.height)
+        except TimeoutError:
+            raise RpcError("the search takes too long, because many blocks repeat this transaction") from None
+        if found is None:
             raise RpcError(f"tx ({upper_hex(hash[:64])}) not found")
         return documents.located(found, self.version)
 
