@@ -68,13 +68,14 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
             )
         async with connected(settings.application_address(), settings.abci_version) as connections:
             application = AbciApplication(connections, settings.abci_version, document, store, halt_height)
-            first = await _first_validators(application, store, config.state_sync, halt_height)
+            first = await _first_validators(application, store, config.state_sync)
             exporter = Exporter(application, store, home.data_dir)
             calls = _WithSnapshots(application, exporter, Importer(application, store, first))
             config = replace(config, genesis=document.for_chain(first))
             calls.validator = validator = Validator(config, key, calls, mempool=application.mempool)
             methods = Methods(application, validator, reader, replace(document, validators=first), settings.rpc)
             async with validator, anyio.create_task_group() as tasks:
+                _check_halt_height(halt_height, application, config.state_sync)
                 home.note_chain(mine)
                 tasks.start_soon(exporter.run)
                 if settings.rpc:
@@ -98,20 +99,26 @@ def _first_error() -> Iterator[None]:
 
 
 async def _first_validators(
-    application: AbciApplication, store: Database, state_sync: StateSync | None, halt_height: int
+    application: AbciApplication, store: Database, state_sync: StateSync | None
 ) -> ValidatorSet:
-    """Make the handshake unless a snapshot is needed, because the application may name them in `InitChain`."""
-    if state_sync is None or (store.height() or 0) >= state_sync.trusted_height:
-        lowest = (await application.tip()).height
-    else:
-        lowest = state_sync.trusted_height
-    if 0 < halt_height < lowest:
-        raise ConfigurationError(f"the halt height {halt_height} has passed: this node starts at height {lowest}")
+    """Return the first validators, which the application may name in the handshake's `InitChain`.
+
+    With state sync, the handshake is left to the validator. Only the validator knows whether it has finished restoring
+    a snapshot, and until then the application's state may be a hostile peer's.
+    """
+    if state_sync is None:
+        await application.tip()
     if (first := store.first_validators() or application.genesis.validators) is None:
         raise ConfigurationError(
             "state_sync needs a genesis.json that lists the first validators: copy them from a node's RPC `genesis`"
         )
     return first
+
+
+def _check_halt_height(halt_height: int, application: AbciApplication, state_sync: StateSync | None) -> None:
+    lowest = application.known.height if application.known else state_sync.trusted_height if state_sync else 0
+    if 0 < halt_height < lowest:
+        raise ConfigurationError(f"the halt height {halt_height} has passed: this node starts at height {lowest}")
 
 
 async def run_node(home: Home, halt_height: int = 0) -> None:

@@ -152,6 +152,7 @@ class Importer:
             manifest, following, self._application.genesis.initial_height
         ):
             raise ApplicationError("the snapshot's manifest does not match the certified header")
+        self._application.known = None  # the validator may have refused an earlier result
         # After a crash at the very end, the application has the state and may refuse to restore it again.
         if await self._store.run(Database.state, state.height) != state or not await self._has(state):
             await self._apply(snapshot, state, file)

@@ -12,7 +12,7 @@ from bftkit import SigningKey
 from bftkit.chain import Evidence, ValidatorSet
 from bftkit.chain.protocol.block import signed_bytes
 from bftkit_abci import messages, state
-from bftkit_abci.snapshots import Manifest, is_certified
+from bftkit_abci.snapshots import Importer, Manifest, is_certified
 from bftkit_abci.state import address_of
 from bftkit_abci.store import Database
 from tests.abci.parts import example, members, until
@@ -201,25 +201,25 @@ async def test_old_blocks_and_their_results_are_pruned(tmp_path, monkeypatch):
         ]
 
 
-def ask_for_state_sync(node, block):
+async def prepare_state_sync(old, new):
+    """Let `old` run the chain alone until it has a snapshot at height 10, and let `new` trust block 3."""
+    genesis = json.loads(old.home.genesis_file.read_text())
+    own = [each for each in genesis["validators"] if b64decode(each["pub_key"]["value"]) == old.home.key().public_key]
+    old.edit_genesis(validators=own), new.edit_genesis(validators=own)
+    await old.start()
+    for number in range(6):
+        await old.commit(b"%d=" % number + bytes(20_000))
+    block = await old.rpc("block", height=3)
     height, digest = block["block"]["header"]["height"], block["block_id"]["hash"]
     table = f'[state_sync]\ntrusted_height = {height}\ntrusted_hash = "{digest}"'
-    node.edit_config("[application]", f"{table}\ntrust_period_s = 3600\nmax_bytes = 9999999\n[application]")
+    new.edit_config("[application]", f"{table}\ntrust_period_s = 3600\nmax_bytes = 9999999\n[application]")
 
 
 @VERSIONS
 async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch):
     monkeypatch.setattr("bftkit.chain.protocol.state_sync.SUSPENDED_TIMEOUTS", 4)
     async with members(tmp_path, 2, version) as (old, new):
-        genesis = json.loads(old.home.genesis_file.read_text())
-        own = [
-            each for each in genesis["validators"] if b64decode(each["pub_key"]["value"]) == old.home.key().public_key
-        ]
-        old.edit_genesis(validators=own), new.edit_genesis(validators=own)
-        await old.start()
-        for number in range(6):
-            await old.commit(b"%d=" % number + bytes(20_000))
-        ask_for_state_sync(new, await old.rpc("block", height=3))
+        await prepare_state_sync(old, new)
         # The first snapshot is rejected, and a chunk of the second is asked for again.
         offers, chunks = iter([{"result": 3}]), iter([{"result": messages.RETRY_CHUNK}])
         new.application.edits["offer_snapshot"] = lambda _, fields: next(offers, fields)
@@ -239,6 +239,35 @@ async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch)
         await new.start()
         await new.commit(b"new=1")
         assert (await new.rpc("status"))["sync_info"]["catching_up"] is False
+        assert new.application.state["values"] == old.application.state["values"]
+
+
+async def test_no_query_is_answered_after_a_crash_at_the_end_of_state_sync(tmp_path, monkeypatch):
+    monkeypatch.setattr("bftkit.chain.protocol.state_sync.SUSPENDED_TIMEOUTS", 4)
+    restore, restored = Importer.restore, []
+
+    async def restore_and_hang(*arguments):
+        restored.append(await restore(*arguments))
+        await anyio.sleep_forever()
+
+    async with members(tmp_path, 2) as (old, new):
+        await prepare_state_sync(old, new)
+        with monkeypatch.context() as patch:
+            patch.setattr(Importer, "restore", restore_and_hang)
+            await new.start()
+            await until(lambda: restored)
+            await new.stop()
+        await old.stop()
+        # The results have the snapshot, but the validator has not, and gives the application whatever peers offer next.
+        await new.start()
+        new.application.state["values"] = {b"forged".hex(): "01"}
+        for method in ("abci_query", "abci_info"):
+            assert "restoring a snapshot" in str(await new.reply(method, data=b"forged".hex()))
+        await new.stop()
+        await new.start()
+        assert new.error is None, "an unverified state does not prevent a start"
+        await old.start()
+        await new.validator.wait_for_height(12)
         assert new.application.state["values"] == old.application.state["values"]
 
 

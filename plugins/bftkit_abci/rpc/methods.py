@@ -113,11 +113,15 @@ class Methods:
         state = self._application.known
         return state.height if state and state.height >= self._genesis.initial_height else 0
 
-    def _checked(self, height: int | None, ahead: int = 0) -> int:
-        """Return the requested height, or else the latest, which may be `ahead` of the last block."""
+    def _verified_state(self) -> State:
+        """Return the last state, or raise RpcError while the application's state may be a hostile peer's."""
         if (known := self._application.known) is None:
             raise RpcError("the node is restoring a snapshot")
-        latest, lowest = known.height + ahead, self.validator.status().first_block
+        return known
+
+    def _checked(self, height: int | None, ahead: int = 0) -> int:
+        """Return the requested height, or else the latest, which may be `ahead` of the last block."""
+        latest, lowest = self._verified_state().height + ahead, self.validator.status().first_block
         height = latest if height is None else height
         if height <= 0:
             raise RpcError(f"height must be greater than 0, but got {height}")
@@ -230,6 +234,7 @@ class Methods:
 
     async def abci_info(self) -> Document:
         """Call `Info`."""
+        self._verified_state()
         with anyio.move_on_after(TIMEOUT_S):
             info = await ask_info(self._application.connections, self.version)
             fields = {
@@ -244,8 +249,7 @@ class Methods:
 
     async def abci_query(self, path: str = "", data: bytes = b"", height: int = 0, prove: bool = False) -> Document:
         """Call `Query`."""
-        if self._application.known is None:  # until then, the application's state may be a hostile peer's
-            raise RpcError("the node is restoring a snapshot")
+        self._verified_state()
         with anyio.move_on_after(TIMEOUT_S):
             connection = self._application.connections.query
             response = await connection.call("query", path=path, data=data, height=height, prove=prove)
