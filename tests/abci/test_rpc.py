@@ -13,7 +13,7 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
 from bftkit_abci.home import host_and_port
-from bftkit_abci.rpc import connections
+from bftkit_abci.rpc import connections, documents
 from bftkit_abci.rpc.arguments import RpcError
 from bftkit_abci.rpc.methods import PARAMETERS
 from bftkit_abci.rpc.query import Query
@@ -244,6 +244,26 @@ async def test_subscribers_share_one_reading_of_a_block(node, monkeypatch):
         await node.commit(b"a=1")
         assert {json.loads(await websocket.recv())["id"] for _ in range(MAX_SUBSCRIPTIONS)} == set(range(5))
     assert read.count(1) == 1
+
+
+async def test_results_are_not_described_on_the_event_loop(node, monkeypatch):
+    threads = set()
+
+    def recorded(function):
+        return lambda *arguments: threads.add(threading.current_thread()) or function(*arguments)
+
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        for name in ("events", "flattened"):
+            monkeypatch.setattr(documents, name, recorded(getattr(documents, name)))
+        await websocket.send(json.dumps({"id": 1, "method": "subscribe", "params": ["tm.event='NewBlock'"]}))
+        await websocket.recv()
+        await node.rpc("broadcast_tx_async", tx=b"a=1")
+        assert json.loads(await websocket.recv())["result"]["data"]["value"]["result_finalize_block"]["tx_results"]
+    await node.rpc("block_results", height=1)
+    await node.rpc("tx_search", query="tx.height=1")
+    await node.rpc("tx", hash=sha256(b"a=1").digest())
+    assert threads
+    assert threading.current_thread() not in threads
 
 
 @given(st.lists(st.sampled_from(["tx.height", "a.b", "=", "<", ">=", "'", "'x'", "5", " ", " AND "])).map("".join))

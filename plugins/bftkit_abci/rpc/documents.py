@@ -2,6 +2,8 @@
 
 A 64-bit number is a string, a hash is hexadecimal, and the encoder turns other `bytes` into base64. A hash of
 CometBFT's that a block here does not have is empty.
+
+Describing a block's results can take seconds, so callers do that in a thread.
 """
 
 from collections.abc import Iterable
@@ -74,6 +76,11 @@ def tx_result(result: Message, version: Version) -> Document:
         "events": events(result.events, version),
         "codespace": text(result.codespace),
     }
+
+
+def tx_results(results: Iterable[Message], version: Version) -> list[msgspec.Raw]:
+    """Encode results one by one, so that no single step holds the interpreter's lock for a whole block."""
+    return [msgspec.Raw(msgspec.json.encode(tx_result(each, version))) for each in results]
 
 
 def located(found: Located, version: Version) -> Document:
@@ -214,5 +221,5 @@ def block_results(state: State, execution: Execution, version: Version) -> Docum
         rest: Document = {"begin_block_events": opening, "end_block_events": closing}
     else:
         rest = {"finalize_block_events": closing, "app_hash": state.app_hash}
-    results = [tx_result(each, version) for each in execution.results] or None
+    results = tx_results(execution.results, version) or None
     return {"height": str(state.height), "txs_results": results, **updates(execution.closing, version), **rest}

@@ -335,7 +335,7 @@ class Methods:
             raise RpcError("the search takes too long, because many blocks repeat this transaction") from None
         if found is None:
             raise RpcError(f"tx ({upper_hex(hash[:64])}) not found")
-        return documents.located(found, self.version)
+        return await anyio.to_thread.run_sync(documents.located, found, self.version)
 
     async def tx_search(
         self, query: str = "", prove: bool = False, page: int = 1, per_page: int = 0, order_by: str = ""
@@ -363,7 +363,8 @@ class Methods:
         except OverflowError:
             raise RpcError(f"the page has more than {MAX_PAGE_BYTES:,} bytes; use a lower per_page") from None
         _check_page(page, rows, total)
-        return {"txs": [documents.located(each, self.version) for each in found], "total_count": str(total)}
+        listed = await anyio.to_thread.run_sync(lambda: [documents.located(each, self.version) for each in found])
+        return {"txs": listed, "total_count": str(total)}
 
     # --- Blocks ------------------------------------------------------------------------------------------------------
 
@@ -377,7 +378,8 @@ class Methods:
     async def block_results(self, height: int | None = None) -> Document:
         """Return the results of a block, by default the latest."""
         height = self._checked(height)
-        return documents.block_results(await self.state_after(height), await self.execution_at(height), self.version)
+        state, execution = await self.state_after(height), await self.execution_at(height)
+        return await anyio.to_thread.run_sync(documents.block_results, state, execution, self.version)
 
     async def blockchain(self, minHeight: int = 0, maxHeight: int = 0) -> Document:  # noqa: N803
         """Summarize the newest blocks in a range, in descending order."""

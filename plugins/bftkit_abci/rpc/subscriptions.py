@@ -4,6 +4,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 
+import anyio
 import msgspec
 
 from bftkit_abci.client import Version
@@ -84,8 +85,9 @@ class Events:
             methods = self._methods
             parts = await methods.block(height), await methods.state_after(height), await methods.execution_at(height)
             kept = list(self._cache.items())[1 - CACHED_HEIGHTS :]
-            self._cache = dict([*kept, (height, _BlockEvents(*parts, methods.version))])
-        return self._cache[height].find(query, first)
+            events = await anyio.to_thread.run_sync(_BlockEvents, *parts, methods.version)
+            self._cache = dict([*kept, (height, events)])
+        return await anyio.to_thread.run_sync(self._cache[height].find, query, first)
 
 
 def _tx_event(height: int, index: int, execution: Execution, version: Version) -> Document:
@@ -103,6 +105,6 @@ def _block_event(kind: str, block: Document, after: State, execution: Execution,
         opening = {"events": documents.events(execution.opening.events, version)}
         return value | {"result_begin_block": opening, "result_end_block": closing}
     if kind == "NewBlock":
-        results = [documents.tx_result(each, version) for each in execution.results]
+        results = documents.tx_results(execution.results, version)
         value["result_finalize_block"] = closing | {"tx_results": results, "app_hash": after.app_hash}
     return value
