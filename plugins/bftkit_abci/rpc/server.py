@@ -33,6 +33,9 @@ MAX_REQUEST_BYTES = 3 << 19
 MAX_HEAD_BYTES = 256 << 10
 """The size of a request's URL and headers."""
 
+MAX_ESCAPES = MAX_HEAD_BYTES // 3
+"""Number of percent signs in a form, which are slow to decode. A URL has room for as many escapes."""
+
 MAX_BATCH_BYTES = 1 << 20
 """The size of a batch's replies after which its other requests are refused."""
 
@@ -153,6 +156,8 @@ class Rpc:
             return await _answer(body, self.call) if body else msgspec.json.encode([*PARAMETERS]), 200
         try:
             written = b"&".join(filter(None, (request.scope["query_string"], body))).decode("latin-1")
+            if written.count("%") > MAX_ESCAPES:
+                raise ValueError(f"the arguments have more than {MAX_ESCAPES:,} escapes; use JSON-RPC")
             pairs = parse_qsl(written, encoding="latin-1", max_num_fields=32)
         except ValueError as error:
             return _reply(-1, RpcError(str(error), arguments.INVALID_PARAMS)), 500
