@@ -1,6 +1,7 @@
 """CometBFT's files, and the commands that create them."""
 
 import json
+import os
 import stat
 
 import pytest
@@ -16,6 +17,16 @@ from bftkit_abci.state import Parameters
 def home(tmp_path):
     assert run(["abci", "init", "--home", str(tmp_path), "--engine", "raft"]) == 0
     return Home(tmp_path)
+
+
+def test_init_syncs_the_files_and_directories_that_it_creates(tmp_path, monkeypatch):
+    synced = set()
+    for name, find in (("sync_file", os.fstat), ("sync_directory", os.stat)):
+        monkeypatch.setattr(
+            f"bftkit.cli.abci.{name}", lambda file, find=find, **_: synced.add(find(file).st_ino), raising=False
+        )
+    assert run(["abci", "init", "--home", str(tmp_path / "new/node")]) == 0
+    assert synced == {path.stat().st_ino for path in (tmp_path, *tmp_path.rglob("*"))}
 
 
 def test_init_keeps_the_files_that_exist(home):

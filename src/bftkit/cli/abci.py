@@ -1,6 +1,7 @@
 """`bftkit abci`: run an application that was written for Tendermint or CometBFT."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -13,7 +14,7 @@ from bftkit.cli.options import Decorator, Integer, add_options, emit, json_optio
 from bftkit.cli.signals import run_until_signal, until_signal
 from bftkit.errors import ConfigurationError
 from bftkit.host.log_lines import READABLE, log_to_stderr
-from bftkit.host.platform import raise_open_file_limit
+from bftkit.host.platform import raise_open_file_limit, sync_directory, sync_file
 
 if TYPE_CHECKING:
     from bftkit_abci.home import Home
@@ -72,13 +73,26 @@ def _creation_options(function: Callable[..., None]) -> Callable[..., None]:
     return add_options(function, options)
 
 
+@contextmanager
+def _creating(files: Iterable[Path]) -> Iterator[None]:
+    """Make the files durable that the block creates, with their new directories."""
+    missing = dict.fromkeys(path for file in files for path in (file, *file.parents) if not path.exists())
+    yield
+    for path in filter(Path.is_file, missing):
+        with path.open("ab") as opened:
+            sync_file(opened.fileno(), metadata=True)
+    for directory in dict.fromkeys(path.parent for path in missing):
+        sync_directory(str(directory))
+
+
 def _create(paths: list[Path], *, as_json: bool, **options: Any) -> None:
     homes = list(map(_home, paths))
     from bftkit_abci.genesis import Rules
     from bftkit_abci.home import create_nodes
 
     rules = Rules(options["engine"], not options["no_empty_blocks"], options["block_interval_ms"])
-    create_nodes(homes, options["chain_id"], rules, options["abci_version"], options["base_port"])
+    with _creating(file for home in homes for file in (home.key_file, home.genesis_file, home.config_file)):
+        create_nodes(homes, options["chain_id"], rules, options["abci_version"], options["base_port"])
     nodes = [
         {"home": str(home.path), "application": home.settings().address, "rpc": home.settings().rpc} for home in homes
     ]
