@@ -6,17 +6,18 @@ from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from typing import Literal
 from unittest.mock import patch
 
 import pytest
-from msgspec import msgpack
+from msgspec import defstruct, msgpack
 from msgspec.structs import replace
 
-from bftkit.chain import Block, Certificate, Evidence, Genesis, Header, ValidatorSet
+from bftkit.chain import Block, Certificate, EngineChoice, Evidence, Genesis, Header, ValidatorSet
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import FinalBlock
 from bftkit.chain.protocol.context import MempoolRules
-from bftkit.chain.protocol.engines import _leaders
+from bftkit.chain.protocol.engines import _leaders, check_usable
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.intake import run_check
 from bftkit.chain.protocol.messages import CODEC, Blocks, EngineMessage, FetchBlocks, Status, Transactions, has_type
@@ -24,12 +25,13 @@ from bftkit.chain.protocol.peers import SERVING_TIMEOUTS
 from bftkit.chain.protocol.pool import Admission, _sequence_problem
 from bftkit.chain.protocol.state import MAX_DEPARTED, ChainState, Epoch
 from bftkit.chain.protocol.turns import MAX_WAITS, Turns
-from bftkit.errors import ApplicationError
+from bftkit.errors import ApplicationError, EngineError
 from bftkit.testing.chain.byzantine import signed
 from bftkit.testing.chain.node import ChainNode
 from bftkit.testing.chain.world import ChainWorld
 from bftkit.testing.engine_specs import spec_of
 from tests.chain.lone import Lone
+from tests.chain.parts import public_key
 from tests.chain.test_costs import EXACT
 
 
@@ -306,6 +308,70 @@ def test_a_new_validator_learns_the_version_of_the_engine_from_the_blocks():
     world.start()
     world.expect_blocks(5)
     assert "runs version 1 of pbft, but version 2 is installed" in str(node.machine.engine_error)
+
+
+def with_own_plugins(world: ChainWorld) -> list[dict]:
+    """Return each node's plugins by name, which take effect when it starts."""
+    plugins: list[dict] = [{} for _ in world.nodes]
+    world.checks.reported = lambda _: None
+    for node, specs in zip(world.nodes, plugins, strict=True):
+        node._new_context = partial(_context_with, specs, node._new_context)
+    return plugins
+
+
+def test_a_swap_by_the_application_waits_until_the_versions_agree():
+    world = ChainWorld()
+    plugins, newer = with_own_plugins(world), replace(spec_of("hotstuff"), version="2")
+    world.changes = lambda height: (None, ("hotstuff", {}) if height == 3 else None)
+    plugins[0]["hotstuff"] = plugins[1]["hotstuff"] = newer
+    world.set_busy(is_busy=True)
+    world.start()
+    world.run(10_000)
+    assert world.checks.height == 3
+    for node in world.nodes[2:]:
+        plugins[node.instance]["hotstuff"] = newer
+        node.crash()
+        node.start()
+    world.expect_blocks(3)
+    assert world.checks.engine.name == "hotstuff"
+
+
+def test_a_release_may_change_the_default_of_an_option():
+    world = ChainWorld()
+    plugins, spec = with_own_plugins(world), spec_of("pbft")
+    options = defstruct("Options", [("batches_per_proposal", int, 8)], bases=(spec.options_type,), frozen=True)
+    world.set_busy(is_busy=True)
+    world.start()
+    for node in world.nodes:
+        world.expect_blocks(3)
+        plugins[node.instance]["pbft"] = replace(spec, options_type=options)
+        node.crash()
+        node.start()
+    world.expect_blocks(3)
+
+
+def test_a_validator_with_another_plugin_follows_a_change_of_stakes():
+    world = ChainWorld(engine_options={"batches_per_proposal": 8})
+    plugins, node = with_own_plugins(world), world.nodes[0]
+    world.changes = lambda height: (world.stakes((10, 10, 10, 11 + height % 2)), None)
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(3)
+    node.may_halt = True
+    fields = [("batches_per_proposal", Literal[16], 16)]
+    narrower = defstruct("Options", fields, bases=(spec_of("pbft").options_type,), frozen=True)
+    plugins[0]["pbft"], node.engine = replace(spec_of("pbft"), version="2", options_type=narrower), EngineChoice("pbft")
+    node.crash()
+    node.start()
+    height = node.height + 5
+    world.expect("further blocks", lambda: node.height >= height)
+
+
+def test_options_that_a_change_of_stakes_could_make_unusable_are_refused():
+    equal = ValidatorSet.of({public_key(number): 1 for number in range(1, 6)})
+    choice = EngineChoice.of("hotstuff", {"rules": "three_chain", "timeout_cap_factor": 1, "retransmit_ms": 1_000})
+    with pytest.raises(EngineError, match="with unequal voting powers"):
+        check_usable(spec_of("hotstuff"), choice, equal)
 
 
 class SlowRecheck(ChainNode):

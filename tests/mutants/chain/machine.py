@@ -163,8 +163,8 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
     "protocol.machine": [
         ("turns begin after the recheck", "Machine._on_answer", "if self.intake.is_rechecking", "if False",
          attacks.test_a_proposer_that_skips_the_recheck_of_its_pool_gains_no_turns),
-        ("a block states the version of the engine", "Machine._block_problem", "!= self.ordering.version", "is None",
-         _INVALID, "another version of the engine"),
+        ("a block states the version of the engine", "Machine._block_problem", "!= self._version(header.next_engine)",
+         "is None", _INVALID, "another version of the engine"),
         ("a vote is signed", "Machine._on_vote", "not context.verify(peer, data, vote.signature)", "False",
          machine.test_a_forged_vote_does_not_count),
         ("only validators vote", "Machine._on_vote", " or peer not in votes.validators", "",
@@ -250,6 +250,8 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
          machine.test_the_log_stays_small_at_one_height),
     ],
     "protocol.engines": [
+        ("options suit any validators", "set_up", "Membership(tuple(unequal), spec.fault_model)", "membership",
+         attacks.test_options_that_a_change_of_stakes_could_make_unusable_are_refused),
         ("each epoch has its own domain", "set_up", "genesis.domain()", "bytes(32)",
          machine.test_an_engines_signature_is_void_in_the_next_epoch),
     ],

@@ -170,7 +170,7 @@ class Header(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, d
     engine: EngineChoice
     """The engine that ordered this block."""
     engine_version: Name
-    """The version of that engine. Different versions cannot run together."""
+    """The version of the engine for the next block, which the voters have installed."""
     next_validators: ValidatorSet | None = None
     """The validators from the next block on, or None if they stay the same."""
     next_engine: EngineChoice | None = None

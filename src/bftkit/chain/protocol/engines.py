@@ -5,12 +5,13 @@ from typing import Any
 import msgspec
 
 from bftkit.chain.protocol.block import EngineChoice
+from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.state import Epoch
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis as EngineGenesis, Limits
-from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST, canonical
+from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 from bftkit.core.leader_schedule import FirstLeaders, LeaderSchedule
 from bftkit.core.membership import Member, Membership
 from bftkit.errors import EngineError
@@ -56,14 +57,16 @@ def set_up(spec: EngineSpec, chain_id: str, epoch: Epoch, own: int) -> tuple[Eng
     """
     options = options_of(spec, epoch.engine)
     members = tuple(Member(key.hex(), key, power=power) for key, power in epoch.validators.stakes)
-    config = EpochConfig(
-        chain_id, epoch.number, spec.name, spec.version, spec.fault_model, canonical(options), members, _LIMITS
-    )
+    named = epoch.engine.options.encode()  # without the defaults, which a release may change
+    config = EpochConfig(chain_id, epoch.number, spec.name, spec.version, spec.fault_model, named, members, _LIMITS)
     genesis = EngineGenesis(config, checkpoint_of(FIRST_POSITION, epoch.number, epoch.handoff))
     membership = Membership(members, spec.fault_model)
     leaders = _leaders(epoch)
     context = EngineContext(own, membership, options, _LIMITS, leaders, genesis.start, genesis.domain(), True)
-    problem = spec.leaders_problem(membership, options) or spec.window_problem(context)
+    # Unequal powers are the worst case for the leaders. A client must not be able to stop the chain by moving stake.
+    unequal = (Member(str(power), hash_of("trial", power), power=power) for power in range(1_000, 1_004))
+    problem = spec.leaders_problem(Membership(tuple(unequal), spec.fault_model), options)
+    problem = problem or spec.window_problem(context)
     if len(members) < spec.min_members:
         problem = f"it needs at least {spec.min_members}"
     if problem is not None:

@@ -26,6 +26,7 @@ from typing import cast
 from bftkit.chain.protocol.application import Finalized, ProposalContext
 from bftkit.chain.protocol.block import (
     Block,
+    EngineChoice,
     FinalBlock,
     Header,
     SwapRequest,
@@ -588,17 +589,27 @@ class Machine:
         context, header = self.context, block.header
         problem = block_problem(block, self.state, context.genesis, context.verify)
         problem = problem or result_problem(header, self.result, has_requests=bool(block.swap_requests))
-        if problem is None and self.ordering is not None and header.engine_version != self.ordering.version:
-            return "it names another version of the engine"
+        if problem is None and header.engine_version != self._version(header.next_engine):
+            return "it names a version of the engine that is not installed here"
         if problem is None and block.swap_requests:
             return self.swaps.problem(block.swap_requests[0].engine, header.next_validators or self.state.validators)
         return problem
+
+    def _version(self, next_engine: EngineChoice | None) -> str | None:
+        """Return the installed version of the engine that follows a block, or None if it is not installed."""
+        try:
+            return self.context.find_engine((next_engine or self.state.epoch.engine).name).version
+        except EngineError:
+            return None
 
     def _ask_for_payload(self) -> None:
         context, state, turns = self.context, self.state, self.height.turns
         validators, engine = state.changes(self.result)
         swap = self.swaps.granted(state) if self.result.engine is None else ()
-        if swap and self.swaps.problem(swap[0].engine, validators or state.validators):
+        if swap and (
+            swap[0].version != self._version(swap[0].engine)
+            or self.swaps.problem(swap[0].engine, validators or state.validators)
+        ):
             swap = ()
         # A new chain's first app hash is not a change, but that of a halted chain's last block may be.
         is_certified = (
@@ -683,7 +694,7 @@ class Machine:
             state.validators.hash,
             state.hash(),
             state.epoch.engine,
-            self.context.find_engine(state.epoch.engine.name).version,
+            self._version(self._swap[0].engine if self._swap else engine) or "",
             validators,
             self._swap[0].engine if self._swap else engine,
         )
@@ -723,7 +734,9 @@ class Machine:
         if self.result.height < state.height:
             return
         validators, engine = state.changes(self.result)
-        if (validators or engine) and (key in state.validators or key in (validators or ())):
+        # A node that lacks the running engine follows the chain, and reports that when it would have to vote.
+        is_change = engine or (validators and state.engine_version in ("", self._version(None)))
+        if is_change and (key in state.validators or key in (validators or ())):
             choice = engine or state.epoch.engine
             try:
                 check_usable(self.context.find_engine(choice.name), choice, validators or state.validators)

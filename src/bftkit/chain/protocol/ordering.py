@@ -102,7 +102,6 @@ class Ordering:
         self.epoch: int = epoch.number
         self._keys, self._indices = epoch.validators.keys, epoch.validators.indices
         self._spec = spec = context.find_engine(epoch.engine.name)
-        self.version: str = spec.version
         versions = state.engine_version, *(step.version for step in saved.steps.values())
         if other := next((each for each in versions if each and each != spec.version), None):
             raise EngineError(

@@ -63,7 +63,7 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
     priorities: tuple[int, ...] = ()
     """How much each validator is owed turns as the first proposer, in the order of the keys. The lowest is 0."""
     engine_version: str = ""
-    """The version of the engine for the next block, or empty if the chain has not stated one yet."""
+    """The version of the engine for the next block, or empty at the genesis."""
 
     @classmethod
     def at(cls, genesis: Genesis) -> "ChainState":
@@ -136,9 +136,6 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
                     departed[key] = max(power, departed.get(key, (0, 0))[0]), block.height
             departed = dict(sorted(departed.items(), key=lambda each: (each[1], each[0]))[-MAX_DEPARTED:])
             epoch = Epoch(block.height, block.hash, validators, engine, block.parent_certificate.signers)
-        version = header.engine_version
-        if header.next_engine is not None:
-            version = block.swap_requests[0].version if block.swap_requests else ""
         return ChainState(
             final.certificate,
             block.time_ms,
@@ -149,7 +146,7 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
             departed,
             {key: at for key, at in offenders.items() if at > expired and (key in epoch.validators or key in departed)},
             self._next_priorities(epoch.validators),
-            version,
+            header.engine_version,
         )
 
     def earliest_time_ms(self, genesis: Genesis) -> int:
@@ -240,7 +237,7 @@ def block_problem(block: Block, state: ChainState, genesis: Genesis, verify: Ver
 
 def _swap_problem(block: Block, state: ChainState, verify: VerifySignature) -> str | None:
     requests = block.swap_requests
-    wanted = block.header.next_engine, requests[0].version
+    wanted = block.header.next_engine, block.header.engine_version
     if not _is_ascending(requests) or any((each.engine, each.version) != wanted for each in requests):
         return "its swap requests are repeated or name another engine"
     if not state.validators.is_supermajority(each.validator for each in requests):

@@ -57,7 +57,10 @@ class SwapRequests:
     def _is_same(self, preferred: EngineChoice | None, other: EngineChoice) -> bool:
         if preferred is None or preferred.name != other.name:
             return False
-        return preferred == without_defaults(self._context.find_engine(other.name), other)
+        try:
+            return preferred == without_defaults(self._context.find_engine(other.name), other)
+        except EngineError:  # the installed version lacks one of the chain's options
+            return False
 
     def advance(self, state: ChainState) -> bool:
         """Drop the requests that no longer count, renew this validator's, and return whether it has signed one."""
@@ -111,16 +114,9 @@ class SwapRequests:
         return tuple(self.requests[key] for key in sorted(keys))
 
     def problem(self, engine: EngineChoice, validators: ValidatorSet) -> str | None:
-        """Return why a requested engine cannot run with these validators, or None.
-
-        An engine that this node lacks passes. Those who request it have it, and would refuse an unusable one.
-        """
+        """Return why a requested engine cannot run here with these validators, or None."""
         try:
-            spec = self._context.find_engine(engine.name)
-        except EngineError:
-            return None
-        try:
-            check_usable(spec, engine, validators)
+            check_usable(self._context.find_engine(engine.name), engine, validators)
         except EngineError as error:
             return str(error)
         return None
