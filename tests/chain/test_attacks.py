@@ -5,8 +5,7 @@ from functools import partial
 from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
-from typing import Any
-from typing import Literal
+from typing import Any, Literal
 from unittest.mock import patch
 
 import pytest

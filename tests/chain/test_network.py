@@ -291,6 +291,17 @@ async def test_large_messages_of_strangers_wait_for_each_other_but_delay_no_vali
     assert received == [(PUBLIC[index], data) for index in (1, 1, 1, 7)]
 
 
+async def test_a_node_that_leaves_the_mesh_keeps_three_validators():
+    async with AsyncExitStack() as stack:
+        seed = await stack.enter_async_context(Node(0, validators=6))
+        for index in range(1, 6):
+            await stack.enter_async_context(Node(index, seed, validators=6))
+        node = await stack.enter_async_context(Node(7, seed, validators=8, listen=None))
+        await until(lambda: len(node.peers()) == 6)
+        node.set_validators(PUBLIC[:6])
+        assert len(node.peers()) == 3
+
+
 async def test_a_full_node_may_send_the_largest_message():
     data = os.urandom(LIMIT)
     async with Node(0) as a, Node(7, a, listen=None) as b, anyio.create_task_group() as tasks:

@@ -292,9 +292,9 @@ def test_a_strangers_snapshot_is_ignored_if_the_validators_have_pruned_the_block
     assert exported is not None
     data = exported[1].read()
     for _ in range(2):
-        say(source, stranger, FetchSnapshot(1, 0))
+        say(source, stranger, FetchSnapshot(1))
         world.run(1)
-    old = CODEC.decode(source._store.reply(FetchSnapshot(10, 0)))
+    old = CODEC.decode(source._store.reply(FetchSnapshot(10)))
     node = world.join(NEW, back=world.checks.height - 10)
     world.drops = lambda sender, receiver, _: NEW in (sender, receiver)
     world.set_busy(is_busy=True)
@@ -401,16 +401,17 @@ def test_an_offer_that_crosses_the_choice_is_no_failure():
     download._asked.add(world.keys[0])
     download._advance()
     download.on_offer(world.keys[0], new)
-    assert (download.current.state.height, download._suspended) == (11, {})
+    assert (download.offers[world.keys[0]].state.height, download._suspended) == (11, {})
 
 
-def test_a_source_that_withdraws_the_chosen_snapshot_has_failed():
-    world, node, download, old, new = downloading((9, 9, 9, 1, 0))
-    offer(node, world.keys[LIAR], old)
+def test_a_validator_replaces_the_snapshot_of_strangers_at_once():
+    world, node, download, old, new = downloading((2, 2, 9, 9, 0))
+    offer(node, bytes([7]) * 32, old)
     node.machine.context.now += 1_000
     download._advance()
-    offer(node, world.keys[LIAR], new)
-    assert list(download._suspended) == [world.keys[LIAR]]
+    assert download.current.state.height == 11
+    offer(node, world.keys[0], new)
+    assert download.current.state.height == 12
 
 
 def test_a_heavy_liar_cannot_declare_every_snapshot_pruned():

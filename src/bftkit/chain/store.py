@@ -342,7 +342,7 @@ class ChainStore:
         trusted = None
         if found := self._with_state(request.trusted_height):
             trusted = found[0].block.header, found[0].block.header.next_validators or found[1].validators
-        for height in sorted(self._shelf.heights(), key=lambda height: height != request.height):
+        for height in self._shelf.heights():
             if height >= self._genesis.initial_height and (found := self._with_state(height + 1)):
                 proof = found[0].block.header, found[0].certificate, msgspec.msgpack.encode(found[1])
                 return CODEC.encode(SnapshotOffer(trusted, *proof, *self._shelf.manifest(height)))

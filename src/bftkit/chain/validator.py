@@ -523,7 +523,9 @@ class Validator(anyio.AsyncContextManagerMixin):
             return
         self._announced = epoch, coming
         if set_validators := getattr(self._transport, "set_validators", None):
-            set_validators(tuple(dict.fromkeys(epoch.validators.keys + (coming.keys if coming else ()))))
+            # A node that syncs must hear all validators, so that their power can outweigh a liar's snapshot.
+            own = () if machine.syncing is None else (self.public_key,)
+            set_validators(tuple(dict.fromkeys(epoch.validators.keys + (coming.keys if coming else ()) + own)))
         if before is None or (before[0].engine, before[0].validators.keys) != (epoch.engine, epoch.validators.keys):
             power = epoch.validators.powers.get(self.public_key, 0)
             text = f"{len(epoch.validators.keys)} validators run {epoch.engine} from height {machine.state.height + 1}"

@@ -135,6 +135,12 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         validators = frozenset(keys)
         if validators == self._book.validators:
             return
+        if (
+            self._key.public_key in self._book.validators - validators
+        ):  # free the places that validators have for others
+            dialled = [key for key, each in self._connections.items() if each.session.is_outbound and key in validators]
+            for key in random.sample(dialled, max(0, len(dialled) - OUTBOUND_VALIDATORS)):
+                self._connections.pop(key).close()
         self._news |= validators - self._book.validators
         self._book.validators = validators
         for connection in self._connections.values():

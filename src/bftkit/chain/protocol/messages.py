@@ -147,11 +147,9 @@ class Acknowledgement(WireStruct, frozen=True, tag=13):
 
 
 class FetchSnapshot(WireStruct, frozen=True, tag=14):
-    """A request for an offer."""
+    """A request for an offer of the newest snapshot."""
 
     trusted_height: Number
-    height: Number
-    """The height of the snapshot that the sender is downloading, or 0. A peer that lacks it offers its newest one."""
 
 
 class SnapshotOffer(WireStruct, frozen=True, tag=15):

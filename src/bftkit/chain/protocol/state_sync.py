@@ -9,12 +9,14 @@ Only the snapshot's bytes are a claim, until the application has restored them. 
 offer, and suspends every source that fails it for twice as long as before.
 
 The peers that offer a snapshot when it is chosen are its *sponsors*. Later sources may help, but the node chooses again
-when the last sponsor has failed. So every attempt that ends without an agreed rival costs its sponsors their rank.
+when the last sponsor has failed, or when a rival has better `_Support`. So an attempt ends either at the cost of its
+sponsors' rank, or in favour of more trustworthy sources.
 """
 
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import IntEnum
 from hashlib import sha256
 from itertools import chain
 from typing import NamedTuple
@@ -77,11 +79,19 @@ def lacks_state(settings: StateSync | None, state: ChainState, saved: Saved) -> 
     return settings is not None and (state.height < settings.trusted_height or bool(saved.suspects))
 
 
-class _Rank(NamedTuple):
-    """How much speaks for a snapshot. The defaults are for one that no validator offers."""
+class _Support(IntEnum):
+    """Who offers a snapshot."""
 
-    is_agreed: bool = False
-    has_power: bool = False
+    STRANGERS = 0
+    VALIDATOR = 1
+    CORRECT_VALIDATOR = 2
+    """More than a third of the power, so the snapshot is genuine."""
+
+
+class _Rank(NamedTuple):
+    """How much speaks for a snapshot."""
+
+    support: _Support
     minus_failures: int = 0
     height: int = 0
     """The blocks after a newer snapshot are kept for longer."""
@@ -176,29 +186,24 @@ class Download:
                 self._suspend(peer, f"it does not send chunk {index}")
             elif self.current is not None and context.now >= since + RETRY_TIMEOUTS * context.timeout_ms:
                 context.send([peer], FetchChunk(self.current.state.height, index))
-        idle = [key for key in self._peers.heard() if key not in self.requests and not self._is_suspended(key)]
+        idle = [key for key in self._peers.heard() if not self._is_source(key) and not self._is_suspended(key)]
         others = [key for key in idle if key not in (self.validators or ())]
         # New keys cost nothing, so the oldest peers are always asked.
         count = MAX_OTHER_OFFERS // 4
         drawn = sorted(others[count:], key=lambda key: hash_of("offers", context.now, context.key, key))[:count]
         asked = [key for key in idle if key in (self.validators or ())] + others[:count] + drawn
         self._asked = set(asked)
-        context.send(
-            asked, FetchSnapshot(self._settings.trusted_height, self.current.state.height if self.current else 0)
-        )
+        context.send(asked, FetchSnapshot(self._settings.trusted_height))
         self._advance()
 
     def on_offer(self, peer: bytes, offer: SnapshotOffer) -> None:
         """Verify a requested offer, and choose among the offers."""
-        if peer not in self._asked:
+        if peer not in self._asked or self._is_source(peer):
             return
         self._asked.remove(peer)
         snapshot = self._verified(offer)
         if isinstance(snapshot, str):
             self._problem = f"; the offer of {short(peer)} is unusable, because {snapshot}"
-            return
-        if self.current is not None and peer in self._sources_of(self.current) and snapshot.name != self.current.name:
-            self._suspend(peer, "it no longer offers the snapshot that is being downloaded")
             return
         self.offers[peer] = snapshot
         heard = self._peers.heard()
@@ -256,14 +261,18 @@ class Download:
     def _sources_of(self, snapshot: Snapshot) -> list[bytes]:
         return [key for key, each in self.offers.items() if each.name == snapshot.name]
 
+    def _is_source(self, peer: bytes) -> bool:
+        """Return whether a peer offers the chosen snapshot. It is held to that offer, and is not asked for another."""
+        offer = self.offers.get(peer)
+        return bool(self._sponsors and offer and self.current and offer.name == self.current.name)
+
     def _rank(self, keys: list[bytes], validators: ValidatorSet) -> _Rank:
         """Rank the snapshot that these peers offer."""
-        snapshot, staked = self.offers[keys[0]], [key for key in keys if key in validators]
-        if not staked:  # a new key has no failures, and must not inherit a snapshot that has failed
-            return _Rank()
+        if not (staked := [key for key in keys if key in validators]):  # new keys have no failures, and cost nothing
+            return _Rank(_Support.STRANGERS)
+        snapshot = self.offers[keys[0]]
         return _Rank(
-            is_agreed=_holds_a_third(validators, staked),
-            has_power=True,
+            _Support.CORRECT_VALIDATOR if _holds_a_third(validators, staked) else _Support.VALIDATOR,
             minus_failures=-min(self._suspended.get(key, (0, 0))[0] for key in staked),
             height=snapshot.state.height,
             is_begun=self.current is not None and snapshot.name == self.current.name,
@@ -280,30 +289,29 @@ class Download:
         for key in dict.fromkeys(chain(self._peers.heard(), self.offers)):  # the oldest peers first, who win a tie
             if key in self.offers and self.offers[key].state.height + 1 >= first_block:
                 sources.setdefault(self.offers[key].name, []).append(key)
+        own = sources.get(self.current.name if self.current else b"", [])
+        self._sponsors = [key for key in self._sponsors if key in own]
         if not sources:
             self.requests, self._problem = {}, "; the validators have pruned the blocks after every offered snapshot"
             return
-        own = sources.get(self.current.name if self.current else b"", [])
         best = max(sources.values(), key=lambda keys: self._rank(keys, validators))
-        self._sponsors = [key for key in self._sponsors if key in own]
-        is_agreed = bool(self._sponsors) and _holds_a_third(validators, own)
-        if self._sponsors and not is_agreed and not _holds_a_third(validators, best):
-            if len(sources) > 1 and context.now >= self._slow_at:
-                self._patience += 1
-                for key in self._sponsors:
-                    self._suspend(key, "it sends its snapshot too slowly")
-                # Choose at once, so that the rival's sources must keep to the offer with which they have won.
-                self.requests, self._choose_at = {}, context.now
-                self._advance()
-                return
-        elif not is_agreed:
+        support, rival = (self._rank(keys, validators).support for keys in (own, best))
+        if not self._sponsors or rival > support:
             self._choose_at = self._choose_at or context.now + COLLECTING_TIMEOUTS * context.timeout_ms
-            if context.now < self._choose_at and not _holds_a_third(validators, best):
+            if not self._sponsors and context.now < self._choose_at and rival < _Support.CORRECT_VALIDATOR:
                 return
             if best != own:
                 self._begin(self.offers[best[0]])
             own, self._sponsors, self._choose_at = best, best, None
             self._slow_at = context.now + (SUSPENDED_TIMEOUTS * context.timeout_ms << self._patience)
+        elif support < _Support.CORRECT_VALIDATOR and len(sources) > 1 and context.now >= self._slow_at:
+            self._patience += 1
+            for key in self._sponsors:
+                self._suspend(key, "it sends its snapshot too slowly")
+            # Choose at once, so that the rival's sources must keep to the offer with which they have won.
+            self.requests, self._choose_at = {}, context.now
+            self._advance()
+            return
         self._backers |= dict.fromkeys(key for key in own if key in validators or len(self._backers) < MAX_OTHER_OFFERS)
         powers = validators.powers
         for key in sorted(own, key=lambda key: -powers.get(key, 0)):
@@ -328,7 +336,6 @@ class Download:
         owed = [index for index, _ in self.requests.values()]
         index = next((index for index in self._missing if index not in owed), next(iter(self._missing)))
         self.requests[peer] = index, self._context.now
-        self._asked.discard(peer)  # its answer would date from before this snapshot was chosen
         self._context.send([peer], FetchChunk(self.current.state.height, index))
 
     def on_chunk(self, peer: bytes, chunk: Chunk) -> None:
