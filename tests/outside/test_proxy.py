@@ -390,6 +390,31 @@ def test_strangers_are_limited_by_address_but_tokens_are_not_counted_with_them(p
     assert proxy.status("/livez") == 200
 
 
+def test_an_invalid_token_does_not_lift_the_limit_on_costly_requests(tmp_path):
+    """No gateway runs, so a request that passes nginx gets 503. The limit hardly refills, so the counts are exact."""
+    slow = {r"limit_req_zone \$costly": "zone=costly_requests:16m rate=1r/m"}
+    with nginx(SimpleNamespace(port=free_port(), tokens=[""]), tmp_path, **slow) as proxy:
+        forwarded = re.findall(r"proxy_set_header (\S+) \$http_", (tmp_path / "nginx.conf").read_text())
+        token, long = {"Authorization": "Bearer guess"}, "a" * 1_024
+        with proxy.http() as connection:
+
+            def status(target, headers, method="GET"):
+                connection.request(method, target, headers=token | headers)
+                with connection.getresponse() as response:
+                    response.read()
+                    return response.status
+
+            assert Counter(status(f"/{long}", {}) for _ in range(510)) == {503: 501, 429: 9}
+            assert status("/", {"Upgrade": "WebSocket"}) == 429
+            assert status("/" + "%61" * 400, {}) == 429
+            assert status("/", {}, method=long.upper()) == 429
+            for name in ("Host", "Authorization", *forwarded):
+                assert (name, status("/", {name: long})) == (name, 429)
+            assert status(f"/{long[:400]}", {"Accept": "?" * 200, "tracestate": long[:500]}) == 429
+            assert status(f"{QUERY}{long}", {"Cookie": long, "tracestate": long[:512]}) == 503
+        assert proxy.status(f"/{long}", token) == 503  # another address
+
+
 def test_a_request_is_either_a_stranger_or_reaches_the_gateway_with_authorization(tmp_path):
     """The gateway never serves a request with that header as anonymous."""
     websocket, stream = "Upgrade: websocket", "GET /api/v1/events"
