@@ -6,7 +6,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from bftkit.web import frame_limit
-from bftkit.web.frame_limit import FRAME_BURST, with_frame_limit
+from bftkit.web.frame_limit import FRAME_BURST
 
 MASK = bytes(4)
 PING = b"\x89\x80" + MASK
@@ -14,7 +14,7 @@ PING = b"\x89\x80" + MASK
 
 def is_passed(*chunks: bytes) -> bool:
     inner, transport = Mock(), Mock()
-    protocol = with_frame_limit(lambda: inner)()
+    protocol = frame_limit.with_frame_limit(lambda: inner)()
     protocol.connection_made(transport)
     with patch.object(frame_limit, "time", SimpleNamespace(monotonic=lambda: 100.0)):
         for chunk in (b"GET / HTTP/1.1", *chunks):
@@ -23,9 +23,15 @@ def is_passed(*chunks: bytes) -> bool:
     return not transport.abort.called
 
 
-def test_a_burst_of_pings_passes_however_it_is_split_and_a_longer_one_does_not():
-    assert is_passed(*(bytes([each]) for each in PING * FRAME_BURST))
+def test_a_burst_of_pings_passes_and_a_longer_one_does_not():
+    assert is_passed(PING * FRAME_BURST)
     assert not is_passed(PING * (FRAME_BURST + 1))
+
+
+def test_each_piece_of_a_split_frame_counts():
+    pieces = [bytes([each]) for each in PING * FRAME_BURST]
+    assert is_passed(*pieces[:FRAME_BURST])
+    assert not is_passed(*pieces[: FRAME_BURST + 1])
 
 
 @pytest.mark.parametrize("frame", [b"\x01\x80" + MASK, b"\x81\xfe"], ids=["fragment", "long"])

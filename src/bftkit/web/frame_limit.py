@@ -12,7 +12,10 @@ from typing import Any
 MAX_PAYLOAD_BYTES = 125
 """Maximum size of an inbound message, which is the size of the largest ping."""
 FRAME_RATE, FRAME_BURST = 2, 32
-"""Maximum number of inbound frames per second, and at once. A stream reader sends only pings and pongs."""
+"""Maximum number of inbound frames per second, and at once. A stream reader sends only pings and pongs.
+
+A read that completes no frame counts as a frame, because it takes about as much time.
+"""
 
 _FINAL, _LENGTH, _HEADER_BYTES = 0x80, 0x7F, 6  # RFC 6455 §5.2
 
@@ -41,18 +44,17 @@ def with_frame_limit(protocol: Any) -> type[Protocol]:
                 self._transport.abort()
 
         def _allows(self, data: bytes) -> bool:
-            now, unparsed = time.monotonic(), self._unparsed
+            now, unparsed, count = time.monotonic(), self._unparsed, 0
             unparsed += data
-            while len(unparsed) >= 2:
+            while len(unparsed) >= 2 and count <= FRAME_BURST:
                 if not unparsed[0] & _FINAL or (length := unparsed[1] & _LENGTH) > MAX_PAYLOAD_BYTES:
                     return False
                 if len(unparsed) < _HEADER_BYTES + length:
                     break
                 del unparsed[: _HEADER_BYTES + length]
-                self._paid_at = max(self._paid_at, now) + 1 / FRAME_RATE
-                if self._paid_at > now + FRAME_BURST / FRAME_RATE:
-                    return False
-            return True
+                count += 1
+            self._paid_at = max(self._paid_at, now) + max(count, 1) / FRAME_RATE
+            return self._paid_at <= now + FRAME_BURST / FRAME_RATE
 
         def connection_lost(self, exc: Exception | None) -> None:
             self._inner.connection_lost(exc)

@@ -108,7 +108,14 @@ MUTANTS = (
         "A reader cannot fill the memory with pongs that it does not read.",
         "bftkit.web.frame_limit:FRAME_RATE",
         lambda original: float("inf"),
-        fails(frames.test_a_burst_of_pings_passes_however_it_is_split_and_a_longer_one_does_not),
+        fails(frames.test_a_burst_of_pings_passes_and_a_longer_one_does_not),
+    ),
+    Mutant(
+        "gateway: pieces of frames are free",
+        "A reader cannot occupy the event loop by sending its frames one byte at a time.",
+        "bftkit.web.frame_limit:with_frame_limit",
+        rewriting("max(count, 1)", "count"),
+        fails(frames.test_each_piece_of_a_split_frame_counts),
     ),
     Mutant(
         "gateway: closing does not wait for calls",
