@@ -78,6 +78,17 @@ async def test_a_slow_body_times_out(directory, client):
         assert await status_of(peer) == 408
 
 
+async def test_text_that_is_not_utf_8_ends_a_websocket_without_an_error_in_the_log(site, caplog):
+    async with socket_of(site, "/events") as valid, socket_of(site, "/events") as invalid:
+        for reader, text in [(valid, "très bien".encode()), (invalid, b"\xff")]:
+            await reader.recv()
+            await reader.send(text, text=True)
+        assert json.loads(await valid.recv())["code"] == "malformed"
+        with pytest.raises(ConnectionClosed):
+            await invalid.recv()
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
 async def test_a_token_that_is_withdrawn_before_its_body_arrives_calls_nothing(site, directory):
     tokens, body = Tokens.of_client(directory), b'{"name": "late", "amount": 1}'
     async with sent(site.url, deposit_head(tokens.add("late"), len(body))) as peer:

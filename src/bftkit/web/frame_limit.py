@@ -7,6 +7,7 @@ pongs or empty fragments. Uvicorn's `ws` setting accepts any asyncio protocol, s
 
 import time
 from asyncio import Protocol  # noqa: TID251 - uvicorn runs only on asyncio
+from itertools import cycle
 from typing import Any
 
 MAX_PAYLOAD_BYTES = 125
@@ -17,7 +18,7 @@ FRAME_RATE, FRAME_BURST = 2, 32
 A read that completes no frame counts as a frame, because it takes about as much time.
 """
 
-_FINAL, _LENGTH, _HEADER_BYTES = 0x80, 0x7F, 6  # RFC 6455 §5.2
+_FINAL, _TEXT, _LENGTH, _HEADER_BYTES = 0x80, 0x01, 0x7F, 6  # RFC 6455 §5.2
 
 
 def with_frame_limit(protocol: Any) -> type[Protocol]:
@@ -51,6 +52,8 @@ def with_frame_limit(protocol: Any) -> type[Protocol]:
                     return False
                 if len(unparsed) < _HEADER_BYTES + length:
                     break
+                if unparsed[0] == _FINAL | _TEXT and not _is_utf_8(unparsed[: _HEADER_BYTES + length]):
+                    return False  # uvicorn would log a traceback
                 del unparsed[: _HEADER_BYTES + length]
                 count += 1
             self._paid_at = max(self._paid_at, now) + max(count, 1) / FRAME_RATE
@@ -66,3 +69,12 @@ def with_frame_limit(protocol: Any) -> type[Protocol]:
             self._inner.resume_writing()
 
     return FrameLimit
+
+
+def _is_utf_8(frame: bytearray) -> bool:
+    mask, payload = frame[2:_HEADER_BYTES], frame[_HEADER_BYTES:]
+    try:
+        bytes(byte ^ key for byte, key in zip(payload, cycle(mask))).decode()
+    except UnicodeDecodeError:
+        return False
+    return True
