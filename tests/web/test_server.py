@@ -11,7 +11,7 @@ import httpx
 import pytest
 from anyio.streams.buffered import BufferedByteStream
 from starlette.responses import Response
-from starlette.routing import Route
+from starlette.routing import Route, WebSocketRoute
 from websockets.exceptions import ConnectionClosed
 
 from bftkit import Client, ConfigurationError
@@ -203,3 +203,23 @@ async def test_a_stalled_reader_does_not_hold_up_a_stop_and_new_requests_are_ref
             await site.gateway.close()
         paths = ("/livez", "/readyz", "/api/v1/queries/page")
         assert [(await site.http.get(site.url + path)).status_code for path in paths] == [200, 503, 503]
+
+
+async def test_a_stop_succeeds_while_a_websocket_that_does_not_read_is_closing(client, caplog):
+    async def large(websocket):
+        await websocket.accept()
+        await websocket.send_bytes(bytes(16 << 20))
+        await websocket.receive()
+        closing.set()
+
+    closing, gateway = anyio.Event(), app(client, routes=[WebSocketRoute("/large", large)])
+    handshake = (
+        "GET /large HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {'A' * 22}==\r\n\r\n"
+    )
+    async with AsyncExitStack() as peers, serving(gateway, "127.0.0.1:0") as url:
+        peer = await peers.enter_async_context(sent(url, handshake))
+        assert await status_of(peer) == 101
+        await peer.send(b"\x88\x80" + bytes(4))
+        await closing.wait()
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]

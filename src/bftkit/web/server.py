@@ -9,6 +9,7 @@ import ssl
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import anyio
@@ -165,8 +166,18 @@ async def _listening(application: ASGIApp, address: str, tls: ssl.SSLContext | N
         raise task.failure
 
 
-def _websocket_protocol(application: ASGIApp) -> type | None:
-    """Return the protocol class that uvicorn selects for the `websockets` library."""
+def _websocket_protocol(application: ASGIApp) -> type:
+    """Return a subclass of the protocol that uvicorn selects for the `websockets` library."""
     config = uvicorn.Config(application, ws="websockets-sansio", log_config=None)
     config.load()
-    return config.ws_protocol_class
+    selected: Any = config.ws_protocol_class
+
+    class WebSocketProtocol(selected):  # type: ignore[misc]
+        def shutdown(self) -> None:
+            # Uvicorn would fail to send a second close frame to a peer that has closed but does not read.
+            if self.transport.is_closing():
+                self.transport.abort()
+            else:
+                super().shutdown()
+
+    return WebSocketProtocol
