@@ -72,6 +72,23 @@ async def test_serving_on_trio_is_refused(client):
         await anyio.to_thread.run_sync(lambda: anyio.run(serving(app(client)).__aenter__, backend="trio"))
 
 
+@pytest.mark.parametrize("steps", range(4))
+async def test_a_cancelled_start_leaves_the_event_loop_able_to_serve(client, steps):
+    """The next listener gets the same file descriptor, so a stale registration would keep it from accepting."""
+
+    async def serve():
+        async with serving(app(client), "127.0.0.1:0"):
+            await anyio.sleep_forever()
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(serve)
+        for _ in range(steps):
+            await anyio.lowlevel.checkpoint()
+        tasks.cancel_scope.cancel()
+    async with serving(app(client), "127.0.0.1:0") as url, sent(url, "GET /livez HTTP/1.0\r\n\r\n") as peer:
+        assert await status_of(peer) == 200
+
+
 async def test_a_slow_body_times_out(directory, client):
     request = deposit_head(token_of_eve(directory), 9) + "{"
     async with site_of(directory, client, timeout_s=0.2) as site, sent(site.url, request) as peer:

@@ -146,8 +146,12 @@ async def _listening(application: ASGIApp, address: str, tls: ssl.SSLContext | N
     except OSError as error:
         raise TemporaryProblem(f"the gateway cannot listen on {address}: {error.strerror}") from error
 
+    has_started = anyio.Event()
+
     async def run(*, task_status: TaskStatus[None]) -> None:
         task_status.started()
+        # A cancelled `start` cancels this task. Uvicorn would then leave the listener registered with the event loop.
+        await has_started.wait()
         await server.serve([listener])
 
     with listener:
@@ -157,6 +161,7 @@ async def _listening(application: ASGIApp, address: str, tls: ssl.SSLContext | N
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
         task, port = BackgroundTask(run), listener.getsockname()[1]
         await task.start()
+        has_started.set()
         try:
             yield port
         finally:
