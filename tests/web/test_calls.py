@@ -2,6 +2,7 @@
 
 import json
 import ssl
+import time
 
 import anyio
 import httpx
@@ -153,6 +154,17 @@ async def test_a_proof_can_be_verified_without_the_gateway(site, directory, tmp_
     (tmp_path / "proof.json").write_text(json.dumps(answer["proof"]))
     assert RowProof.load(tmp_path / "proof.json", Market.offers).verify(directory) == Offer(4)
     assert (await site.http.get("/proofs/accounts/a/b")).json()["exists"] is False
+
+
+async def test_a_key_with_many_segments_costs_about_as_much_as_another_of_its_length(site):
+    """Quadratic work would cost hundreds of times as much."""
+
+    async def cost_s(key):
+        before_s = time.thread_time()
+        assert code_of(await site.http.get(f"/proofs/offers/{key}")) == (400, "malformed")
+        return time.thread_time() - before_s
+
+    assert await cost_s("/" * 15_000) < 0.2 + 10 * await cost_s("a" * 15_000)
 
 
 async def test_the_description_has_the_annotations_and_no_internal_command(site):

@@ -4,6 +4,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from decimal import localcontext
+from itertools import accumulate
 from typing import Any, TypeVar, get_args, get_origin
 from urllib.parse import unquote
 
@@ -327,8 +328,8 @@ async def _while_connected(request: Request, work: Callable[[], Awaitable[T]]) -
 def _segments(request: Request, tail: str) -> list[str]:
     """Split the decoded path suffix `tail` into segments, using the raw path to preserve slashes sent as %2F."""
     segments = [unquote(each) for each in (request.scope.get("raw_path") or b"").decode("latin-1").split("/")]
-    endings = (segments[-count:] for count in range(1, len(segments)))
-    return next((each for each in endings if sum(map(len, each)) + len(each) > len(tail)), tail.split("/"))
+    lengths = accumulate(len(each) + 1 for each in reversed(segments[1:]))
+    return next((segments[-count:] for count, length in enumerate(lengths, 1) if length > len(tail)), tail.split("/"))
 
 
 def _command_response(procedure: Procedure, outcome: ClaimOutcome, **members: str) -> Response:
