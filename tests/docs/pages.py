@@ -173,6 +173,15 @@ class Page:
         assert before is None, f"the page has no further command with {before!r}"
         return printed
 
+    def skip(self, *, before: str | None = None) -> None:
+        """Drop the steps that `run` would take, because another test of this page takes them."""
+        while self.steps:
+            step = self.steps[0]
+            if isinstance(step, Command) and before is not None and before in step.line:
+                return
+            self.steps.popleft()
+        assert before is None, f"the page has no further command with {before!r}"
+
     def shell(self, line: str) -> str:
         """Run a command in the reader's shell, check its exit code, and return its output."""
         for old, new in self.replacements.items():

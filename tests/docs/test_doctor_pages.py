@@ -1,4 +1,4 @@
-"""The pages on `doctor`: the table has the checks of the code, and the commands work beside running nodes."""
+"""The page on `doctor`: the table has the checks of the code, and the commands work beside running nodes."""
 
 import json
 import re
@@ -17,7 +17,7 @@ from bftkit.cli.main import CHECK_FAILED, FINE, run
 from tests.admin.doctor.patients import edit
 
 DOCS = Path(__file__).parents[2] / "docs"
-ROWS = dict(re.findall(r"^\| `([a-z-]+)` \|(.*)", (DOCS / "reference/doctor.md").read_text(encoding="utf-8"), re.M))
+ROWS = dict(re.findall(r"^\| `([a-z-]+)` \|(.*)", (DOCS / "operate/doctor.md").read_text(encoding="utf-8"), re.M))
 COMMANDS = ("doctor net/n0", "doctor --cluster net", "doctor --cluster net --json")
 
 

@@ -1,4 +1,4 @@
-"""The pages about changes of the engine: by a command, by an edit, and by a schedule."""
+"""The page about changes of the engine: by a command, by an edit, and by a schedule."""
 
 import json
 
@@ -13,7 +13,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 @pytest.mark.page("docs/operate/change-the-engine.md")
 def test_by_a_command_and_then_by_an_edit(page: Page) -> None:
-    page.run()
+    page.run(before="testnet new plan")
+    page.skip()
     assert json.loads(page.shell("bftkit verify --chain chain.json --json"))["weakest_link"] == "crash"
 
     def wait_for(words: str) -> None:
@@ -30,10 +31,11 @@ def test_by_a_command_and_then_by_an_edit(page: Page) -> None:
     page.shell("kill $!; wait")
 
 
-@pytest.mark.page("docs/operate/schedule-a-change.md")
+@pytest.mark.page("docs/operate/change-the-engine.md")
 def test_by_a_schedule(page: Page) -> None:
     key, schedule = blocks_of(page.text, "toml")
-    node = page.directory / "net" / "n0"
+    node = page.directory / "plan" / "n0"
+    page.skip(before="testnet new plan")
     page.run(before="config check")
     set_keys(node / "bftkit.toml", key)
     with (node / "genesis.toml").open("a", encoding="utf-8") as genesis:

@@ -1,4 +1,4 @@
-"""The pages on the audit log, on proofs and on profiles."""
+"""The pages on the audit log, on proofs and on overload."""
 
 import json
 import re
@@ -34,6 +34,6 @@ def test_a_command_is_proved_at_the_height_that_it_got(page):
 
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.page("docs/operate/profile.md")
+@pytest.mark.page("docs/operate/overload.md")
 def test_the_stages_of_a_running_cluster_are_shown(page):
     assert "storage" in page.run()

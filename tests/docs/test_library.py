@@ -94,14 +94,3 @@ def test_an_upgrade_can_be_rolled_back_only_until_it_is_activated(page: Page) ->
     assert json.loads(page.shell("bftkit call book 8 joe")) == {"guest": "ann", "note": "late"}
     wait_until(net, lambda old, new: new.id == "n4" and (new.applied, new.state_root) == (old.applied, old.state_root))
     page.run()
-
-
-@pytest.mark.processes
-@pytest.mark.page("docs/operate/damaged-database.md")
-@pytest.mark.slow
-def test_a_node_without_its_database_gets_the_state_again(page: Page) -> None:
-    page.replacements["bftkit call "] = "bftkit call --timeout 60 "
-    page.run()
-    wait_until(
-        page.directory / "net", lambda good, repaired: repaired.applied and repaired.state_root == good.state_root
-    )

@@ -18,6 +18,8 @@ def test_the_page_runs(page):
         "--tolerance 10": "--tolerance 1e9",
     }
     page.run(before="bench compare")
+    for name in ("report.html", "result.csv", "figures/timeline.pdf", "figures/latency-throughput.svg"):
+        assert (page.directory / name).is_file()
     compared = page.run()
     assert max(map(len, compared.splitlines())) <= 80
     assert (page.directory / "difference.html").is_file()

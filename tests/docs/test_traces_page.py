@@ -1,4 +1,4 @@
-"""The page on traces: processes of four members and a caller send one trace over OTLP."""
+"""The page on monitoring: processes of four members and a caller send one trace over OTLP."""
 
 import threading
 import time
@@ -56,7 +56,7 @@ async def wait_until_all_are_connected(net: Path) -> None:
 @pytest.mark.processes
 @pytest.mark.network
 @pytest.mark.timeout(360)
-@pytest.mark.page("docs/operate/traces.md")
+@pytest.mark.page("docs/operate/monitor.md")
 def test_a_collector_receives_one_trace_with_spans_from_all_members(page, collector):
     page.replacements = {"localhost:4318": f"127.0.0.1:{collector.server_port} OTEL_BSP_SCHEDULE_DELAY=100"}
     page.run(before="python shop.py")

@@ -90,7 +90,8 @@ def test_change_the_members(page: Page) -> None:
     page.run(before="cluster remove")
     deploy(page, "db5")
     wait_for_members(page, "db2", "db3", "db4", "db5")
-    page.run()
+    page.run(before="status --cluster prod --json")
+    page.skip()
     page.shell("wait $db2  # exits with 5")
     assert "blue" in page.shell("bftkit call --cluster prod get colour")
     renewed = json.loads(page.shell("bftkit certs renew --cluster prod --json"))["renewed"]
@@ -98,7 +99,7 @@ def test_change_the_members(page: Page) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.page("docs/operate/move-machines.md")
+@pytest.mark.page("docs/operate/change-the-members.md")
 def test_move_machines(page: Page) -> None:
     def move(name: str, host: str, settings: str) -> None:
         page.shell(f"kill ${name}; wait ${name}")
@@ -106,6 +107,7 @@ def test_move_machines(page: Page) -> None:
         set_keys(page.directory / name / "bftkit.toml", settings)
         page.shell(f"bftkit node run {name}")
 
+    page.skip(before="status --cluster prod --json")
     one, each, client = blocks_of(page.text, "toml")
     start_three_members(page)
     move("db3", "10.1.0.13", one)

@@ -90,7 +90,7 @@ def test_the_page_runs(page):
 
 def test_the_trace_of_a_request_reaches_every_member(collector, tmp_path, monkeypatch):  # noqa: F811
     (setup,) = re.findall(
-        r"# otel/sitecustomize.py\n(.*?)```", (ROOT / "docs/operate/traces.md").read_text(), re.DOTALL
+        r"# otel/sitecustomize.py\n(.*?)```", (ROOT / "docs/operate/monitor.md").read_text(), re.DOTALL
     )
     (tmp_path / "sitecustomize.py").write_text(setup)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

@@ -141,8 +141,9 @@ def test_a_pin_that_other_users_can_read_is_not_used(token):
 
 
 @pytest.mark.processes
-@pytest.mark.page("docs/operate/hsm.md")
+@pytest.mark.page("docs/operate/signer.md")
 def test_an_operator_changes_the_cluster_with_keys_in_a_token(page):
+    page.skip(before="hsm/tokens")
     page.run()
     uri = '"pkcs11:token=ops;object=third?$module"'
     for command in (f"to-token net/n0/keys/consensus.key {uri}", f"new net/n0 --pkcs11 {uri}"):

@@ -1,4 +1,4 @@
-"""The page on frozen nodes, with a member whose state diverges, and whose disk is rolled back later."""
+"""The page on repairs, with a member whose state diverges, whose disk is rolled back, or whose database is lost."""
 
 import json
 import shutil
@@ -65,8 +65,9 @@ def roll_back_and_undo(page: Page) -> None:
 @pytest.mark.network
 @pytest.mark.timeout(600)
 @pytest.mark.slow
-@pytest.mark.page("docs/operate/frozen-node.md")
+@pytest.mark.page("docs/operate/repair-a-node.md")
 def test_a_frozen_node_returns_to_service_or_is_replaced(page):
+    page.skip(before="divergence compare")
     net = page.directory / "net"
     (page.directory / "colours.py").write_text(STORE, encoding="utf-8")
     limits = LimitsSection(checkpoint_interval=1)
@@ -89,9 +90,9 @@ def test_a_frozen_node_returns_to_service_or_is_replaced(page):
 @pytest.mark.processes
 @pytest.mark.network
 @pytest.mark.slow
-@pytest.mark.page("docs/operate/frozen-node.md")
+@pytest.mark.page("docs/operate/repair-a-node.md")
 def test_members_with_different_states_agree_once_they_accept_other_results(page):
-    page.steps.clear()  # this repair is a list on the page, and its blocks are for the other cases
+    page.skip()  # this repair is a list on the page, and its blocks are for the other cases
     net, program = page.directory / "net", page.directory / "colours.py"
     program.write_text(STORE.replace('endswith("n3")', 'endswith(("n2", "n3"))'), encoding="utf-8")
     limits = LimitsSection(checkpoint_interval=1)
@@ -106,3 +107,15 @@ def test_members_with_different_states_agree_once_they_accept_other_results(page
     page.shell("bftkit up net --detach")
     assert "blue" in page.shell("bftkit call --timeout 60 get colour")
     put_everywhere(page, "white")
+
+
+@pytest.mark.processes
+@pytest.mark.page("docs/operate/repair-a-node.md")
+@pytest.mark.slow
+def test_a_node_without_its_database_gets_the_state_again(page: Page) -> None:
+    page.replacements["bftkit call "] = "bftkit call --timeout 60 "
+    page.run(before="divergence compare")
+    page.skip()
+    wait_until(
+        page.directory / "net", lambda good, repaired: repaired.applied and repaired.state_root == good.state_root
+    )
