@@ -49,7 +49,7 @@ def test_the_retry_of_the_page_returns_the_result_of_the_first_attempt(page: Pag
 
 
 def test_the_page_about_events_names_each_event_with_its_package() -> None:
-    tables = re.findall(r"^\| events in `(.+?)`(.*?)\n\n", text_of("docs/library/follow-a-node.md"), re.M | re.S)
+    tables = re.findall(r"^\| events in `(.+?)`(.*?)\n\n", text_of("docs/library/run-a-node.md"), re.M | re.S)
     named = [
         getattr(import_module(package), name) for package, rows in tables for name in re.findall(r"`([A-Z]\w+)`", rows)
     ]

@@ -306,7 +306,7 @@ def now() -> datetime:
     """Return the agreed time of the block being executed or, in a query, of the latest block.
 
     The time is identical on all replicas and in every replay, and never decreases. It is never ahead of the members'
-    correct clocks, but may lag behind them; see `docs/explanation/agreed-time.md`.
+    correct clocks, but may lag behind them; see `docs/library/time-and-blocks.md`.
 
     Returns:
         The time, in UTC.
