@@ -8,7 +8,7 @@ import noxfile
 
 MODELS = "".join(path.read_text(encoding="utf-8") for path in (noxfile.MODEL, noxfile.TRUST_MODEL))
 BROKEN = noxfile.BROKEN | noxfile.TRUST_BROKEN
-PAGE = Path(noxfile.MODEL).with_name("swap-model.md")
+PAGE = Path(noxfile.MODEL).with_name("how-a-group-changes.md")
 
 
 def test_each_broken_rule_has_its_place_in_the_page_the_traces_and_the_model():

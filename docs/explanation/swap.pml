@@ -1,4 +1,4 @@
-/* The change from one epoch to the next, for the model checker SPIN. `swap-model.md` says what is modelled and what is
+/* The change from one epoch to the next, for the model checker SPIN. `how-a-group-changes.md` says what is modelled and what is
  * not, how to run it, and what each switch shows that breaks a rule. Names are those of the code below `src/bftkit`,
  * and the comment at each step names the function that it stands for.
  *

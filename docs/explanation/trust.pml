@@ -1,5 +1,5 @@
 /* The end of the trust in an epoch, for the model checker SPIN. It begins where `swap.pml` ends: the handoff of a
- * crash-tolerant epoch is certified, and the members enter the next epoch in any order. `swap-model.md` explains the
+ * crash-tolerant epoch is certified, and the members enter the next epoch in any order. `how-a-group-changes.md` explains the
  * properties and the switches. The comment at each step names the code that the step stands for.
  *
  * The old epoch has five members, and a quorum of three. One member turns Byzantine as early as the guarantee allows:

@@ -1,4 +1,4 @@
-"""What stops a release, and the page on how to make one."""
+"""What stops a release, and the section of CONTRIBUTING.md on how to make one."""
 
 import shlex
 import shutil
@@ -38,7 +38,7 @@ def test_every_obstacle_is_named(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.page("docs/explanation/release.md")
+@pytest.mark.page("CONTRIBUTING.md")
 def test_a_release_is_made_as_the_page_says(page):
     """It needs uv and a package index, like nox."""
     for path in text_files():

@@ -2,7 +2,7 @@
 
 The model shares no code with the implementation under test: it has its own quorums, and neither digests nor
 replicas. A trace lists what honest members did, in order. The model reads from the log where each epoch ends, follows
-the trace, and rejects the first step that breaks a rule. `docs/explanation/swap-model.md` describes the SPIN
+the trace, and rejects the first step that breaks a rule. `docs/explanation/how-a-group-changes.md` describes the SPIN
 model.
 
 prepares -> is ready -> ends -> executes up to the end -> hands over -> enters the next epoch
