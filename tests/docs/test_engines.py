@@ -111,12 +111,14 @@ def test_campaigns(page: Page):
     page.run(before="--dask")
     wait = f"import distributed; distributed.Client('127.0.0.1:{port}', timeout=120).wait_for_workers(1, timeout=120)"
     page.shell(f'python -c "{wait}"')
-    page.run()
+    page.run(before="engine new lead")
+    page.skip()
 
 
 @pytest.mark.slow
-@pytest.mark.page("docs/engines/custom-checks.md")
+@pytest.mark.page("docs/engines/campaigns.md")
 def test_the_invariant_of_the_page_is_checked(page: Page):
+    page.skip(before="engine new lead")
     page.run()
     page.shell("sed -i.bak 's/position < engine/position >= engine/' lead/src/bftkit_lead/invariants.py")
     for command in (
