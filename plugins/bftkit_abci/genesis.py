@@ -4,6 +4,7 @@ import re
 from base64 import b64decode, b64encode
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from typing import Annotated, Any
 
 import msgspec
@@ -120,6 +121,12 @@ class GenesisDocument:
             **({"app_state": msgspec.Raw(self.app_state)} if self.app_state else {}),
             "bftkit": self.rules,
         }
+
+    def digest(self) -> bytes:
+        """Return a hash of the whole document, except for the white space in `app_state`."""
+        chain = self.for_chain(self.validators or _ANY_VALIDATORS).hash
+        app_state = msgspec.json.format(self.app_state or b"null", indent=-1)
+        return sha256(msgspec.msgpack.encode((chain, self.time_ns, self.parameters, self.app_hash, app_state))).digest()
 
     def for_chain(self, validators: ValidatorSet) -> Genesis:
         """Return the validator's genesis, given the first validators.

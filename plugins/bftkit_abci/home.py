@@ -193,20 +193,20 @@ class Home:
                 elif path.name not in ("lock", "lock-journal"):
                     path.unlink()
 
-    def check_chain(self, genesis: Genesis) -> None:
+    def check_chain(self, genesis: GenesisDocument) -> None:
         """Raise ConfigurationError if the key has run a chain with this id but another genesis, even before a reset."""
-        if (marker := self._marker(genesis)).exists() and marker.read_bytes() not in (b"", genesis.hash):
+        if (marker := self._marker(genesis)).exists() and marker.read_bytes() not in (b"", genesis.digest()):
             raise ConfigurationError(
                 f"this key has run the chain {genesis.chain_id!r} with another genesis.json, and its old signatures "
                 f"would prove an equivocation; choose a new chain_id, or delete {marker} if that chain was only a test"
             )
 
-    def note_chain(self, genesis: Genesis) -> None:
+    def note_chain(self, genesis: GenesisDocument) -> None:
         """Remember a chain for `check_chain`."""
-        self._marker(genesis).write_bytes(genesis.hash)
+        self._marker(genesis).write_bytes(genesis.digest())
 
-    def _marker(self, genesis: Genesis) -> Path:
-        name = sha256(genesis.chain_id.encode() + genesis.validator_set.hash).hexdigest()[:16]
+    def _marker(self, genesis: GenesisDocument) -> Path:
+        name = sha256(genesis.chain_id.encode() + self.key().public_key).hexdigest()[:16]
         return self.data_dir.with_name(f"bftkit-chain-{name}")
 
     def roll_back(self) -> State:

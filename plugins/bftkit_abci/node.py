@@ -61,22 +61,22 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
         ExitStack() as listening,
         _first_error(),
     ):
-        home.check_chain(mine := config.genesis)  # this genesis names the node's own key
-        if not store.claim(mine.hash):
+        if not store.claim(config.genesis.hash):  # this genesis names the node's own key
             raise ConfigurationError(
                 f"{home.data_dir} belongs to another genesis.json or key; to start a new chain, {RESET_HINT}"
             )
         async with connected(settings.application_address(), settings.abci_version) as connections:
             application = AbciApplication(connections, settings.abci_version, document, store, halt_height)
             first = await _first_validators(application, store, config.state_sync)
+            home.check_chain(started := replace(document, validators=first))
             exporter = Exporter(application, store, home.data_dir)
             calls = _WithSnapshots(application, exporter, Importer(application, store, first))
             config = replace(config, genesis=document.for_chain(first))
             calls.validator = validator = Validator(config, key, calls, mempool=application.mempool)
-            methods = Methods(application, validator, reader, replace(document, validators=first), settings.rpc)
+            methods = Methods(application, validator, reader, started, settings.rpc)
             async with validator, anyio.create_task_group() as tasks:
                 _check_halt_height(halt_height, application, config.state_sync)
-                home.note_chain(mine)
+                home.note_chain(started)
                 tasks.start_soon(exporter.run)
                 if settings.rpc:
                     listener = listening.enter_context(listen(*host_and_port(settings.rpc)))

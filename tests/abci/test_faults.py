@@ -1,5 +1,6 @@
 """Applications that crash, hang, restart or answer nonsense, and what operators do about them."""
 
+import json
 import sqlite3
 import tempfile
 from contextlib import suppress
@@ -298,8 +299,35 @@ async def test_a_reset_needs_a_reset_of_the_application(tmp_path, version):
             node.restart_application(empty=True)
             await node.start()
             assert await node.commit(b"a=1") == 1
-            await node.stop()
+
+
+async def test_a_key_runs_only_one_genesis_with_each_chain_id(tmp_path):
+    async with members(tmp_path) as [node]:
+        [own] = json.loads(node.home.genesis_file.read_text())["validators"]
+        chosen = [{"pub_key": {"ed25519": node.home.key().public_key}, "power": 10}]
+        node.application.edits["init_chain"] = lambda _, fields: fields | {"validators": chosen}
+        node.edit_genesis(validators=None, app_state={"coins": 1})
+        await node.start()
+        await node.commit(b"a=1")
+        await node.stop()
+        node.restart_application(empty=True)
+        node.edit_genesis(validators=[own])  # as for state sync
+        written = json.dumps(json.loads(node.home.genesis_file.read_text()), indent=4)
+        changes = {
+            "app_state": {"coins": 2},
+            "app_hash": "00",
+            "validators": [own | {"power": "11"}],
+            "consensus_params": {"block": {"max_bytes": "99", "max_gas": "-1"}},
+            "initial_height": "2",
+        }
+        for name, value in changes.items():
             node.home.reset()
-            node.edit_genesis(initial_height="2")
+            node.home.genesis_file.write_text(written)
+            node.edit_genesis(**{name: value})
             await node.start()
-            assert "its old signatures would prove an equivocation; choose a new chain_id" in await node.failure()
+            assert "its old signatures would prove an equivocation; choose a new chain_id" in str(node.error), name
+            await node.failure()
+        node.home.reset()
+        node.home.genesis_file.write_text(written)
+        await node.start()
+        assert node.error is None
