@@ -153,10 +153,10 @@ class AbciApplication:
                 local_last_commit=self._commit_info(context.parent_certificate),
                 **await self._describe(context),
             )
-            if not self._fits(transactions := list(response.txs)):
+            # ABCI cannot tell the application about the limit on the number, so exceeding it is not a fault.
+            if not self._fits(transactions := list(response.txs[:MAX_BLOCK_TRANSACTIONS])):
                 raise ApplicationError(
-                    f"PrepareProposal has returned more than {MAX_BLOCK_TRANSACTIONS:,} transactions, or more than "
-                    f"{limit:,} bytes with each transaction's tag and length"
+                    f"PrepareProposal has returned more than {limit:,} bytes with each transaction's tag and length"
                 )
         return Transactions(txs=transactions).SerializeToString() if transactions else None
 

@@ -148,6 +148,17 @@ async def test_empty_transactions_count_towards_the_size_of_a_block(tmp_path):
             assert await node.validator._application.validate(replace(block, payload=payload)) is is_valid
 
 
+async def test_a_proposal_with_too_many_transactions_is_shortened(tmp_path, monkeypatch):
+    monkeypatch.setattr("bftkit_abci.application.MAX_BLOCK_TRANSACTIONS", 2)
+    async with members(tmp_path) as [node]:
+        node.application.edits["prepare_proposal"] = lambda request, _: {
+            "txs": [*request.txs, b"y=", b"z="] if request.txs else []
+        }
+        await node.start()
+        await node.commit(b"a=1")
+        assert node.application.calls("finalize_block")[0].txs == [b"a=1", b"y="]
+
+
 async def test_a_recheck_drops_a_transaction(tmp_path):
     async with members(tmp_path) as [node]:
         node.application.edits["prepare_proposal"] = lambda request, _: {

@@ -191,7 +191,7 @@ async def test_an_exception_is_shown_even_if_the_application_then_leaves(tmp_pat
 
 @pytest.mark.parametrize(
     ("method", "fields", "problem"),
-    [("prepare_proposal", {"txs": [b""] * 50_001}, "more than"), ("process_proposal", {}, "unknown status 0")],
+    [("prepare_proposal", {"txs": [bytes(8 << 20)]}, "more than"), ("process_proposal", {}, "unknown status 0")],
 )
 async def test_nonsense_about_its_own_proposal_stops_a_node(tmp_path, method, fields, problem):
     async with members(tmp_path) as [node]:
