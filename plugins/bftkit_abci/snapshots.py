@@ -69,8 +69,8 @@ def _write_frame(file: BinaryIO, data: bytes) -> None:
 
 def _read_frame(file: BinaryIO) -> bytes:
     length = int.from_bytes(prefix := file.read(4))
-    if len(prefix) < 4 or length > MAX_FRAME_BYTES or len(data := file.read(length)) < length:
-        raise ApplicationError("the snapshot's file is truncated, or has a frame that is too long")
+    if len(prefix) < 4 or not 0 < length <= MAX_FRAME_BYTES or len(data := file.read(length)) < length:
+        raise ApplicationError("the snapshot's file is truncated, or has a frame that is empty or too long")
     return data
 
 
@@ -148,6 +148,10 @@ class Importer:
             state, snapshot = manifest.state, messages.Snapshot.FromString(manifest.snapshot)
         except (msgspec.MsgspecError, DecodeError, RecursionError, ValueError) as error:
             raise ApplicationError(f"the snapshot's manifest is malformed: {error}") from None
+        # An application in Go closes the connection if a field has the wrong wire type, which counts as unknown here.
+        snapshot.DiscardUnknownFields()
+        if not snapshot.chunks:
+            raise ApplicationError("the snapshot has no chunks")
         if snapshot.height != state.height or not is_certified(
             manifest, following, self._application.genesis.initial_height
         ):

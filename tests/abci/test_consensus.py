@@ -1,14 +1,16 @@
 """What an application learns about consensus, and what it can change."""
 
+import io
 import json
 from base64 import b64decode, b64encode
 from contextlib import closing
 
 import anyio
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from bftkit import SigningKey
+from bftkit import ApplicationError, SigningKey
 from bftkit.chain import Evidence, ValidatorSet
 from bftkit.chain.protocol.block import signed_bytes
 from bftkit_abci import messages, state
@@ -280,6 +282,24 @@ async def test_no_query_is_answered_after_a_crash_at_the_end_of_state_sync(tmp_p
         await old.start()
         await new.validator.wait_for_height(12)
         assert new.application.state["values"] == old.application.state["values"]
+
+
+async def test_the_application_gets_only_well_formed_parts_of_a_hostile_snapshot(tmp_path):
+    async with members(tmp_path) as [node]:
+        await node.start()
+        await node.commit(b"a=1")
+        following = (await node.validator.block(2))[0].header
+        with closing(Database(node.home.data_dir)) as store:
+            proven = store.state(1), store.history(1, 1)
+        empty, offered = (messages.Snapshot(height=1, chunks=count).SerializeToString() for count in (0, 1))
+        chunks_as_bytes = b"\x1a\x01x"
+        for snapshot in (empty, offered + chunks_as_bytes):
+            manifest = msgspec.msgpack.encode(Manifest(snapshot, *proven))
+            file = io.BytesIO(len(manifest).to_bytes(4) + manifest + bytes(4))
+            with pytest.raises(ApplicationError):
+                await node.validator._application._importer.restore(following, file)
+        assert [each.snapshot.SerializeToString() for each in node.application.calls("offer_snapshot")] == [offered]
+        assert not node.application.calls("apply_snapshot_chunk")
 
 
 async def test_a_header_proves_every_part_of_a_manifest(tmp_path):
