@@ -168,6 +168,12 @@ async def test_subscriptions(node):
         assert ["result" in each for each in replies] == [True] * MAX_SUBSCRIPTIONS + [False]
 
 
+async def test_a_subscription_cannot_keep_a_long_identifier(node):
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        await websocket.send(json.dumps({"id": "x" * 100_000, "method": "subscribe", "params": ["tm.event='Tx'"]}))
+        assert json.loads(await websocket.recv())["error"]["code"] == -32600
+
+
 async def test_connections_beyond_the_limit_and_idle_ones_are_closed(node, monkeypatch):
     monkeypatch.setattr(connections, "MAX_CONNECTIONS", 2)
     monkeypatch.setattr(connections, "WRITE_TIMEOUT_S", 300)

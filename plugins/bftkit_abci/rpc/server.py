@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Annotated, Any
 from urllib.parse import parse_qsl
 
 import anyio
@@ -36,6 +36,9 @@ MAX_HEAD_BYTES = 256 << 10
 MAX_ESCAPES = MAX_HEAD_BYTES // 3
 """Number of percent signs in a form, which are slow to decode. A URL has room for as many escapes."""
 
+MAX_ID_LENGTH = 1_024
+"""The length of a request's identifier. A subscription keeps it, and repeats it in each event."""
+
 MAX_BATCH_BYTES = 1 << 20
 """The size of a batch's replies after which its other requests are refused."""
 
@@ -57,7 +60,7 @@ class _Request(msgspec.Struct, frozen=True):
     method: str
     params: msgspec.Raw = msgspec.Raw(b"null")
     """Decoded JSON can be much larger than its text, so it is not kept while a call waits."""
-    id: int | str | None = None
+    id: int | Annotated[str, msgspec.Meta(max_length=MAX_ID_LENGTH)] | None = None
 
 
 def _reply(identifier: object, outcome: Document | RpcError) -> bytes:
