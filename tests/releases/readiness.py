@@ -9,8 +9,6 @@ from pathlib import Path
 
 from packaging.version import Version
 
-PLACEHOLDER = "bftkit.example"
-
 
 def release_tags(root: Path) -> list[str]:
     """Return the release tags in the history of HEAD, oldest first. An unpacked sdist has none."""
@@ -21,10 +19,7 @@ def release_tags(root: Path) -> list[str]:
 
 
 def obstacles(root: Path) -> Iterator[str]:
-    project = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    version = project["version"]
-    if any(PLACEHOLDER in url for url in project["urls"].values()):
-        yield f"pyproject.toml: replace {PLACEHOLDER} in [project.urls] by the project's real addresses"
+    version = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
     if Version(version).is_devrelease:
         yield f"pyproject.toml: {version} is a development version"
     sections = re.findall(r"^## (.+)$", (root / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)

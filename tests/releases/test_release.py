@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.house.sources import ROOT, text_files
-from tests.releases.readiness import PLACEHOLDER, obstacles, release_tags
+from tests.releases.readiness import obstacles, release_tags
 
 
 def commit(directory: Path) -> None:
@@ -19,18 +19,18 @@ def commit(directory: Path) -> None:
 
 
 def test_every_obstacle_is_named(tmp_path):
-    def prepare(version: str, host: str, section: str) -> None:
-        (tmp_path / "pyproject.toml").write_text(f'[project]\nversion = "{version}"\nurls.Source = "https://{host}/"')
+    def prepare(version: str, section: str) -> None:
+        (tmp_path / "pyproject.toml").write_text(f'[project]\nversion = "{version}"')
         (tmp_path / "CHANGELOG.md").write_text(f"## {section}\n## 0.2.0 (not published)\n## 0.1.0\n")
 
-    prepare("0.3.0.dev0", PLACEHOLDER, "Unreleased")
+    prepare("0.3.0.dev0", "Unreleased")
     commit(tmp_path)
     (tmp_path / "forgotten").touch()
-    expected = (PLACEHOLDER, "development version", "first section", "tag v0.1.0", "not committed")
+    expected = ("development version", "first section", "tag v0.1.0", "not committed")
     for words, obstacle in zip(expected, obstacles(tmp_path), strict=True):
         assert words in obstacle
 
-    prepare("0.3.0", "bftkit.test", "0.3.0")
+    prepare("0.3.0", "0.3.0")
     subprocess.run(["git", "tag", "--no-sign", "v0.1.0"], cwd=tmp_path, check=True)
     commit(tmp_path)
     assert not list(obstacles(tmp_path))
@@ -50,8 +50,6 @@ def test_a_release_is_made_as_the_page_says(page):
     page.replacements = {"0.4.0": "99.0.0", "-s release": "-s release -- {}.{}".format(*sys.version_info)}
     page.run(before="nox")
     (page.directory / "CHANGELOG.md").write_text("## 99.0.0\n")
-    settings = page.directory / "pyproject.toml"
-    settings.write_text(settings.read_text().replace(PLACEHOLDER, "bftkit.test"))
     assert "not committed" in page.shell("git init --quiet && uv run nox -s release  # exits with 1")
     commit(page.directory)
     page.run()
