@@ -1,7 +1,7 @@
 """Wherever a program meets the data of another one, the values are equal or the refusal names the difference."""
 
 from collections import namedtuple
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import field, fields, make_dataclass
 from datetime import timedelta
 from enum import Enum
@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import anyio
 import pytest
 from hypothesis import HealthCheck, example, given, settings, strategies as st
-from msgspec import defstruct, json, to_builtins
+from msgspec import NODEFAULT, defstruct, json, to_builtins
 from msgspec.structs import replace
 
 from bftkit import (
@@ -39,6 +39,8 @@ from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.member_changes import learn
 from bftkit.admin.observers import new_observer
 from bftkit.app.typed.machine import TypedMachine, interface_of
+from bftkit.app.typed.schema import event_differences
+from bftkit.app.typed.values import ValueCodec
 from bftkit.batteries.locks import Locks
 from bftkit.client.config import cluster_of
 from bftkit.client.reconfigure import SwapRequest, with_application_version
@@ -154,6 +156,17 @@ def test_a_state_keeps_its_meaning(pair):
         check(reader.emitted(new_row)[1])
     with meeting(*pair, may_lack=True) as check:
         check(writer.emitted(new_row)[0])
+
+
+@given(st.sampled_from(list(VALUES)), st.data())
+@settings(max_examples=100, deadline=None)
+def test_a_row_that_omits_its_defaults_is_readable_after_an_accepted_edit_of_a_default(kind, data):
+    defaults = st.sampled_from([NODEFAULT, None, "unfit", *VALUES[kind]])
+    old, new = (defstruct("Row", [("note", kind, data.draw(defaults))], omit_defaults=True) for _ in range(2))
+    writer, reader = ValueCodec(old, "old"), ValueCodec(new, "new")
+    if not event_differences("row", writer.layout.shape, reader.layout.shape):
+        with suppress(TypeError):  # the old class has no default, or cannot store it
+            assert reader.decode(writer.encode(old())).note == old().note
 
 
 async def read_from(node, owner):

@@ -263,3 +263,20 @@ def test_decoded_values_share_no_default_that_can_be_changed():
     data = values.encode(Tagged(Tags([])))
     values.decode(data).tags.names.append("changed")
     assert values.decode(data).tags.names == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "default"),
+    [
+        (int, {"default": None}),
+        (Annotated[list[int], msgspec.Meta(min_length=1)], {"default_factory": list}),
+        (Tags, {"default": Tags([])}),
+        (int | msgspec.UnsetType, {"default_factory": lambda: msgspec.UNSET}),
+    ],
+    ids=["wrong type", "violated constraint", "mutable", "factory"],
+)
+def test_an_attribute_is_never_omitted_for_a_default_that_the_schema_lacks(kind, default):
+    row = as_struct(("number", kind, default), omit_defaults=True)
+    for annotate, wrap in AROUND:
+        with pytest.raises(TypeError, match="missing required field `number`"):
+            codec(annotate(row)).encode(wrap(row()))

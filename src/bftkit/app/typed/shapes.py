@@ -352,9 +352,9 @@ def normalized(data: bytes, shape: Shape) -> bytes:
 def wire_type(shape: Shape, is_strict: bool = False) -> Any:
     """Return a type that decodes values of `shape` without running application code.
 
-    Instances encode their attributes in name order and omit default values. Unknown attributes are dropped. If
-    `is_strict` is true, decoding instead fails on unknown attributes, missing required attributes, and dictionaries
-    larger than `Shape.max_keys`.
+    Instances encode their attributes in name order and omit default values. Decoding fails if a required attribute is
+    missing, and drops unknown attributes. If `is_strict` is true, decoding also fails on unknown attributes and on
+    dictionaries larger than `Shape.max_keys`.
     """
     items = tuple(wire_type(each, is_strict) for each in shape.items)
     kind: Any
@@ -384,7 +384,7 @@ def _object_type(shape: Shape, is_strict: bool) -> Any:
     fields, defaults = [], []
     for number, each in enumerate(sorted(shape.attributes, key=lambda each: each.name)):
         kind = wire_type(each.shape, is_strict)
-        absent = msgspec.NODEFAULT if is_strict and each.is_required else msgspec.UNSET
+        absent = msgspec.NODEFAULT if each.is_required else msgspec.UNSET
         fields.append((f"_{number}", kind, msgspec.field(default=absent, name=each.name)))
         if each.default is not None:
             value, again = map(decoder_for(kind), (each.default, each.default))
