@@ -5,7 +5,7 @@ from datetime import date
 from decimal import Decimal
 from enum import IntEnum
 from itertools import permutations
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import msgspec
@@ -16,8 +16,14 @@ from bftkit.app.typed.values import ValueCodec
 
 Level = IntEnum("Level", ["LOW"])
 Cat = msgspec.defstruct("Cat", [], tag=True)
-VALUES = [None, 1, 0.5, "a", bytes(16), Decimal(1), UUID(int=1), date.min, Level.LOW, Cat(), [1], {}]
-TYPES: list[Any] = [*map(type, VALUES), Any, Literal[1]]
+VALUES = [None, 1, 2**70, 0.5, "a", bytes(16), Decimal(1), UUID(int=1), date.min, Level.LOW, Cat(), [1], {}]
+CONSTRAINED: list[Any] = [
+    Annotated[int, msgspec.Meta(ge=2)],
+    Annotated[float, msgspec.Meta(ge=2)],
+    Annotated[str, msgspec.Meta(min_length=2)],
+    Annotated[bytes, msgspec.Meta(max_length=2)],
+]
+TYPES: list[Any] = [*dict.fromkeys(map(type, VALUES)), Any, Literal[1], msgspec.msgpack.Ext, *CONSTRAINED]
 
 
 def stored(writer: ValueCodec, reader: ValueCodec, value: Any) -> str:

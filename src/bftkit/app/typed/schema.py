@@ -221,6 +221,12 @@ def _union_differences(subject: _Subject, old: Shape, new: Shape) -> Iterator[st
     # A float or a Decimal also takes integers, and so on, unless another alternative takes them.
     borrowed = {"float": {"int"}, "Decimal": {"int", "float"}, "UUID": {"bytes"}}
     added = _kinds(new) - _kinds(old)
+    # An Ext takes big integers and timestamps. Msgspec applies a constraint to all alternatives of the same kind.
+    known = [_outline(each) for each in old.alternatives]
+    constrained = {each.kind for each in new.alternatives if each.constraints and _outline(each) not in known}
+    if "Ext" in added or constrained & (_kinds(old) - {"enum"}):
+        yield subject.differs("is", _text(old), _text(new))
+        return
     for before in old.alternatives:
         similar = [each for each in new.alternatives if _outline(each) == _outline(before)]
         if not similar or added & borrowed.get(before.kind, set()):
