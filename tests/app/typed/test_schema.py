@@ -342,6 +342,8 @@ def test_an_object_outside_the_schema_does_not_leave_a_command(load, edit, expec
     [
         (("city: str", "city: Annotated[str, retired()]"), "city cannot be retired"),
         (("Table[int, int]", "Table[int, dict[bytearray, int]]"), "unsupported dict key type"),
+        (("Table[int, int]", "Table[int, dict[tuple[int, list[int]], int]]"), "unsupported dict key type"),
+        (("Table[int, int]", "Table[int, dict[bytearray | None, int]]"), "unsupported dict key type"),
         (("[Changed]", "[Kind]"), "invalid `events` of Bank"),
         (("[Changed]", "[Changed, type('Changed', (Address,), {})]"), "duplicate event class name: Changed"),
     ],

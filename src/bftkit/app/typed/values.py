@@ -44,7 +44,9 @@ _SIMPLE = (bool, bytes, float, int, str, type(None))
 _RECURSION = types.NoneType()
 """Sentinel for a recursive type."""
 _OBJECTS = types.StructType | types.DataclassType | types.TypedDictType
-_MUTABLE = _OBJECTS | types.DictType | types.ListType | types.ByteArrayType | types.AnyType
+_NO_KEYS = _OBJECTS | types.DictType | types.ListType | types.ByteArrayType
+"""The types that a dictionary key must not contain. They may be unhashable, but have the shapes of hashable types."""
+_MUTABLE = _NO_KEYS | types.AnyType
 
 
 class Layout:
@@ -382,9 +384,7 @@ def require_encodable(annotation: Any, title: str) -> None:
                 raise ConfigurationError(
                     f"unsupported recursive type in {title}: store the items in a Table and refer to them by key"
                 )
-            if isinstance(part, types.DictType) and isinstance(
-                part.key_type, _OBJECTS | types.DictType | types.ListType | types.ByteArrayType
-            ):
+            if isinstance(part, types.DictType) and any(isinstance(each, _NO_KEYS) for each in _walk(part.key_type)):
                 raise ConfigurationError(
                     f"unsupported dict key type in {title}: use strings, numbers or tuples instead of objects"
                 )
@@ -421,7 +421,11 @@ def _depends_on_unicode(pattern: str) -> bool:
 
 def _parts(annotation: Any) -> Iterator[types.Type]:
     """Yield the msgspec type information for `annotation` and for every type nested in it."""
-    waiting: list[Any] = [(type_info(annotation), ())]
+    return _walk(type_info(annotation))
+
+
+def _walk(outermost: types.Type) -> Iterator[types.Type]:
+    waiting: list[Any] = [(outermost, ())]
     while waiting:
         part, around = waiting.pop()
         if isinstance(part, types.Type):
