@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 from msgspec.structs import replace
 
@@ -15,6 +17,7 @@ from bftkit.protocol.reconfig.change import (
     cancel_statement,
     change_problem,
 )
+from bftkit.protocol.reconfig.commands import unready_problem
 from bftkit.protocol.wire.auth import SigningKey
 from tests.replication.replica.epochs.changes import (
     OPERATOR,
@@ -61,6 +64,10 @@ REFUSED = {
     "an operator whose signatures bind nothing": ({"operators": Operators((bytes(32),))}, "small order"),
     "more operators than there are": ({"operators": Operators((KEY,), 2)}, "2 operators must agree"),
     "no operator is enough": ({"operators": Operators((KEY,), 0)}, "0 operators must agree"),
+    "an upgrade with another key": (
+        {"application_version": 2, "members": (*MEMBERS[:3], Member("n3", KEYS[4].public_key))},
+        "an upgrade cannot also change the members",
+    ),
     "too few members": ({"members": MEMBERS[:3]}, "at least 4"),
     "an engine that tolerates crashes only": ({"fault_model": FaultModel.CRASH}, "allow_downgrade"),
 }
@@ -78,6 +85,23 @@ def test_the_version_of_the_application_can_only_rise():
     for version, reason in ((1, "the group runs version 2 of its application"), (2, None), (3, None)):
         problem = change_problem(upgraded, change_of(upgraded, next_config(upgraded, application_version=version)))
         assert problem is None if reason is None else reason in (problem or "")
+
+
+def test_the_members_that_are_ready_for_an_upgrade_can_certify_its_handoff():
+    replicas = tuple(Member(f"n{index}", SigningKey(bytes([index + 1]) * 32).public_key) for index in range(8))
+    sizes, allowed = range(1, len(replicas) + 1), 0
+    for before, after, old_model, new_model, allow_missing in product(sizes, sizes, *[FaultModel] * 2, (False, True)):
+        old = replace(GENESIS.config, members=replicas[:before], learners=replicas[before:], fault_model=old_model)
+        genesis = replace(GENESIS, config=old)
+        new = next_config(genesis, members=replicas[:after], learners=(), fault_model=new_model, application_version=2)
+        change = change_of(genesis, new, allow_missing=allow_missing, allow_downgrade=True)
+        if change_problem(genesis, change) is None:
+            allowed += 1
+            for count in range(after + 1):
+                ready = range(after - count, after)  # as few current members as possible
+                if unready_problem(old, change, ready) is None:
+                    assert sum(index < before for index in ready) >= old.quorum.quorum, (before, after, count)
+    assert allowed > 50
 
 
 @pytest.mark.parametrize("time_ms", [-1, 1 << 48, 1 << 63])

@@ -194,6 +194,9 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         return f"the group runs version {old.application_version} of its application, and cannot return to an older one"
     if change.schema and new.application_version == old.application_version:
         return "a schema change requires a new version of the application"
+    # Only the next members vote that they are ready, but the current members need the new class to sign the handoff.
+    if new.application_version > old.application_version and keys_of(new.members) != keys_of(old.members):
+        return "an upgrade cannot also change the members or their keys; make the two changes one after the other"
     if change.not_before_ms and Quorum.of(old.fault_model, len(old.members)).clocks > MAX_READINGS:
         return f"a group of {len(old.members)} members has no agreed time; schedule the change by height instead"
     # Such a change would interrupt the group without an effect.

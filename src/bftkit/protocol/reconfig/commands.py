@@ -179,10 +179,12 @@ def ready_needed(old: EpochConfig, change: Change) -> int:
     """Return how many next-epoch members must be ready before the current epoch can end.
 
     By default, all members that already have the state must be ready. With `allow_missing`, n - f members suffice.
+    For an upgrade, they must also be a quorum of the current epoch, because signing the handoff needs the new class.
     """
     config = change.config
     after = Quorum.of(config.fault_model, len(config.members))
-    return after.members - after.faults if change.allow_missing else len(retained_members(old, config))
+    needed = after.members - after.faults if change.allow_missing else len(retained_members(old, config))
+    return max(needed, old.quorum.quorum) if config.application_version > old.application_version else needed
 
 
 def ready_voters(old: EpochConfig, change: Change) -> frozenset[str]:
