@@ -367,6 +367,28 @@ def test_an_upgrade_reports_the_initial_value_that_it_does_not_store(load):
     assert "`__init__` gives to limit" in running(new, load())._machine.pending_changes()[-1]
 
 
+def test_an_upgrade_reports_who_gains_access(load):
+    check = "    @query", "    @later.check\n    def admit(self, day: int) -> None: ...\n    @query"
+    internal, public, opened = (
+        load("@command()", f"@command({options})", *check) for options in ("internal=True", "", "open_to_all=True")
+    )
+    to_clients, to_all = (
+        "lets clients call the command later, which was internal",
+        "opens the command later to all keys",
+    )
+    without = load("    @command()\n    def later(self, day: int) -> None: ...\n", "")
+    for old, new, expected in [
+        (internal, public, {to_clients}),
+        (public, opened, {to_all}),
+        (internal, opened, {to_clients, to_all}),
+        (without, opened, {to_all}),
+        (without, public, set()),
+        (public, internal, set()),
+        (opened, opened, set()),
+    ]:
+        assert {to_clients, to_all}.intersection(running(new, old)._machine.pending_changes()) == expected
+
+
 def test_a_type_of_keys_with_a_lower_limit_is_incompatible(load):
     assert compared(*(load("day: int", f"day: dict[{keys}, int]") for keys in ("int", "int | tuple[int, int]")))
 

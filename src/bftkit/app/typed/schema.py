@@ -291,8 +291,19 @@ def changes(old: Schema, new: Schema) -> list[str]:
         | {f"the @{decorator} {name}": name for decorator, name in schema.hooks}
         for schema in (old.without_retired(), new.without_retired())
     )
-    return [
+    definitions = [
         f"{'adds' if name not in before else 'retires' if name not in after else 'extends the definition of'} {name}"
         for name in before | after
         if before.get(name) != after.get(name)
-    ] + ["changes the decimal context"] * (old.decimals != new.decimals)
+    ]
+    return [*_wider_access(old, new), *definitions] + ["changes the decimal context"] * (old.decimals != new.decimals)
+
+
+def _wider_access(old: Schema, new: Schema) -> Iterator[str]:
+    """Describe the callers that each method gains in the `new` schema."""
+    for name, method in new.without_retired().methods.items():
+        before = old.methods.get(name)
+        if before is not None and before.is_internal and not method.is_internal:
+            yield f"lets clients call the {method.kind} {name}, which was internal"
+        if method.is_open and (before is None or before.is_retired or not before.is_open):
+            yield f"opens the {method.kind} {name} to all keys"
