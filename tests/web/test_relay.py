@@ -6,8 +6,10 @@ import anyio
 import pytest
 
 from bftkit import Client, Rejected, blocking, sign_transaction
+from bftkit.admin import Operator
 from bftkit.web import Right, Tokens, users
-from tests.app.typed.test_signed import ANN, BOB, STRANGER, Coins, signed
+from tests.admin.backup import clusters
+from tests.app.typed.test_signed import ANN, BOB, STRANGER, Coins, LaterCoins, signed
 from tests.web.market import bearer, code_of, running, site_of, until
 
 pytestmark = pytest.mark.anyio
@@ -83,6 +85,42 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
                     other.within(60).relay(Coins.pay, unlucky)
 
         await anyio.to_thread.run_sync(relay_again)
+
+
+@pytest.mark.network
+async def test_no_rejection_is_final_that_an_upgrade_can_contradict(tmp_path):
+    net = clusters.new_net(directory := tmp_path / "net", application=f"{Coins.__module__}:Coins")
+    net.machines["n0"] = LaterCoins
+    async with (
+        clusters.running(net),
+        Client.open(directory) as client,
+        Operator.open(directory) as operator,
+        site_of(directory, client, open_relay=True) as site,
+    ):
+
+        async def post(transaction):
+            return (await site.http.post("/transactions", content=transaction.encode())).json()
+
+        del site.http.headers["Authorization"]
+        calls = client.within(60)
+        early, paid, unlucky, unsent = (
+            sign_transaction(ANN, client.cluster_id, method, {"to": b"x", "amount": amount})
+            for method, amount in [(LaterCoins.mint, 1), (Coins.pay, 5), (Coins.pay, 13), (Coins.pay, 1)]
+        )
+        first, _, unknown = [await post(each) for each in (paid, unlucky, early)]
+        assert (unknown["code"], unknown.get("final")) == ("not_found", False)
+
+        await operator.upgrade(2, timeout=60)
+        await until(lambda: client._runtime.application_version == 2)
+        assert await calls.relay(LaterCoins.mint, early) == ANN.public_key
+        assert await calls.relay(Coins.pay, paid) == first["result"]
+        with pytest.raises(Rejected, match="no such open command") as refused:
+            await calls.relay(Coins.pay, unsent)
+        assert not refused.value.is_final
+        again, failed, unknown = [await post(each) for each in (paid, unlucky, unsent)]
+        assert (again["code"], again["height"]) == ("result_not_kept", first["height"])
+        assert (failed["detail"], failed.get("final")) == ("unlucky", None)
+        assert (unknown["code"], unknown["final"]) == ("not_found", False)
 
 
 async def test_checks_count_as_reads_and_a_peer_that_leaves_frees_only_what_is_not_at_the_members(

@@ -41,7 +41,8 @@ class SchemaCheck:
     async def require(self, procedure: Procedure, call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
         """Check that the client and the cluster agree on the types of a call and its result.
 
-        `call` is empty for a signed transaction, whose arguments the members convert with their own schema.
+        `call` is empty for a signed transaction, whose arguments the members convert with their own schema. Its
+        command may be missing from the schema, because the members still answer from a replay record.
 
         Raises:
             Rejected: The schemas are incompatible; the message describes the difference.
@@ -105,7 +106,8 @@ class SchemaCheck:
             return ""
         name, own, theirs = procedure.name, procedure.schema, self._schema.methods.get(procedure.name)
         if theirs is None:
-            return f"the cluster has no such {own.kind}: {name} is retired, or needs `bftkit cluster upgrade`"
+            missing = f"the cluster has no such {own.kind}: {name} is retired, or needs `bftkit cluster upgrade`"
+            return missing if call else ""
         if not method_differences(name, own, theirs):
             self._matching.add(procedure)
             return ""

@@ -137,9 +137,9 @@ class Sandbox:
             The method's return value in the transaction's first execution.
         """
         procedure = procedure_of(method)
-        transaction_call(transaction, procedure)
         data = transaction.encode()
         with may_execute_later():
+            transaction_call(transaction, procedure)
             result = self._execute(data, is_query=True) or self._execute(data, is_query=False)
         return cast(R, value_in(procedure, first_result(decode_outcome(result))))
 

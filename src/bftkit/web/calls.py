@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from decimal import localcontext
 from itertools import accumulate
 from typing import Any, TypeVar, get_args, get_origin
@@ -25,7 +25,7 @@ from bftkit.client.internals import ClientInternals
 from bftkit.client.receipt import Receipt
 from bftkit.client.replies import value_of
 from bftkit.core.ids import LARGEST_NUMBER
-from bftkit.errors import BftkitError, ClientError, NotReady, Rejected
+from bftkit.errors import BftkitError, ClientError, CommandFailed, NotReady, Rejected
 from bftkit.host.clock import SystemClock
 from bftkit.protocol.error_codes import ErrorCode
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
@@ -125,20 +125,47 @@ class CallRoutes:
             require_few_values(transaction)
         except Rejected as error:
             raise HttpProblem(ProblemCode.MALFORMED, error.reason, error=error.code) from None
-        calls = (await self._active.calls()).get(transaction.method)
-        if calls is None or not calls.procedure.is_open:
-            raise HttpProblem(ProblemCode.NOT_FOUND, f"no such open command: {transaction.method!r}")
-        call = calls.from_body(transaction.arguments.encode())
         lifetime_ms = transaction.expires_ms - milliseconds_of(SystemClock().wall_time())
         if lifetime_ms > 1_000 * self._client.limits.replay_s + SKEW_MS:
-            raise HttpProblem(ProblemCode.MALFORMED, ErrorCode.NOT_VALID_YET.template, error=ErrorCode.NOT_VALID_YET)
-        await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
+            code = ErrorCode.NOT_VALID_YET
+            raise HttpProblem(ProblemCode.MALFORMED, code.template, error=code).not_final()
+        try:
+            procedure = await self._open_command(transaction)
+        except (HttpProblem, Rejected) as refusal:
+            # The transaction may have run before an upgrade, or may run after one.
+            earlier = await _while_connected(request, lambda: self._earlier_outcome(admission, data))
+            if earlier is None:
+                raise problem_of(refusal).not_final() from None
+            await admission.user.await_time()
+            return _command_response(None, earlier)
         with self._traced(request):
             outcome = await _while_connected(request, lambda: self._check_and_submit(admission, transaction, data))
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise outcome.error()
         await admission.user.await_time()
-        return _command_response(await self._active.answering(calls.procedure), outcome, hash=transaction.hash.hex())
+        return _command_response(await self._active.answering(procedure), outcome, hash=transaction.hash.hex())
+
+    async def _open_command(self, transaction: SignedTransaction) -> Procedure:
+        """Return a transaction's command in the active version.
+
+        Raises:
+            HttpProblem, Rejected: The command is not open, or does not match the arguments or the cluster's schema.
+        """
+        calls = (await self._active.calls()).get(transaction.method)
+        if calls is None or not calls.procedure.is_open:
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"no such open command: {transaction.method!r}")
+        call = calls.from_body(transaction.arguments.encode())
+        await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
+        return calls.procedure
+
+    async def _earlier_outcome(self, admission: Admission, data: bytes) -> ClaimOutcome | None:
+        """Return the outcome of an encoded transaction if it has a replay record, without submitting it."""
+        timeout_s, answer = self._settings.timeout_s, b""
+        with suppress(Rejected, CommandFailed):
+            async with admission.user.reading(timeout_s):
+                answer = await _shielded(self._client.query(data, timeout=timeout_s))
+        outcome = decode_outcome(answer)
+        return outcome if outcome.state is ClaimState.REPEATED else None
 
     async def _check_and_submit(
         self, admission: Admission, transaction: SignedTransaction, data: bytes
@@ -332,7 +359,8 @@ def _segments(request: Request, tail: str) -> list[str]:
     return next((segments[-count:] for count, length in enumerate(lengths, 1) if length > len(tail)), tail.split("/"))
 
 
-def _command_response(procedure: Procedure, outcome: ClaimOutcome, **members: str) -> Response:
+def _command_response(procedure: Procedure | None, outcome: ClaimOutcome, **members: str) -> Response:
+    """Return the response to a command. `procedure` is None if the active version cannot describe its result."""
     match outcome.state:
         case ClaimState.REUSED:
             raise HttpProblem(
@@ -354,8 +382,11 @@ def _command_response(procedure: Procedure, outcome: ClaimOutcome, **members: st
             height=outcome.height,
         )
     try:
-        result = result_json(procedure, value_of(outcome.result))
-        response = json_response({"result": result, "height": outcome.height} | members)
+        value = value_of(outcome.result)
+        if procedure is None:
+            detail = "result unavailable: the transaction was executed, but the active version does not accept its call"
+            raise HttpProblem(ProblemCode.RESULT_NOT_KEPT, detail, height=outcome.height)
+        response = json_response({"result": result_json(procedure, value), "height": outcome.height} | members)
     except ClientError as error:
         response = problem_of(error).response()
     if outcome.state is ClaimState.REPEATED:

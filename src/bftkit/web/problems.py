@@ -42,7 +42,7 @@ class ProblemCode(Enum):
     REJECTED = 409, "The application rejected the call with the code in `error`. The state is unchanged."
     TRIMMED = 410, "The members no longer keep this block; `oldest` is the first available height."
     HISTORY_LOST = 410, "The block is from another generation; `backup_blocks` survived, and `oldest` comes next."
-    RESULT_NOT_KEPT = 410, "The command with this key was executed, but its result was too large to keep."
+    RESULT_NOT_KEPT = 410, "The command was executed, but its result was too large to keep, or the command is retired."
     TOO_LARGE = 413, "The URL, the headers, the body or the encoded call is too large."
     NOT_JSON = 415, "The body is not declared as `application/json`."
     UNKNOWN_HOST = 421, "The name in the `Host` header is not allowed."
@@ -80,6 +80,10 @@ class HttpProblem(Exception):
         self.code: ProblemCode = code
         self._retry_after = None if retry_after is None else max(1, math.ceil(retry_after))
         self._members = members
+
+    def not_final(self) -> "HttpProblem":
+        """Return a copy of the problem which says that the transaction may still be executed."""
+        return HttpProblem(self.code, str(self), retry_after=self._retry_after, **self._members | {"final": False})
 
     def document(self) -> dict[str, Any]:
         """Return the problem as a JSON object.

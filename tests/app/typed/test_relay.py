@@ -94,6 +94,18 @@ async def test_a_refusal_is_not_final_until_the_nonce_is_used():
         assert cluster.nodes[0].runtime.apply_loop.executor.applied == 2
 
 
+async def test_a_difference_between_schemas_is_not_a_final_rejection():
+    class Other(Replicated):
+        @command(open_to_all=True)
+        def step(self, sequence: int) -> str:
+            return ""
+
+    async with Cluster.in_memory(1, Wallets, engine="raft") as cluster:
+        with pytest.raises(Rejected, match="does not match") as refused:
+            await cluster.within(60).relay(Other.step, step(cluster, ANN, 0))
+        assert not refused.value.is_final
+
+
 class Lagging:
     """A relay whose stale reads see the initial state, and whose submissions wait until `decide` is set."""
 

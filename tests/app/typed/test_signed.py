@@ -305,6 +305,21 @@ def test_a_new_program_opens_and_checks_nothing_before_the_upgrade():
     assert member.run(signed(method="mint", nonce="2"), signed(nonce="3")) == ["EXECUTED", "vetoed"]
 
 
+class LaterCoins(NewCoins, name="Coins", version=2, previous=Coins):
+    @command(open_to_all=True, retired=True)
+    def pay(self, to: bytes, amount: int) -> int:
+        return 0
+
+
+def test_a_transaction_keeps_its_outcome_when_its_command_is_retired():
+    member = Member(LaterCoins)
+    member.machine.begin(1)
+    assert member.run(signed()) == ["EXECUTED"]
+    member.machine.schema.upgrade(member.machine.interface.program, migrate=lambda: True)
+    assert [member.check(signed()), *member.run(signed(), signed(6))] == ["REPEATED", "REPEATED", "REUSED"]
+    assert member.refusal(signed(nonce="2")) == "no such open command"
+
+
 def test_an_open_command_keeps_its_check():
     class Unchecked(Coins):
         @command(open_to_all=True)

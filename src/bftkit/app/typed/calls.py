@@ -6,7 +6,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from bftkit.app.typed.active_schema import Program
 from bftkit.app.typed.procedures import Procedure, procedure_of
-from bftkit.app.typed.relay import HasResult, Relay
+from bftkit.app.typed.relay import HasResult, Relay, may_execute_later
 from bftkit.app.typed.row_proof import RowEvidence, RowProof, table_field
 from bftkit.app.typed.signed import first_result, require_authentic, transaction_call
 from bftkit.app.typed.table import Table
@@ -128,8 +128,9 @@ class TypedCalls(SchemaChecked, ABC):
             OutcomeUnknown: No result arrived in time. Relay the transaction again.
         """
         procedure = procedure_of(method)
-        transaction_call(transaction, procedure)  # only for its exception
-        await self._require_schema(procedure, b"", 10.0)
+        with may_execute_later():  # another version may accept the transaction
+            transaction_call(transaction, procedure)  # only for its exception
+            await self._require_schema(procedure, b"", 10.0)
         require_authentic(transaction, transaction.cluster_id)  # the members compare the cluster ID
         data = transaction.encode()
         outcome = await self._relay.send(transaction, lambda left: self.submit(data, timeout=left), self._seconds)

@@ -33,7 +33,7 @@ from bftkit.app.typed.replay import KEYED_CALL, ClaimOutcome, ClaimState, Replay
 from bftkit.app.typed.replicated import Part, Replicated, StateField
 from bftkit.app.typed.samples import random_call
 from bftkit.app.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema
-from bftkit.app.typed.signed import verified_call
+from bftkit.app.typed.signed import open_call, verified_claim
 from bftkit.app.typed.timers import LIBRARY_FIELDS, Timers
 from bftkit.app.typed.transaction import (
     LIBRARY_ATTRIBUTES,
@@ -409,15 +409,18 @@ class TypedMachine:
             events.skip()  # until it is admitted: a refused transaction may be forged, or be executed later
         relay = command_context()
         self._state.limits = relay.limits
-        claim, procedure, call, arguments = verified_call(command, commands, relay)
+        transaction, claim = verified_claim(command, relay)
+        admitted: list[tuple[Procedure, msgspec.Struct]] = []
 
         def admit() -> None:
+            procedure, call, arguments = open_call(transaction, commands)
+            admitted.append((procedure, arguments))
             self._run_checks(procedure, call)
             if events is not None:
                 events.begin_transaction()
 
         with acting_as(claim.caller):
-            return self.records.apply(claim, relay, admit, partial(self._run, procedure, arguments))
+            return self.records.apply(claim, relay, admit, lambda: self._run(*admitted[0]))
 
     def query(self, request: bytes) -> bytes:
         """Run an encoded query call and return the encoded answer."""
@@ -431,17 +434,18 @@ class TypedMachine:
             raise rejection(ErrorCode.NO_SUCH_QUERY, self.interface.name)
         return self._run(procedure, arguments)
 
-    def _check_transaction(self, transaction: bytes, commands: Calls) -> bytes:
+    def _check_transaction(self, request: bytes, commands: Calls) -> bytes:
         """Return empty bytes if a transaction passes its checks, or the `ClaimOutcome` that makes them unnecessary."""
         relay = command_context()
         require_time(relay.limits)
-        claim, procedure, call, _ = verified_call(transaction, commands, relay)
+        transaction, claim = verified_claim(request, relay)
         if (earlier := self.records.find(claim)) is not None:
             return earlier.encode()
         # The last block of an idle group may be old, so only the execution can tell that a transaction is early.
         if block().time_ms >= claim.valid_ms.stop:
             return ClaimOutcome(ClaimState.LATE).encode()
         with acting_as(claim.caller):
+            procedure, call, _ = open_call(transaction, commands)
             self._run_checks(procedure, call)
         return b""
 

@@ -129,23 +129,32 @@ def _invalid_arguments(procedure: Procedure) -> Rejected:
     return rejection(ErrorCode.INVALID_ARGUMENTS, procedure.name, names)
 
 
-def verified_call(
-    command: bytes, commands: Calls, context: CommandContext
-) -> tuple[ReplayClaim, Procedure, bytes, msgspec.Struct]:
-    """Verify an encoded transaction, and return its claim, its command, the encoded call and the arguments.
+def verified_claim(command: bytes, context: CommandContext) -> tuple[SignedTransaction, ReplayClaim]:
+    """Verify an encoded transaction, and return it with its claim.
 
     Raises:
-        Rejected: The transaction is malformed or forged, or is not a call to an open command.
+        Rejected: The transaction is malformed or forged.
     """
     transaction = SignedTransaction.decode(command)
     require_authentic(transaction, context.cluster_id)
+    return transaction, claim_of(transaction, context.limits)
+
+
+def open_call(transaction: SignedTransaction, commands: Calls) -> tuple[Procedure, bytes, msgspec.Struct]:
+    """Return a transaction's command, its encoded call and its arguments.
+
+    Look for a replay record first, because an upgrade may have retired the command since the transaction ran.
+
+    Raises:
+        Rejected: The transaction is not a valid call to an open command.
+    """
     procedure = commands.open.get(transaction.method)
     if procedure is None:
         raise rejection(ErrorCode.NO_SUCH_OPEN_COMMAND, transaction.method)
     call = transaction_call(transaction, procedure)
     if (arguments := commands.decode(call)[1]) is None:
         raise _invalid_arguments(procedure)
-    return claim_of(transaction, context.limits), procedure, call, arguments
+    return procedure, call, arguments
 
 
 def first_result(outcome: ClaimOutcome) -> bytes:
