@@ -18,13 +18,13 @@ RUN_SIGNATURE_BYTES = 168
 PUBLIC_KEY_BYTES = 32
 """Length of an Ed25519 public key."""
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 """Latest wire protocol version.
 
 A connection uses the highest version that both ends support.
 """
 
-OLDEST_PROTOCOL_VERSION = 3
+OLDEST_PROTOCOL_VERSION = 4
 """Oldest supported wire protocol version.
 
 It must not exceed the previous release's `PROTOCOL_VERSION`.

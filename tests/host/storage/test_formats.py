@@ -1,4 +1,4 @@
-"""Data directories of format 3 and later are read; those of format 2 and of later releases are refused in words.
+"""Data directories of format 4 and later are read; those of format 3 and of later releases are refused in words.
 
 Each directory below `formats` was written by `formats/record.py`, in the version of the formats that it is named after.
 The tests also record a directory with the current code.
@@ -48,7 +48,7 @@ from tests.host.storage.formats.record import (
     record,
 )
 
-UNPUBLISHED = Path(__file__).parent / "formats" / "2"
+UNPUBLISHED = Path(__file__).parent / "formats" / "3"
 RELEASED = sorted(path for path in UNPUBLISHED.parent.iterdir() if path.name.isdecimal() and path != UNPUBLISHED)
 
 
@@ -112,7 +112,7 @@ def test_the_error_about_a_newer_format_is_clear(directory, pattern):
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(("version", "age"), [(2, "older"), (99, "newer")])
+@pytest.mark.parametrize(("version", "age"), [(3, "older"), (99, "newer")])
 async def test_a_node_changes_nothing_in_data_of_another_format(tmp_path, version, age):
     write_testnet(tmp_path / "net", NewCluster(replicas=1, engine="solo", base_port=0))
     async with Node.open(tmp_path / "net" / "n0", Counter()):
@@ -121,21 +121,21 @@ async def test_a_node_changes_nothing_in_data_of_another_format(tmp_path, versio
     with max(data.glob("log/*.log")).open("ab") as segment:
         segment.write(b"what recovery would cut as a torn tail")
     before = tree(tmp_path)
-    with pytest.raises(UnsupportedFormat, match=f"has format {version} of snapshots, {age} than the 3 that"):
+    with pytest.raises(UnsupportedFormat, match=f"has format {version} of snapshots, {age} than the 4 that"):
         await Node.open(tmp_path / "net" / "n0", Counter())
     assert tree(tmp_path) == before
 
 
 @pytest.mark.parametrize("pattern", ["*/*", "log/*.log", "log/mark.*", "snapshots/*"])
-def test_a_directory_of_format_2_is_refused_and_untouched(tmp_path, pattern, capsys):
+def test_a_directory_of_format_3_is_refused_and_untouched(tmp_path, pattern, capsys):
     write_testnet(tmp_path, NewCluster(replicas=1, engine="solo", base_port=0))
     for file in (UNPUBLISHED / DATA_DIR).glob(pattern):
         copy = tmp_path / "n0" / file.relative_to(UNPUBLISHED)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)
     before = tree(tmp_path)
-    with pytest.raises(UnsupportedFormat, match=r"n0/data, .* has format 2 of .* wrote it, or create a new cluster$"):
+    with pytest.raises(UnsupportedFormat, match=r"n0/data, .* has format 3 of .* wrote it, or create a new cluster$"):
         Node.open(tmp_path / "n0", Counter())
     assert run(["config", "check", str(tmp_path / "n0")]) == USAGE
-    assert "has format 2 of" in " ".join("".join(capsys.readouterr()).split())
+    assert "has format 3 of" in " ".join("".join(capsys.readouterr()).split())
     assert tree(tmp_path) == before

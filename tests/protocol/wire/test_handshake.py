@@ -197,11 +197,11 @@ REFUSALS = [
         id="genesis and what differs in it",
     ),
     pytest.param(
-        {"protocols": (4, 5)}, "version 3, but its peer speaks the newer version 4 to 5: upgrade n1", "", id="newer"
+        {"protocols": (5, 6)}, "version 4, but its peer speaks the newer version 5 to 6: upgrade n1", "", id="newer"
     ),
     pytest.param(
-        {"protocols": (2, 2)},
-        "version 3, but its peer speaks the older version 2: no release speaks both",
+        {"protocols": (3, 3)},
+        "version 4, but its peer speaks the older version 3: no release speaks both",
         "",
         id="older",
     ),
@@ -374,7 +374,7 @@ def test_a_relay_with_its_own_certificate_is_detected():
     assert_refused(initiator, responder, "does not match the TLS certificate")
 
 
-@pytest.mark.parametrize("version", [b"\x00\x00", b"\x00\x02", b"\x00\x04", b"\xff\xff", b"\x00", b""])
+@pytest.mark.parametrize("version", [b"\x00\x00", b"\x00\x03", b"\x00\x05", b"\xff\xff", b"\x00", b""])
 def test_another_protocol_version_is_refused_before_decoding(version):
     _, responder = pair()
     (frame,) = frames_of([b"".join(encode_frame(FrameType.HELLO, version))])

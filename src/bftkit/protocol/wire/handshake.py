@@ -211,7 +211,7 @@ _PROOF: Codec[ProofMessage] = Codec(ProofMessage)
 _REFUSE: Codec[RefuseMessage] = Codec(RefuseMessage)
 _DOMAIN: Final = b"bftkit/handshake"
 _VERSION_BYTES: Final = 2
-_FIRST_UPGRADABLE: Final = 3
+_FIRST_UPGRADABLE: Final = 4
 """The first protocol version from which a running cluster can be upgraded."""
 OTHER_GENESIS: Final = "another genesis"
 """Text that appears in a refusal's reason when the two sides have different genesis digests."""

@@ -2,7 +2,7 @@
 
 ``python -m tests.host.storage.formats.record tests/host/storage/formats/N`` when a release first has format N; the
 directories of older ones stay, and are never written again. Where one cannot be read any more, neither can the data of
-running groups: the digest of their genesis, for one, is in every file. Format 2 was never published: its directory must
+running groups: the digest of their genesis, for one, is in every file. Format 3 was never published: its directory must
 be refused.
 """
 

@@ -486,4 +486,4 @@ def test_the_format_on_the_disk_does_not_change_by_accident(disk):
     content = disk.contents()[FIRST_SEGMENT]
     record = content[SEGMENT_HEADER_BYTES:]
     assert struct.unpack(">4sIB3xQQQ", record[:36]) == (b"\xb5rec", 6, 7, 9, 1, 0)
-    assert hashlib.sha256(content).hexdigest() == "102d8b14b1fb54b465c3e661c5038b14862c2cd7167e511fda5d68a102753abb"
+    assert hashlib.sha256(content).hexdigest() == "32d7263e6fe4c53accaeb08c85589ea1ed58cf004bf9a6efb0f6c9593c831e72"

@@ -16,7 +16,7 @@ from bftkit.host.storage.file_header import PREAMBLE_BYTES, check_preamble, enco
 from bftkit.host.storage.interface import Storage
 
 MAGIC = b"bftsnap\0"
-VERSION = 3
+VERSION = 4
 
 _HEIGHT_BYTES = 8
 

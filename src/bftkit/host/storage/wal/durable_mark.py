@@ -16,7 +16,7 @@ from bftkit.host.storage.file_header import PREAMBLE_BYTES, check_preamble, enco
 from bftkit.host.storage.interface import Storage
 
 MAGIC = b"bftslot\0"
-VERSION = 3
+VERSION = 4
 MAX_PAYLOAD_BYTES = 64 * 1024
 
 _FIELDS = struct.Struct(">32sQI")

@@ -25,7 +25,7 @@ from bftkit.host.storage.wal.record import (
 )
 
 MAGIC = b"bftwal\0\0"
-VERSION = 3
+VERSION = 4
 SUFFIX = ".log"
 WINDOW_BYTES = 64 * 1024
 """Size of the read buffer for scans.
