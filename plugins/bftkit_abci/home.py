@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from bftkit import ConfigurationError, SigningKey, StorageError, load_engine
-from bftkit.chain import Genesis, ValidatorConfig, ValidatorSet, read_config
+from bftkit.chain import Genesis, ValidatorConfig, ValidatorSet, read_config, write_genesis
 from bftkit_abci.client import Version
 from bftkit_abci.genesis import PUBLIC_KEY_TYPE, GenesisDocument, Rules, TypedKey, key_json
 from bftkit_abci.state import Parameters, State, address_of
@@ -195,19 +195,22 @@ class Home:
 
     def check_chain(self, genesis: GenesisDocument) -> None:
         """Raise ConfigurationError if the key has run a chain with this id but another genesis, even before a reset."""
-        if (marker := self._marker(genesis)).exists() and marker.read_bytes() not in (b"", genesis.digest()):
+        own = self._marker(genesis)
+        if others := sorted(set(own.parent.glob(f"{own.name.partition('.')[0]}.*.toml")) - {own}):
             raise ConfigurationError(
                 f"this key has run the chain {genesis.chain_id!r} with another genesis.json, and its old signatures "
-                f"would prove an equivocation; choose a new chain_id, or delete {marker} if that chain was only a test"
+                f"would prove an equivocation; choose a new chain_id, or delete {others[0]} if that chain was only a "
+                "test or this key has signed nothing on it"
             )
 
-    def note_chain(self, genesis: GenesisDocument) -> None:
-        """Remember a chain for `check_chain`."""
-        self._marker(genesis).write_bytes(genesis.digest())
+    def note_chain(self, genesis: GenesisDocument, chain: Genesis) -> None:
+        """Durably record a genesis for `check_chain`, which reads only the file's name. The content is for people."""
+        if not (marker := self._marker(genesis)).exists():
+            write_genesis(chain, marker)
 
     def _marker(self, genesis: GenesisDocument) -> Path:
         name = sha256(genesis.chain_id.encode() + self.key().public_key).hexdigest()[:16]
-        return self.data_dir.with_name(f"bftkit-chain-{name}")
+        return self.data_dir.with_name(f"bftkit-chain-{name}.{genesis.digest().hex()[:32]}.toml")
 
     def roll_back(self) -> State:
         """Withdraw the results of the last block, and return the state before it. The block and the votes stay.

@@ -76,7 +76,7 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
             methods = Methods(application, validator, reader, started, settings.rpc)
             async with validator, anyio.create_task_group() as tasks:
                 _check_halt_height(halt_height, application, config.state_sync)
-                home.note_chain(started)
+                home.note_chain(started, config.genesis)
                 tasks.start_soon(exporter.run)
                 if settings.rpc:
                     listener = listening.enter_context(listen(*host_and_port(settings.rpc)))

@@ -1,6 +1,7 @@
 """Applications that crash, hang, restart or answer nonsense, and what operators do about them."""
 
 import json
+import os
 import sqlite3
 import tempfile
 from contextlib import suppress
@@ -331,3 +332,25 @@ async def test_a_key_runs_only_one_genesis_with_each_chain_id(tmp_path):
         node.home.genesis_file.write_text(written)
         await node.start()
         assert node.error is None
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows cannot sync a directory")
+async def test_a_chain_is_noted_durably_before_the_key_signs_a_block(tmp_path, monkeypatch):
+    async with members(tmp_path, empty_blocks=True) as [node]:
+        directory, steps, fsync, sign = node.home.data_dir.parent, [], os.fsync, SigningKey.sign
+
+        def record_sync(descriptor):
+            fsync(descriptor)
+            if os.path.samestat(os.fstat(descriptor), directory.stat()) and any(directory.glob("bftkit-chain-*")):
+                steps.append("synced")
+
+        def record_signature(key, data):
+            if b"proposal" in data:
+                steps.append("signed")
+            return sign(key, data)
+
+        monkeypatch.setattr(os, "fsync", record_sync)
+        monkeypatch.setattr(SigningKey, "sign", record_signature)
+        await node.start()
+        await node.validator.wait_for_height(1)
+        assert steps[:2] == ["synced", "signed"]
