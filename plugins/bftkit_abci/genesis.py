@@ -123,7 +123,7 @@ class GenesisDocument:
         }
 
     def digest(self) -> bytes:
-        """Return a hash of the whole document, except for the white space in `app_state`."""
+        """Return a hash of all fields that the node reads, except for the white space in `app_state`."""
         chain = self.for_chain(self.validators or _ANY_VALIDATORS).hash
         app_state = msgspec.json.format(self.app_state or b"null", indent=-1)
         return sha256(msgspec.msgpack.encode((chain, self.time_ns, self.parameters, self.app_hash, app_state))).digest()
