@@ -1,10 +1,11 @@
-"""The `soak` plan: a long run with a large table, watchers, observers, kills, hot swaps and an upgrade."""
+"""The `soak` plan: a long run with a large table, watchers, observers, kills, and reconfigurations."""
 
 import json
 import random
+import shutil
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from itertools import cycle
@@ -12,10 +13,13 @@ from statistics import median_low
 
 import anyio
 
-from bftkit import Client
+from bftkit import Client, NotReady
+from bftkit.admin.cluster_dir import ClusterDirectory
+from bftkit.admin.member_changes import join, leave
 from bftkit.admin.observers import new_observer
 from bftkit.admin.operator import Operator
 from bftkit.client.config import cluster_of
+from bftkit.client.reconfigure import ChangeConditions
 from bftkit.client.status.node_status import NodeStatus
 from bftkit.host.storage.wal.log import SEGMENT_BYTES
 from bftkit.node.history import store
@@ -30,6 +34,8 @@ from tests.platforms.support import memory_mib
 
 OBSERVERS = ("o1", "o2")
 VICTIMS = ("n0", "n1", "n2", "o2")
+DESPITE_VICTIM = ChangeConditions(allow_missing=True)
+REMOVED_EXIT_CODE = 5
 TICK_S = 0.5
 """Each client makes one call in this time."""
 WRITERS = 4
@@ -53,19 +59,20 @@ Samples = dict[tuple[str, str], list[list[float]]]
 
 
 class SoakPlan(Plan, frozen=True, kw_only=True):
-    """Run four members and two observers for a long time, with kills and hot swaps, and look for leaks.
+    """Run four members and two observers for a long time, with kills and reconfigurations, and look for leaks.
 
     The clock starts once a table has --rows rows. Clients rewrite --rate rows per second, share registers and counters,
     and follow the events. The engine is swapped every --swap-s seconds. n0, n1, n2 and o2 are killed in turn, about
     --kill-s seconds after the previous victim has recovered. The first victim stays down for a tenth of the run, which
-    forces a state transfer in a run of an hour. The application is upgraded when that victim is back. The checks:
+    forces a state transfer in a run of an hour. The application is upgraded when that victim is back. Meanwhile, a
+    new fifth member is added after --member-s seconds, removed after the same time, and so on. The checks:
 
     * the history is linearizable, and no write is lost or executed twice;
     * the migration runs once, and the timer of each write finds its row through an index;
     * each watcher receives each event once and in order;
     * all members converge, and each observer proves the last write from a certified state;
     * no client except that of o2 stalls for more than --stall-s seconds;
-    * the run includes kills and all engines, and reaches a quarter of --rate;
+    * the run includes kills, all engines, an addition and a removal, and reaches a quarter of --rate;
     * memory, open files and disk usage level off (see samples.jsonl). Caches take minutes to fill, so a run of less
       than 30 minutes only reports growth.
     """
@@ -75,6 +82,7 @@ class SoakPlan(Plan, frozen=True, kw_only=True):
     rate: int = 64
     kill_s: float = 20.0
     swap_s: float = 45.0
+    member_s: float = 100.0
     stall_s: float = 5.0
     seed: int = 1
 
@@ -100,7 +108,7 @@ def measure(cluster: ProxiedCluster, name: str) -> dict[str, float]:
     return {kind: round(size, 1) for kind, size in sizes.items()} | {"files": cluster.open_files(name)}
 
 
-def growth(samples: Samples) -> list[str]:
+def growth(samples: Samples, victims: Collection[str] = VICTIMS) -> list[str]:
     """Name the figures whose median in the last third exceeds that in the second. The first is for warming up.
 
     A victim starts with empty caches, and sometimes with a new database: its measure is the peak of the second third.
@@ -110,7 +118,7 @@ def growth(samples: Samples) -> list[str]:
         if not (second and third):
             found.append(f"{name}: {kind} was not sampled in each third")
             continue
-        before, after = max(second) if name in VICTIMS else median_low(second), median_low(third)
+        before, after = max(second) if name in victims else median_low(second), median_low(third)
         share = STATE_SHARE if kind == "state_mib" else SLACK_SHARE
         if after > max(before * (1 + share) + SLACK, BOUNDS.get(kind, 0)):
             found.append(f"{name}: {kind} grew from {before} to {after}")
@@ -136,6 +144,8 @@ class Soak:
         seeds = [cluster_of(net).members[0].client_address]
         self.observers = {name: new_observer(net / name, net, seeds) for name in OBSERVERS}
         self.cluster.names += OBSERVERS
+        self.permanent = tuple(self.cluster.names)
+        self.additions = self.removals = 0
         for file in (*net.glob("*/bftkit.toml"), *net.glob("*/observer.toml")):
             file.write_text(file.read_text().replace("\nmax_bytes = 0", f"\nmax_bytes = {HISTORY_BYTES}"))
         self.history, self.books, self.groups = run.history, Books(), [Group(0, False), Group(1, True)]
@@ -175,10 +185,11 @@ class Soak:
             assert await clients["members"].within(PATIENCE_S).call(Store.fill, first, end) == end
             if end % 20_000 == 0:
                 self.run.log(f"{end:,} rows")
-        # New processes, because a leak could hide in the memory that the filling has freed.
-        self.cluster.kill_all()
-        for name in self.cluster.names:
-            self.cluster.start(name)
+        if self.plan.rows > ROWS_PER_COMMAND:
+            # New processes, because a leak could hide in the memory that a long filling has freed.
+            self.cluster.kill_all()
+            for name in self.cluster.names:
+                self.cluster.start(name)
         for name in self.cluster.names:
             await self._until_back(name, clients)
 
@@ -218,6 +229,7 @@ class Soak:
             async with anyio.create_task_group() as faults:
                 faults.start_soon(self._kill, clients)
                 faults.start_soon(self._swap)
+                faults.start_soon(self._change_members)
             over.set()
         for who in self.books.stalls_s:
             self.books.note(who)
@@ -249,11 +261,45 @@ class Soak:
                     await self.killer.next_engine()
             self.run.log(f"swapped to {self.killer.engine}")
 
+    async def _change_members(self) -> None:
+        """Add and remove a fifth member in turn. It votes only once it has caught up, so one victim may be down."""
+        net = self.cluster.directory
+        while self.share < 1 or not self.removals:
+            await anyio.sleep(self.plan.member_s)
+            change = self._remove if self.additions > self.removals else self._add
+            async with self.reconfiguring, Operator.open(net, timeout=PATIENCE_S) as operator:
+                await operator.refresh()
+                await change(operator, ClusterDirectory(net), f"n{4 + self.removals}")
+
+    async def _add(self, operator: Operator, directory: ClusterDirectory, name: str) -> None:
+        self.run.log(f"adding {name}")
+        member = directory.new_member(operator.genesis.config, name, others=operator.addresses())
+        await join(operator, directory, member, "", DESPITE_VICTIM, PATIENCE_S)
+        self.cluster.names.append(name)
+        self.cluster.start(name)
+        with anyio.fail_after(PATIENCE_S):
+            while member not in operator.genesis.config.members:
+                await anyio.sleep(TICK_S)
+                with suppress(NotReady):
+                    await operator.refresh()
+        self.additions += 1
+        self.run.log(f"added {name}")
+
+    async def _remove(self, operator: Operator, directory: ClusterDirectory, name: str) -> None:
+        self.run.log(f"removing {name}")
+        self.cluster.allowed[name] = frozenset({REMOVED_EXIT_CODE})
+        await leave(operator, directory, name, DESPITE_VICTIM, PATIENCE_S)
+        await until(lambda: self.cluster.pid(name) is None)
+        shutil.rmtree(self.cluster.directory / name / "data")
+        self.removals += 1
+        self.run.log(f"removed {name}")
+
     async def _sample(self) -> None:
         cluster, said = self.cluster, time.monotonic()
         while True:
-            assert not cluster.ended(), "a node has ended"
-            nodes = {name: measure(cluster, name) for name in cluster.names if cluster.pid(name)}
+            cluster.ended()
+            assert not cluster.unexcused, "a node has ended"
+            nodes = {name: measure(cluster, name) for name in self.permanent if cluster.pid(name)}
             with (self.run.directory / "samples.jsonl").open("a") as file:
                 file.write(json.dumps({"s": round(time.monotonic() - self.began), **nodes}) + "\n")
             if silent := self.books.silent_for(self.plan.stall_s / 2):
@@ -291,9 +337,11 @@ class Soak:
         plan, books, seconds, grown = self.plan, self.books, 60 * self.plan.minutes, growth(self.samples)
         # The watcher at o2 has to wait while o2 is down.
         stalls = {who: stall for who, stall in books.stalls_s.items() if not who.endswith(VICTIMS)}
-        transfers = sum(log.read_bytes().count(b"fell_behind") for log in self.cluster.directory.glob("*.log"))
+        logs = [log for log in self.cluster.directory.glob("*.log") if log.stem in self.permanent]
+        transfers = sum(log.read_bytes().count(b"fell_behind") for log in logs)
         self.run.fail_if(
             state_transfers=plan.minutes >= 60 and not transfers and "none",
+            removals=not self.removals and "none",
             stalls_s={who: stall for who, stall in stalls.items() if stall > plan.stall_s},
             growth=plan.minutes >= LEVEL_MINUTES and grown,
             sparse_history=history_problem(self.history.load, seconds=seconds, least_per_second=CALLERS / TICK_S / 4),
@@ -301,6 +349,8 @@ class Soak:
         )
         self.run.figures |= {
             **self.killer.report(),
+            "additions": self.additions,
+            "removals": self.removals,
             "state_transfers": transfers,
             "writes": len(books.acknowledged),
             "unknown_writes": len(books.unknown),

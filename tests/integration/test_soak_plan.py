@@ -11,10 +11,11 @@ from tests.integration.soak_plan import Soak, SoakPlan, growth
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 def test_a_short_run_has_all_faults_and_no_problem(tmp_path):
-    report = run_plan(SoakPlan(minutes=0.02, rows=2_000, kill_s=1, swap_s=3, stall_s=900), tmp_path)
+    report = run_plan(SoakPlan(minutes=0.02, rows=2_000, kill_s=1, swap_s=2, member_s=0, stall_s=900), tmp_path)
     assert report["problems"] == {}
     assert report["kills"] >= 4
     assert report["swaps"] >= 3
+    assert report["additions"] >= report["removals"] >= 1
     assert list(report["events"].values()) == [report["writes"]] * 3
 
 
@@ -48,5 +49,5 @@ def test_growth_stalls_and_an_idle_cluster_fail_the_run(tmp_path):
     soak.samples["o1", "files"] = [[30], [60], [90]]
     soak.books.stalls_s["callers"] = 31
     soak.report()
-    assert run.problems.keys() == {"growth", "stalls_s", "sparse_history", "throughput", "state_transfers"}
+    assert run.problems.keys() == {"growth", "stalls_s", "sparse_history", "throughput", "state_transfers", "removals"}
     assert run.problems["growth"] == ["o1: files grew from 60 to 90"]
