@@ -89,6 +89,8 @@ class Record(Struct, frozen=True):
     block: Block
     certificate: Certificate
     result: Result
+    finalized_at: float
+    """When this node's application received the block, in Unix seconds."""
 
 
 def connect(home: Path) -> sqlite3.Connection:
@@ -130,7 +132,7 @@ class Ledger:
         if height % SWAP_BLOCKS == STAKE_BLOCKS:  # every second swap coincides with a change of stake
             engine = ENGINES[ENGINES.index((block.header.next_engine or block.header.engine).name) - 1]
         self._result = Result(height, app_hash, validators, engine)
-        record = Record(block.hash, block, certificate, self._result)
+        record = Record(block.hash, block, certificate, self._result, time.time())
         with self._database:
             self._database.execute("INSERT INTO blocks VALUES (?, ?)", (height, msgpack.encode(record)))
         return self._result.finalized()
@@ -157,15 +159,15 @@ def serve(directory: str, number: int, parent: int) -> None:
 class Node:
     """A node's files and its current process."""
 
-    def __init__(self, directory: Path, number: int, port: int, seed_port: int) -> None:
+    def __init__(self, directory: Path, genesis: Genesis, number: int, port: int, seed_port: int) -> None:
         self.number, self.home = number, directory / f"node{number}"
         self.log = self.home / "log.jsonl"
         self.process: subprocess.Popen | None = None
         self._addresses = f'listen = "127.0.0.1:{port}"\nseeds = ["127.0.0.1:{seed_port}"]\n'
         self.home.mkdir()
         self.log.touch()
-        write_genesis(GENESIS, self.home / "genesis.toml")
-        self.configure(GENESIS.engine)
+        write_genesis(genesis, self.home / "genesis.toml")
+        self.configure(genesis.engine)
         with closing(connect(self.home)) as database:
             database.execute("PRAGMA journal_mode = WAL")
             database.execute("CREATE TABLE blocks (height INTEGER PRIMARY KEY, record BLOB NOT NULL)")
@@ -194,13 +196,16 @@ class Node:
 class Cluster:
     """Five nodes, and the chain as the driver has read it from them."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, genesis: Genesis) -> None:
         from bftkit.admin.testnet import choose_ports  # a node does not need it, and starts sooner without it
 
         ports = [*choose_ports(0, GUEST), 0]
-        self.nodes = [Node(directory, number, port, ports[(number + 1) % GUEST]) for number, port in enumerate(ports)]
+        self.genesis = genesis
+        self.nodes = [
+            Node(directory, genesis, number, port, ports[(number + 1) % GUEST]) for number, port in enumerate(ports)
+        ]
         self.blocks: list[Block] = []
-        self._configured, self._edited_at = GENESIS.engine, 0
+        self._configured, self._edited_at = genesis.engine, 0
 
     def kill(self, nodes: list[Node]) -> None:
         """Kill the running nodes among these at the same moment, and wait until their processes have ended."""
@@ -254,10 +259,10 @@ class Cluster:
 
 
 @contextmanager
-def new_cluster() -> Iterator[Cluster]:
+def new_cluster(genesis: Genesis = GENESIS) -> Iterator[Cluster]:
     """Create a cluster, and end its processes afterwards. On a failure, print the logs and keep the directory."""
     directory = Path(tempfile.mkdtemp(prefix="bftkit-kills-"))
-    cluster = Cluster(directory)
+    cluster = Cluster(directory, genesis)
     try:
         yield cluster
     except BaseException:
@@ -289,6 +294,11 @@ def run_kills(cluster: Cluster, kills: int, seed: int) -> int:
             cluster.kill_during_startup(rng.choice(nodes), rng.uniform(0, 0.1))
         else:
             cluster.restart(rng.sample(nodes, victims))
+    return finish(cluster)
+
+
+def finish(cluster: Cluster) -> int:
+    """Wait until the chain covers all cases, and stop the nodes. Return a height that all have reached."""
 
     def is_covered() -> bool:
         cluster.request_swap()
@@ -297,7 +307,7 @@ def run_kills(cluster: Cluster, kills: int, seed: int) -> int:
     cluster.wait_for_growth()
     cluster.wait_until(is_covered, "every engine, both kinds of swap, and the guest's arrival, vote and departure")
     height = cluster.wait_for_growth()
-    cluster.kill(nodes)
+    cluster.kill(cluster.nodes)
     return height
 
 
@@ -329,7 +339,7 @@ def check(cluster: Cluster, height: int) -> list[Block]:
             assert (own.hash, own.result) == (other.hash, other.result), f"{name} disagrees at height {expected}"
             assert own.block.matches_header(), f"block {expected} of {name} does not match its header"
             assert not own.block.evidence, f"block {expected} contains {own.block.evidence}"
-        trusted = verify_headers(GENESIS, [(record.block.header, record.certificate) for record in records])
+        trusted = verify_headers(cluster.genesis, [(record.block.header, record.certificate) for record in records])
         assert trusted.header.hash == records[-1].hash, f"{name} has stored another hash than the certified one"
         faults = FORBIDDEN_EVENTS.intersection(node.events())
         assert not faults, f"{name} has logged {sorted(faults)}"
@@ -343,12 +353,16 @@ def campaign(kills: int, seed: int) -> str:
     began = time.monotonic()
     with new_cluster() as cluster:
         blocks = check(cluster, run_kills(cluster, kills, seed))
+    return summary(kills, blocks, time.monotonic() - began)
+
+
+def summary(kills: int, blocks: list[Block], seconds: float) -> str:
     swaps = sum(block.header.next_engine is not None for block in blocks)
     by_file = sum(bool(block.swap_requests) for block in blocks)
     changes = sum(block.header.next_validators is not None for block in blocks)
     return (
         f"{kills} kills, {len(blocks)} blocks, {swaps} swaps ({by_file} by file), {changes} changes of stake, "
-        f"{time.monotonic() - began:.0f} seconds"
+        f"{seconds:.0f} seconds"
     )
 
 
