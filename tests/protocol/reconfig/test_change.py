@@ -89,8 +89,8 @@ def test_the_version_of_the_application_can_only_rise():
 
 def test_the_members_that_are_ready_for_an_upgrade_can_certify_its_handoff():
     replicas = tuple(Member(f"n{index}", SigningKey(bytes([index + 1]) * 32).public_key) for index in range(8))
-    sizes, allowed = range(1, len(replicas) + 1), 0
-    for before, after, old_model, new_model, allow_missing in product(sizes, sizes, *[FaultModel] * 2, (False, True)):
+    sizes, models, allowed = range(1, len(replicas) + 1), list(FaultModel), 0
+    for before, after, old_model, new_model, allow_missing in product(sizes, sizes, models, models, (False, True)):
         old = replace(GENESIS.config, members=replicas[:before], learners=replicas[before:], fault_model=old_model)
         genesis = replace(GENESIS, config=old)
         new = next_config(genesis, members=replicas[:after], learners=(), fault_model=new_model, application_version=2)
