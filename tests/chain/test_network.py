@@ -291,15 +291,17 @@ async def test_large_messages_of_strangers_wait_for_each_other_but_delay_no_vali
     assert received == [(PUBLIC[index], data) for index in (1, 1, 1, 7)]
 
 
-async def test_a_node_that_leaves_the_mesh_keeps_three_validators():
+async def test_a_node_dials_all_validators_only_while_it_syncs():
     async with AsyncExitStack() as stack:
         seed = await stack.enter_async_context(Node(0, validators=6))
-        for index in range(1, 6):
+        for index in range(1, 7):
             await stack.enter_async_context(Node(index, seed, validators=6))
-        node = await stack.enter_async_context(Node(7, seed, validators=8, listen=None))
-        await until(lambda: len(node.peers()) == 6)
-        node.set_validators(PUBLIC[:6])
-        assert len(node.peers()) == 3
+        await until(lambda: len(seed.peers()) == 6)
+        node = await stack.enter_async_context(Node(7, seed, validators=6, listen=None))
+        node.set_syncing(is_syncing=True)
+        await until(lambda: len(node.peers()) == 7)
+        node.set_syncing(is_syncing=False)
+        assert len(node.peers()) == 4 and PUBLIC[6] in node.peers()
 
 
 async def test_a_full_node_may_send_the_largest_message():

@@ -414,6 +414,20 @@ def test_a_validator_replaces_the_snapshot_of_strangers_at_once():
     assert download.current.state.height == 12
 
 
+def test_slow_validators_cannot_hold_all_requests(monkeypatch):
+    monkeypatch.setattr("bftkit.chain.protocol.state_sync.MAX_REQUESTS", 1)
+    world, replied = pruned((4, 3, 3, 3, 0)), [0]
+
+    def drops(sender, receiver, message) -> bool:
+        if sender == 0 and isinstance(message, Chunk):
+            replied[0] += 1
+            return replied[0] % 5 > 0  # it answers every fifth repetition, which is too soon to count as a failure
+        return False
+
+    world.drops = drops
+    expect_level(world, world.join(NEW), 2_500)
+
+
 def test_a_heavy_liar_cannot_declare_every_snapshot_pruned():
     def behaviour(machine, random, message):
         if isinstance(message, Status):

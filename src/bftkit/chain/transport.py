@@ -11,9 +11,8 @@ class Transport(Protocol):
     repeat or reorder messages. A message has at most `Genesis.max_payload_bytes` plus 2 MiB.
 
     Two further methods are optional. The validator calls `set_validators(keys)` with the public keys of the current and
-    the coming validators, at the start and after each change. During state sync it adds its own key, because it should
-    hear all of them. It calls `try_send(peer, data)` before `send`, to save a task for each message. That method
-    neither waits nor raises, and returns False if `send` is needed.
+    the coming validators, at the start and after each change. It calls `try_send(peer, data)` before `send`, to save a
+    task for each message. That method neither waits nor raises, and returns False if `send` is needed.
 
     `bftkit.testing.check_transport` tests a transport.
     """

@@ -10,7 +10,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import anyio
 from anyio.abc import TaskGroup
@@ -49,6 +49,8 @@ from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey, check_signa
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
+
+    from bftkit.chain.network.tls import TlsTransport
 
 REPORT_INTERVAL_S = 10
 """Minimum time between two log lines about the same kind of fault, and the wait after which a stall is logged."""
@@ -523,9 +525,9 @@ class Validator(anyio.AsyncContextManagerMixin):
             return
         self._announced = epoch, coming
         if set_validators := getattr(self._transport, "set_validators", None):
-            # A node that syncs must hear all validators, so that their power can outweigh a liar's snapshot.
-            own = () if machine.syncing is None else (self.public_key,)
-            set_validators(tuple(dict.fromkeys(epoch.validators.keys + (coming.keys if coming else ()) + own)))
+            set_validators(tuple(dict.fromkeys(epoch.validators.keys + (coming.keys if coming else ()))))
+        if self._own_transport is None:
+            cast("TlsTransport", self._transport).set_syncing(is_syncing=machine.syncing is not None)
         if before is None or (before[0].engine, before[0].validators.keys) != (epoch.engine, epoch.validators.keys):
             power = epoch.validators.powers.get(self.public_key, 0)
             text = f"{len(epoch.validators.keys)} validators run {epoch.engine} from height {machine.state.height + 1}"

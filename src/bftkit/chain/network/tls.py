@@ -125,6 +125,16 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """When a target may be dialled again, and its last delay."""
         self._changed = anyio.Event()
         self._gossip_turn = anyio.Lock()
+        self._is_syncing = False
+
+    def set_syncing(self, *, is_syncing: bool) -> None:
+        """Dial all validators during state sync, so that their power can outweigh a liar's snapshot."""
+        if self._is_syncing and not is_syncing and self._key.public_key not in self._book.validators:
+            dialled = [key for key, each in self._connections.items() if each.session.is_outbound and each.is_validator]
+            for key in random.sample(dialled, max(0, len(dialled) - OUTBOUND_VALIDATORS)):
+                self._connections.pop(key).close()  # a validator has few places for full nodes
+        self._is_syncing = is_syncing
+        self._changed.set()
 
     def set_validators(self, keys: Sequence[bytes]) -> None:
         """Name the nodes that form the mesh and take precedence. It may be called before the transport starts.
@@ -135,12 +145,6 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         validators = frozenset(keys)
         if validators == self._book.validators:
             return
-        if (
-            self._key.public_key in self._book.validators - validators
-        ):  # free the places that validators have for others
-            dialled = [key for key, each in self._connections.items() if each.session.is_outbound and key in validators]
-            for key in random.sample(dialled, max(0, len(dialled) - OUTBOUND_VALIDATORS)):
-                self._connections.pop(key).close()
         self._news |= validators - self._book.validators
         self._book.validators = validators
         for connection in self._connections.values():
@@ -292,6 +296,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         own, validators, connected = self._key.public_key, self._book.validators, self._connections
         direct = {key for key, connection in connected.items() if connection.session.is_direct}
         wanted = (len(validators), 0) if own in validators else (OUTBOUND_VALIDATORS, OUTBOUND_OTHERS)
+        wanted = (len(validators), OUTBOUND_OTHERS) if self._is_syncing else wanted
         for are_validators, places in zip((True, False), wanted, strict=True):
             taken = sum(isinstance(key, bytes) and (key in validators) == are_validators for key in self._dialled)
             if taken < places:

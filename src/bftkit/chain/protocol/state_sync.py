@@ -138,6 +138,8 @@ class Download:
         self._patience = self._slow_at = 0
         self.requests: dict[bytes, tuple[int, int]] = {}
         """The chunk that each source owes, and since when."""
+        self._reply_ms: dict[bytes, int] = {}
+        """The time that each validator has taken for its last chunk."""
         self._problem = ""
         self._kept: tuple[bytes, tuple[int, ...]] = b"", ()
         """The name of the snapshot on the disk, with its chunks."""
@@ -313,8 +315,8 @@ class Download:
             self._advance()
             return
         self._backers |= dict.fromkeys(key for key in own if key in validators or len(self._backers) < MAX_OTHER_OFFERS)
-        powers = validators.powers
-        for key in sorted(own, key=lambda key: -powers.get(key, 0)):
+        # The fastest come first, so that slow liars cannot hold all requests. An untried validator counts as fast.
+        for key in sorted(own, key=lambda key: (key not in validators, self._reply_ms.get(key, 0))):
             self._request(key)
 
     def _begin(self, snapshot: Snapshot) -> None:
@@ -347,7 +349,9 @@ class Download:
             or (chunk.height, index) != (current.state.height, self.requests[peer][0])
         ):
             return
-        del self.requests[peer]
+        _, since = self.requests.pop(peer)
+        if peer in (self.validators or ()):
+            self._reply_ms[peer] = self._context.now - since
         expected = current.offer.hashes[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
         if len(chunk.data) != min(size, current.offer.size - index * size) or sha256(chunk.data).digest() != expected:
             self._suspend(peer, f"its chunk {index} is missing or is not the one that it has offered")
