@@ -179,6 +179,7 @@ def test_a_certificate_covers_every_field_of_the_header():
     changes = {
         "chain_id": "other",
         "height": 6,
+        "engine_version": "2",
         "time_ms": header.time_ms + 1,
         **dict.fromkeys(("proposer", "parent_hash", "payload_hash", "consensus_hash"), bytes(32)),
         **dict.fromkeys(("app_hash", "validators_hash", "state_hash"), bytes(32)),
