@@ -6,7 +6,7 @@ from contextlib import suppress
 import msgspec
 import pytest
 
-from bftkit import Cluster, CommandFailed, NotReady, command
+from bftkit import Cluster, CommandFailed, NotReady, OutcomeUnknown, command
 from bftkit.batteries.counter import Counter
 from bftkit.core.epoch import Limits
 from bftkit.core.skip import parse_entry
@@ -40,7 +40,8 @@ async def test_the_log_names_the_entries_whose_skipping_ends_the_split(engine, c
         for levels in (5_000, 600):  # the first failure uses up the rate limit for tracebacks
             with suppress(CommandFailed):
                 await cluster.within(PATIENCE_S).call(Counter.add, levels)
-        with pytest.raises(NotReady, match="different states"):
+        # The outcome is unknown if the call was in flight when the members noticed.
+        with pytest.raises((NotReady, OutcomeUnknown), match="different states"):
             for _ in range(10 * INTERVAL):
                 await cluster.within(PATIENCE_S).call(Counter.add, 0)
         await until(lambda: all(node.runtime.replica.checkpoints.divergence for node in cluster.nodes))
