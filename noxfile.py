@@ -189,9 +189,9 @@ def docs(session: nox.Session) -> None:
 
 @nox.session(python=[version for version in PYTHONS if version != THIS_PYTHON], reuse_venv=True)
 def pure(session: nox.Session) -> None:
-    """Run the tests of the pure packages on the other supported Pythons that are installed."""
+    """Run the fast tests of the pure packages on the other supported Pythons that are installed."""
     synchronize(session)
-    chosen = session.posargs or ["-m", "not slow", *(f"tests/{name}" for name in PURE)]
+    chosen = session.posargs or ["-m", "fast", *(f"tests/{name}" for name in PURE)]
     session.run("pytest", *chosen, env=COMPILED_ONCE)
 
 

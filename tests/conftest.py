@@ -67,13 +67,15 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the repetitions of a test as slow, and the cases of the default session as fast."""
-    from tests.portions import is_fast, other_cases, other_loops
+    """Mark each case for its session, as `tests/portions.py` describes."""
+    from tests.portions import is_fast, other_cases, other_loops, variants
 
     for item in [*other_loops(items), *other_cases(items)]:
         item.add_marker(pytest.mark.slow)
     for item in filter(is_fast, items):
         item.add_marker(pytest.mark.fast)
+    for item in variants(items):
+        item.add_marker(pytest.mark.variant)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -1,11 +1,13 @@
 """Which tests run in which session.
 
 `uv run nox` runs the fast tests, `nox -s full` all but the slow ones, and `nox -s thorough` the slow ones.
+`.ci/run` has a time limit, so it leaves out the `variant` cases of `full`.
 """
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from typing import Any
@@ -36,6 +38,12 @@ NOT_FAST = tuple(
 
 SAMPLE = 20
 """One in so many of the tests with an event loop or a socket is fast."""
+
+VARIANT_SAMPLE = 4
+"""One in so many cases of a longer test is not a variant."""
+
+NOT_SAMPLED = ("tests/abci/", "tests/chain/", "tests/docs/", "tests/mutants/", "tests/test_")
+"""All cases of the small library, the documents and the conventions always run."""
 
 FAST_CPU_S = 1.0
 """The fast session lists the cases that need more CPU time. They are candidates for the mark `full`."""
@@ -71,6 +79,19 @@ def other_cases(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
             else:
                 others.append((test, item))
     return (item for test, item in others if test in represented)
+
+
+def variants(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
+    """Yield all but a sample of the cases of each test that is neither fast nor slow. Every test keeps a case."""
+    seen: Counter[str] = Counter()
+    for item in items:
+        if not item.nodeid.startswith(NOT_SAMPLED) and not {"fast", "slow"} & {
+            each.name for each in item.iter_markers()
+        }:
+            test = item.nodeid.partition("[")[0]
+            if seen[test] % VARIANT_SAMPLE:
+                yield item
+            seen[test] += 1
 
 
 def one_in(step: int, cases: Iterable[Any]) -> list[Any]:
