@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.typed.unions import require_decodable_unions
+
 MAX_DEPTH = 64
 """Maximum nesting depth of arguments, results and rows.
 
@@ -158,6 +160,7 @@ def decoder_for(annotation: Any, *, is_call: bool = False) -> Callable[[bytes], 
     call arguments.
     """
     hook = _argument_integer if is_call else _big_integer
+    require_decodable_unions(annotation)
     decode_typed = msgspec.msgpack.Decoder(annotation, ext_hook=hook).decode
 
     def decode(data: bytes) -> Any:

@@ -27,6 +27,7 @@ from uuid import UUID
 from msgspec import inspect as types
 
 from bftkit.app.typed.encoding import MAX_DEPTH
+from bftkit.app.typed.shapes import type_info
 from bftkit.errors import ConfigurationError
 
 FIELD_ROWS = b"\x00"
@@ -76,7 +77,7 @@ class KeyCodec:
             ConfigurationError: The key type is unsupported.
         """
         try:
-            kind = types.type_info(annotation)
+            kind = type_info(annotation)
         except TypeError as error:
             raise ConfigurationError(f"{title}: {error}") from None
         self.prefix: bytes = field.encode() + b"\x00"

@@ -23,6 +23,7 @@ from msgspec import inspect as types
 from msgspec.structs import replace
 
 from bftkit.app.typed.encoding import MAX_COLLIDING_KEYS, MAX_INTEGER_KEYS, decode_plain, decoder_for, dump
+from bftkit.app.typed.unions import require_decodable_unions
 from bftkit.core.ids import DECODE_ERRORS
 
 FORMER_NAME = "x-renamed-from"
@@ -192,6 +193,7 @@ class _Identical:
 
 @lru_cache(maxsize=64)
 def _type_info(key: _Identical) -> types.Type:
+    require_decodable_unions(key.annotation)
     return types.type_info(key.annotation)
 
 
