@@ -1,7 +1,6 @@
 """Attacks on the progress and the bounds of a chain that need no fork, each as a scripted scenario."""
 
 from collections import Counter
-from functools import partial
 from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
@@ -257,39 +256,33 @@ def test_many_light_keys_that_stay_silent_delay_a_block_by_a_bounded_time():
 
 
 def test_another_version_of_the_running_engine_is_refused_and_loses_nothing():
-    world, specs = ChainWorld(), {}
+    world = ChainWorld()
     node = world.nodes[0]
-    node._new_context = partial(_context_with, specs, node._new_context)
-    node.may_halt = True
     world.start()
     world.set_busy(is_busy=True)
     world.expect_blocks(3)
     node.crash()
-    specs["pbft"] = replace(spec_of("pbft"), version="2")
+    node.plugins["pbft"] = replace(spec_of("pbft"), version="2")
     node.start()
     assert "runs version 1 of pbft, but version 2 is installed" in str(node.machine.engine_error)
     node.crash()
-    specs.clear()
+    node.plugins.clear()
     node.start()
     world.nodes[1].crash()
     world.expect_blocks(3)
 
 
 def test_the_version_of_the_engine_outlasts_a_change_of_stakes():
-    world, specs = ChainWorld(), {}
-    world.checks.reported = lambda _: None
+    world = ChainWorld()
     world.changes = lambda height: (world.stakes((10, 10, 10, 11)) if height == 1 else None, None)
     upgraded = world.nodes[:2]
-    for node in upgraded:
-        node._new_context = partial(_context_with, specs, node._new_context)
-        node.may_halt = True
     world.start()
     world.submit(b"first", 0, 1, 2, 3)
     world.run(3000)
     assert upgraded[0].machine.state.epoch.number == world.checks.height  # the new epoch has no records yet
     for version in ("2", "1"):
-        specs["pbft"] = replace(spec_of("pbft"), version=version)
         for node in upgraded:
+            node.plugins["pbft"] = replace(spec_of("pbft"), version=version)
             node.crash()
             node.start()
             assert (node.machine.engine_error is None) == (version == "1")
@@ -298,11 +291,10 @@ def test_the_version_of_the_engine_outlasts_a_change_of_stakes():
 
 
 def test_a_new_validator_learns_the_version_of_the_engine_from_the_blocks():
-    world, specs = ChainWorld((1, 1, 1, 1, 0)), {"pbft": replace(spec_of("pbft"), version="2")}
-    world.checks.reported = lambda _: None
+    world = ChainWorld((1, 1, 1, 1, 0))
     world.changes = lambda height: (world.stakes((9, 9, 9, 9, 1)) if height == 2 else None, None)
     node = world.nodes[4]
-    node._new_context, node.may_halt = partial(_context_with, specs, node._new_context), True
+    node.plugins["pbft"] = replace(spec_of("pbft"), version="2")
     world.set_busy(is_busy=True)
     world.start()
     world.expect_blocks(5)
@@ -311,11 +303,8 @@ def test_a_new_validator_learns_the_version_of_the_engine_from_the_blocks():
 
 def with_own_plugins(world: ChainWorld) -> list[dict]:
     """Return each node's plugins by name, which take effect when it starts."""
-    plugins: list[dict] = [{} for _ in world.nodes]
     world.checks.reported = lambda _: None
-    for node, specs in zip(world.nodes, plugins, strict=True):
-        node._new_context = partial(_context_with, specs, node._new_context)
-    return plugins
+    return [node.plugins for node in world.nodes]
 
 
 def test_a_swap_by_the_application_waits_until_the_versions_agree():
@@ -404,9 +393,3 @@ def test_a_proposer_that_skips_the_recheck_of_its_pool_gains_no_turns():
         world.submit(b"honest \xff", 0)
         blocks = world.checks.blocks
         world.expect("a correct block", lambda: any(b"honest" in each.payload for each in blocks.values()), 12_000)
-
-
-def _context_with(specs, original):
-    made = original()
-    made.find_engine = lambda name: specs.get(name) or spec_of(name)
-    return made

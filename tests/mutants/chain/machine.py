@@ -207,6 +207,8 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
          machine.test_a_block_store_that_has_lost_blocks_is_refused),
     ],
     "protocol.ordering": [
+        ("the engine's version outlasts an epoch", "Ordering.__init__", "= state.engine_version,", "= '',",
+         attacks.test_the_version_of_the_engine_outlasts_a_change_of_stakes),
         ("a reference covers the height", "reference", '"reference", height,', '"reference",',
          machine.test_a_reference_covers_the_height),
         ("the first decision counts", "Ordering._append", "ref.number > height", "ref.number >= height",

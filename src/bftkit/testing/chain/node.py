@@ -12,6 +12,7 @@ from bftkit.chain.protocol.ingress import Ingress, run_task
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import CODEC, Proposal, Vote, has_type
 from bftkit.chain.store import ChainStore
+from bftkit.core.engine import EngineSpec
 from bftkit.errors import ApplicationError, BftkitError, StorageError
 from bftkit.testing.chain.checks import ChainChecks
 from bftkit.testing.chain.ledger import Ledger
@@ -74,6 +75,8 @@ class ChainNode:
         """How far the wall clock is ahead."""
         self.engine: EngineChoice | None = None
         """The engine that the configuration names."""
+        self.plugins: dict[str, EngineSpec] = {}
+        """The engines that this machine alone has in another release. Change them only before a restart."""
         self.workers: int = 0
         """The number of workers, which are slow and often finish only a part of a job."""
         self.mempool: MempoolRules | None = None
@@ -121,7 +124,10 @@ class ChainNode:
             self._guarded(self._life, self._recover)
 
     def _context(self) -> Context:
-        return self._new_context()
+        context = self._new_context()
+        common = context.find_engine
+        context.find_engine = lambda name: self.plugins.get(name) or common(name)
+        return context
 
     def _recover(self) -> None:
         context = self._context()
@@ -253,7 +259,7 @@ class ChainNode:
             self._perform(output, store)
         if self.is_correct:
             self._checks.one_epoch(machine)
-            if machine.engine_error is not None and not self.may_halt:
+            if machine.engine_error is not None and not self.may_halt and not self.plugins:
                 raise Violation(f"a correct node has lost its engine: {machine.engine_error}")
         deadline = machine.context.deadline
         if self._alarm is None or deadline < self._alarm:
@@ -289,7 +295,7 @@ class ChainNode:
         elif isinstance(output, events.Report):
             self.reports = [*self.reports[-99:], output]
             self._environment.trace("r", self.instance, self.height, output.text)
-            if self.is_correct:
+            if self.is_correct and not self.plugins:
                 self._checks.reported(output)
 
     def _work(self, job: events.Work) -> None:

@@ -1,4 +1,4 @@
-"""One random run of a chain, drawn from a seed: stakes, changes, swaps, Byzantine validators and faults.
+"""One random run of a chain, drawn from a seed: stakes, changes, swaps, plugins, Byzantine validators and faults.
 
 First the faults strike. Then they heal, while Byzantine validators stay Byzantine. All correct nodes must now agree,
 include a lone transaction, complete a swap by configuration, and continue with as many validators down as may be.
@@ -123,6 +123,10 @@ class ChainSchedule:
         self._change_rate = random.choice((0.0, 0.0, 0.1, 1.0))
         self._swap_rate = random.choice((0.0, 0.0, 0.05)) * is_sound
         self._swaps = profile.swaps * is_sound
+        self._has_rollout = choices.random("rollout").random() < 0.15
+        """Whether operators install another version of the running engine by mistake, until the faults heal."""
+        if self._has_rollout:  # a swap could make that version the chain's
+            self._swap_rate = self._swaps = 0
         self._is_busy = random.random() < 0.6
         self.world.changes = self._draw_change
         self._newcomer = self.world.nodes[validators + SPARE_NODES]
@@ -186,6 +190,9 @@ class ChainSchedule:
             for node in world.nodes:
                 if random.random() < 0.9:
                     sometime(node.configure, choice, at_us=at_us + random.randrange(300_000))
+        for node in world.nodes if self._has_rollout else ():
+            if random.random() < 0.7:
+                sometime(self._install_other_version, node)
         links = LinkFaults(environment, world.network, ()).handlers()
         faults = draw_faults(profile, len(nodes), environment.choices.random("faults"))
         for fault in chosen_faults(faults, environment.choices.crash):
@@ -194,6 +201,14 @@ class ChainSchedule:
     def _join(self) -> None:
         if self.world.checks.blocks:
             self.world.join(self._newcomer.instance)
+
+    def _install_other_version(self, node: ChainNode) -> None:
+        world = self.world
+        if node.machine is not None and node.height >= world.genesis.initial_height:  # the genesis has no version
+            spec = world.find_engine(world.genesis.engine)
+            node.plugins[spec.name] = msgspec.structs.replace(spec, version=f"{spec.version}+")
+            node.crash(down_us=20_000)
+            world.environment.hits["other version of the engine"] += 1
 
     def _burst(self, instance: int) -> None:
         for number in range(100):
@@ -288,6 +303,9 @@ class ChainSchedule:
         for node in world.nodes:
             node.disk.end_faults()
             node.crash_at_output = -1
+            if node.plugins:
+                node.plugins.clear()
+                node.crash()
         world.start()
         world.set_busy(is_busy=True)
         if not self._is_live:
