@@ -19,7 +19,7 @@ from bftkit.testing.faults.disk_files import CrashMode
 from tests.mutants.library.schedules import CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, rewriting
 from tests.replication.replica import test_recovery
-from tests.replication.replica.epochs import test_transition
+from tests.replication.replica.epochs import test_learner, test_transition
 
 CALM = Schedules(profile=CHANGING)
 BEHIND = Schedules(
@@ -196,6 +196,20 @@ def _passing_the_start_of_an_epoch(original: Any) -> Any:
 
 
 MUTANTS = (
+    Mutant(
+        "epochs: a learner with a backlog is ready",
+        "A learner is promoted only when its application has caught up.",
+        "bftkit.replication.replica.epochs.readiness:Readiness._has_caught_up",
+        lambda original: lambda self: True,
+        (GroupTest(test_learner.test_the_backlog_of_a_learner_does_not_pause_a_group_that_lacks_a_member),),
+    ),
+    Mutant(
+        "epochs: a learner believes the highest position",
+        "A Byzantine member cannot keep a learner from being promoted.",
+        "bftkit.replication.replica.epochs.readiness:Readiness._has_caught_up",
+        rewriting("highest[-1]", "highest[0]"),
+        (GroupTest(test_learner.test_a_false_position_does_not_delay_a_promotion),),
+    ),
     Mutant(
         "epochs: the engine goes on after the end",
         "The engine is not informed that its epoch has ended, and continues to vote.",

@@ -162,7 +162,7 @@ class Replica:
         )
         self.alarm: Alarm = Alarm(context, commits, self.peers, self.readings, self.dissemination)
         self.readiness: Readiness = Readiness(
-            context, host, changes, bodies, self.dissemination, self.readings, commits
+            context, host, changes, bodies, self.dissemination, self.readings, commits, self.peers
         )
         self.governing: Governing = Governing(context, host, commits, changes, bodies, self.dissemination)
         self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)

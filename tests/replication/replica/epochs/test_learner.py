@@ -14,7 +14,7 @@ from bftkit.protocol.reconfig.epoch_chain import same_members
 from bftkit.replication.replica.batching.dissemination import NO_VOTE
 from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.replication.replica.message_validation import validate_message
-from bftkit.replication.replica.messages import FetchCommits, OfferBodies, Probe
+from bftkit.replication.replica.messages import FetchCommits, OfferBodies, PeerStatus, Probe
 from bftkit.replication.replica.outputs import Refuse
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.faults.profile import Profile
@@ -32,7 +32,7 @@ OTHER = Member("a4", KEYS[4].public_key)
 WITH_LEARNER = next_config(FOUR, learners=(OTHER,))
 
 
-def go_on(world: World, members: int, learners: int = 0, *, heights: int = 1_000) -> Change:
+def go_on(world: World, members: int, learners: int = 0, *, heights: int = 1_000, **options: bool) -> Change:
     """Ask for the first so many members, and the next ones as learners."""
     genesis = world.nodes[0].replica.settings.genesis
     voters_and_learners = world.settings.genesis.config.members
@@ -42,7 +42,7 @@ def go_on(world: World, members: int, learners: int = 0, *, heights: int = 1_000
         members=voters_and_learners[:members],
         learners=voters_and_learners[members : members + learners],
     )
-    change = Change(config, expires=world.nodes[0].replica.commits.height + heights)
+    change = Change(config, expires=world.nodes[0].replica.commits.height + heights, **options)
     assert change_problem(genesis, change) is None
     world.operators.request(genesis, change)
     return change
@@ -98,6 +98,45 @@ def test_a_group_waits_until_a_learner_holds_the_state_before_it_becomes_a_membe
     assert world.events.run(latest_us, lambda: any(digest == change.digest() for digest, _ in first.changes.state.over))
     assert first.settings.epoch == 2
     world.members.switch_on(world.nodes[4])
+    go_on(world, 5)
+    assert reach(world, 3, 5)
+
+
+@pytest.mark.full
+def test_the_backlog_of_a_learner_does_not_pause_a_group_that_lacks_a_member():
+    profile = replace(PROFILE, envelopes=400, think_ms=100, checkpoint_interval=16, snapshot_positions=1_024)
+    world = World(3, profile, engine="pbft", replicas=5)
+    let_the_last_one_learn(world)
+    first, learner = world.nodes[0].replica, world.nodes[4]
+    world.members.switch_off(world.nodes[3])
+    world.members.switch_off(learner)
+    go_on(world, 5, allow_missing=True)
+    world.events.run(world.events.now_us + 2_000_000)
+    world.members.switch_on(learner)
+    # The learner soon gets the request, but needs many seconds to execute the rest.
+    worked = learner.application._worked
+    learner.application._worked = lambda jobs: learner.later(50_000 * len(jobs), worked, jobs)
+    for _ in range(5):
+        before = first.commits.height
+        world.events.run(world.events.now_us + 1_000_000)
+        assert first.commits.height > before
+    assert learner.replica.readiness.is_preparing
+    del learner.application._worked
+    assert reach(world, 3, 3)
+
+
+@pytest.mark.full
+def test_a_false_position_does_not_delay_a_promotion():
+    world = World(3, PROFILE, engine="pbft", replicas=5)
+    let_the_last_one_learn(world)
+    peers = world.nodes[4].replica.peers
+    readiness, has_caught_up = world.nodes[4].replica.readiness, world.nodes[4].replica.readiness._has_caught_up
+
+    def after_a_lie() -> bool:
+        peers.status[3] = PeerStatus(10**9, 10**9, 0)
+        return has_caught_up()
+
+    readiness._has_caught_up = after_a_lie
     go_on(world, 5)
     assert reach(world, 3, 5)
 

@@ -8,6 +8,7 @@ members have then reached it.
 """
 
 from dataclasses import dataclass
+from heapq import nlargest
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
@@ -40,7 +41,11 @@ from bftkit.replication.replica.reports import (
 )
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.peers import Peers
 from bftkit.replication.replica.time.readings import ClockReadings
+
+CATCH_UP_ROUND_MS = 1_000
+"""A learner has caught up once it has executed, within this time, all that the group had decided at its beginning."""
 
 
 @dataclass(eq=False)
@@ -54,6 +59,7 @@ class Readiness:
     _dissemination: Dissemination
     _readings: ClockReadings
     _commits: CommitLog
+    _peers: Peers
 
     def __post_init__(self) -> None:
         self.engines: dict[str, EngineSpec] = {self._context.settings.spec.name: self._context.settings.spec}
@@ -73,6 +79,8 @@ class Readiness:
         """
         self._trial: TryUpgrade | UpgradeTried | None = None
         """The trial of the pending upgrade, or its result."""
+        self._round: tuple[int, int] | None = None
+        """The position that a learner is catching up with, and the time at which it began to."""
         self._ready_votes: list[ReadyVote | None] = [None] * len(membership.replicas)
         """Each replica's latest ready vote."""
         self._submitted: dict[object, bytes] = {}
@@ -96,7 +104,7 @@ class Readiness:
     def begin_change(self) -> None:
         """Prepare for a newly committed reconfiguration request, or report its cancellation or expiry."""
         change = self._changes.open
-        self.problem, self._trial = "", None
+        self.problem, self._trial, self._round = "", None, None
         if change is None:
             self._context.emit(ChangeReport("the reconfiguration was cancelled or has expired"))
             return
@@ -134,7 +142,7 @@ class Readiness:
     def _vote_ready(self, change: OpenChange) -> None:
         """Check that the next epoch's engine can be built, then vote ready.
 
-        Learners due for promotion vote too.
+        Learners due for promotion vote too, once they have caught up.
         """
         config = change.change.config
         # A replica that will have no vote in the next epoch need not be able to run its engine.
@@ -156,7 +164,27 @@ class Readiness:
         if change.change.schema and not self._has_passed_trial(config.application_version):
             return
         self.problem = ""
-        self._host.broadcast_signed(ReadyVote(change.prepared_at, digest))
+        if self._context.settings.has_vote or self._has_caught_up():
+            self._host.broadcast_signed(ReadyVote(change.prepared_at, digest))
+
+    def _has_caught_up(self) -> bool:
+        """Return whether this learner has just finished a short round of catching up (Raft thesis §4.2.1).
+
+        If a member is down, the handoff needs the learner's signature on the final state, so its backlog would become a
+        pause for all clients.
+        """
+        settings, executed, now = self._context.settings, self._commits.executed, self._context.now
+        if self._round is not None:
+            goal, began = self._round
+            if executed < goal:
+                return False
+            if now - began <= CATCH_UP_ROUND_MS:
+                return True
+        # At least one correct member has reached this position, so liars cannot delay the promotion.
+        claims = (self._peers.status[member] for member in settings.other_members)
+        highest = nlargest(settings.membership.quorum.weak, (0 if each is None else each.position for each in claims))
+        self._round = max(self._commits.position, highest[-1]), now
+        return executed >= self._round[0]
 
     def _has_passed_trial(self, version: int) -> bool:
         """Return whether the new version has taken over a copy of the state, and start that trial if necessary."""
