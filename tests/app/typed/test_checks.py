@@ -188,6 +188,23 @@ def test_a_direct_call_is_checked():
             Home().purse.pay(amount=amount)
 
 
+class StrictHome(Home, name="Home", version=2, previous=Home):
+    @Purse.pay.check
+    def is_not_zero(self, amount: int) -> None:
+        if not amount:
+            raise Rejected("zero")
+
+
+def test_a_subclass_checks_direct_calls_of_an_inherited_part():
+    with pytest.raises(Rejected, match="zero"):
+        StrictHome().shop(0)
+    sandbox = Sandbox(StrictHome(), version=1)
+    sandbox.call(Home.shop, 0)
+    sandbox.upgrade()
+    with pytest.raises(Rejected, match="zero"):
+        sandbox.call(Home.shop, 0)
+
+
 def test_a_timer_is_checked():
     sandbox = Sandbox(home := Home())
     sandbox.call(Home.plan, 5)

@@ -6,6 +6,13 @@ from tests.trust import test_application_text
 
 MUTANTS = (
     Mutant(
+        "checks: a part knows only the class that declares it",
+        "Every execution of a command runs its checks (decision 0137).",
+        "bftkit.app.typed.checks:active_checks",
+        rewriting("= application_class(instance)", "= type(instance) if own is None else own.classes[0]"),
+        fails(test_checks.test_a_subclass_checks_direct_calls_of_an_inherited_part),
+    ),
+    Mutant(
         "checks: a check may write",
         "A check cannot change the state (decision 0137).",
         "bftkit.app.typed.machine:TypedMachine._run_checks",

@@ -10,7 +10,7 @@ from functools import cache
 from types import MethodType
 from typing import Any, TypeVar
 
-from bftkit.app.typed.replicated import Part, Replicated
+from bftkit.app.typed.replicated import Part, Replicated, application_class
 from bftkit.app.typed.transaction import PART, STATE
 from bftkit.app.typed.values import class_attributes
 from bftkit.errors import ConfigurationError
@@ -77,7 +77,7 @@ def _require_visible(owner: type) -> None:
 def active_checks(instance: Replicated, command: str) -> list[Check]:
     """Return the bound checks of a command, given the application or one of its parts."""
     state, own = instance.__dict__[STATE], instance.__dict__.get(PART)
-    owner: type = type(instance) if own is None else own.classes[0]
+    owner = application_class(instance)
     if not (declared := checks_of(owner).get(command)):
         return []
     if own is not None:

@@ -20,9 +20,9 @@ from bftkit.app.execution.user_code import isolated, run_check
 from bftkit.app.typed.checks import active_checks, declare_check
 from bftkit.app.typed.encoding import dump, require_bounded
 from bftkit.app.typed.outside_state import has_mutable_defaults
-from bftkit.app.typed.replicated import METHOD_DECIMALS
+from bftkit.app.typed.replicated import METHOD_DECIMALS, application_class
 from bftkit.app.typed.schema import MethodSchema
-from bftkit.app.typed.transaction import PART, STATE, ObjectState
+from bftkit.app.typed.transaction import STATE, ObjectState
 from bftkit.app.typed.values import (
     Layout,
     ValueCodec,
@@ -198,8 +198,7 @@ def _marked(mark: _Mark, method: F) -> F:
             procedure_of(call).results.encode(result)  # an ill-typed result fails the call, as on a node
             return result
 
-        part = application.__dict__.get(PART)
-        run = isolated((application if part is None else part.classes[0]).__bftkit_decimals__ or getcontext())
+        run = isolated(application_class(application).__bftkit_decimals__ or getcontext())
         try:
             if is_command:
                 run(run_checks, application, arguments, options)

@@ -24,7 +24,7 @@ from bftkit.app.typed.keys import KeyCodec, field_key
 from bftkit.app.typed.schema import FieldSchema
 from bftkit.app.typed.shapes import FORMER_NAME, RETIRED, shape_of
 from bftkit.app.typed.table import Table
-from bftkit.app.typed.transaction import MISSING, PART, STATE, ObjectState, undeclared_attribute
+from bftkit.app.typed.transaction import APPLICATION, MISSING, PART, STATE, ObjectState, undeclared_attribute
 from bftkit.app.typed.values import ValueCodec, class_attributes, type_hints
 from bftkit.errors import ConfigurationError
 from bftkit.protocol.error_codes import is_replicated
@@ -190,6 +190,11 @@ class Replicated(metaclass=_ConstantClass):
                 raise TypeError(f"cannot assign to part {type(self).__name__}.{name}: set its fields individually")
             raise AttributeError(undeclared_attribute(self, name))
         super().__setattr__(name, value)
+
+
+def application_class(instance: Replicated) -> type[Replicated]:
+    """Return the class of the application, given the application or one of its parts."""
+    return instance.__dict__.get(APPLICATION) or type(instance)
 
 
 def _checked_version(owner: type, version: object, previous: object) -> int:
@@ -404,7 +409,7 @@ class Part:
         self.prefix = prefix
         """Prefix of the part's field names, such as "locks.", or empty for the application itself."""
         self.classes: tuple[type, ...] = (*outer, owner)
-        """The chain of enclosing classes, from the application down to this part's class."""
+        """The chain of enclosing classes, from the one that declares the outermost part down to this part's class."""
         attributes = class_attributes(owner).items()
         self.fields: dict[str, StateField] = {
             name: each.placed(self) if prefix else each for name, each in attributes if isinstance(each, StateField)
@@ -425,13 +430,14 @@ class Part:
     def of(self, application: Replicated) -> Replicated:
         """Return an instance of this part that shares the application's rows and transaction."""
         state: ObjectState = application.__dict__[STATE]
-        if self not in state.instances:
+        key = self, application_class(application)  # two versions share a state, and may inherit the same part
+        if key not in state.instances:
             if self.prefix:
                 application = object.__new__(self.owner)
-                application.__dict__.update({STATE: state, PART: self})
+                application.__dict__.update({STATE: state, PART: self, APPLICATION: key[1]})
             with state.rows.lock:  # a transaction on another thread may be iterating
-                state.instances[self] = application
-        instance: Replicated = state.instances[self]
+                state.instances[key] = application
+        instance: Replicated = state.instances[key]
         return instance
 
 

@@ -33,7 +33,10 @@ STATE = "__bftkit_state__"
 PART = "__bftkit_part__"
 """Name of the attribute in which a nested `Replicated` instance stores its `Part`."""
 
-LIBRARY_ATTRIBUTES = frozenset({STATE, PART})
+APPLICATION = "__bftkit_application__"
+"""Name of the attribute in which a nested `Replicated` instance stores the class of the whole application."""
+
+LIBRARY_ATTRIBUTES = frozenset({STATE, PART, APPLICATION})
 """The only attributes that a `Replicated` instance may have."""
 
 LARGE_FIELD_BYTES = 16_384
@@ -90,7 +93,7 @@ class ObjectState:
         self.tables: dict[object, Any] = {}
         """The `Table` object of each field that has been accessed."""
         self.instances: dict[object, Any] = {}
-        """The instance of the application and of each accessed part, by `Part`."""
+        """The instance of the application and of each accessed part, by `Part` and class of the application."""
         self.module_objects: dict[int, tuple[str, Any]] = {}  # must not become part of a row
         self.class_variables: list[tuple[type, str]] = []  # a call must not assign them
         self.last_key: tuple[object, object, bytes] = _NO_KEY
