@@ -266,7 +266,8 @@ def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 def cli() -> None:
     """Byzantine fault tolerant consensus: run Raft, PBFT or HotStuff, swap the engine, and benchmark it.
 
-    To add consensus to your own node software, import `bftkit.chain`.
+    To add consensus to your own node software, import `bftkit.chain`. Its validators need only
+    `clients new-key`, and perhaps `abci`, `sim` and `bench`. The other commands run clusters of `Node`.
     """
 
 

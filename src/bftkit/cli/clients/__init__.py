@@ -68,7 +68,7 @@ def add(
 @click.argument("file", type=click.Path(path_type=Path))
 @json_option
 def new_key(file: Path, as_json: bool) -> int:
-    """Generate a key in FILE for `clients add --key`, and print the public key.
+    """Generate a key in FILE for `clients add --key` or a `Validator`, and print the public key.
 
     The public key is the client's `caller()`. No cluster is needed, so you can use the key in a genesis argument.
     """
