@@ -25,6 +25,7 @@ import anyio
 import msgspec
 import pytest
 
+import tests.conftest  # noqa: F401  # its profile makes the hunts by property tests repeatable
 from bftkit.core.outputs import SetTimer
 from bftkit.errors import EngineError
 from bftkit.plugins import ENTRY_POINT_GROUP as ENGINES
