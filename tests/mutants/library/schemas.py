@@ -6,9 +6,20 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.app.typed import test_migration, test_replicated, test_schema, test_schema_paths
+from bftkit.app.typed.shapes import wire_type
+from bftkit.protocol.reconfig.change import change_problem
+from tests.app.typed import (
+    test_migration,
+    test_relay,
+    test_replicated,
+    test_schema,
+    test_schema_paths,
+    test_signed,
+    test_type_upgrades,
+)
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, answering, fails, rewriting
 from tests.node.state import test_upgrades
+from tests.protocol.reconfig import test_change
 
 
 def _agrees(edit: str) -> tuple[DirectCheck]:
@@ -37,10 +48,28 @@ def _bounds_a_migration() -> None:
     test_migration.test_a_migration_that_fails_or_exceeds_its_bounds_is_rolled_back("bytes")
 
 
+def _replaces_forms() -> None:
+    wire_type.cache_clear()  # the types of the correct code would hide the mutant, and the mutant's would outlive it
+    try:
+        test_type_upgrades.test_a_replacement_of_a_form_preserves_the_values()
+    finally:
+        wire_type.cache_clear()
+
+
+def _counts_the_ready_members() -> None:
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(test_change, "change_problem", change_problem)  # a mutant does not replace a test's imports
+        test_change.test_the_members_that_are_ready_for_an_upgrade_can_certify_its_handoff()
+
+
 async def _tries_on_a_copy() -> None:
     with TemporaryDirectory() as directory:
         await test_upgrades.test_a_migration_is_tried_on_a_copy_and_a_late_failure_is_reported(Path(directory))
 
+
+_LEAF_EDITS = fails(test_type_upgrades.test_an_edit_of_a_leaf_preserves_the_values_in_every_container)
+_READY = fails(_counts_the_ready_members)
+_RETIRED = fails(test_signed.test_a_transaction_keeps_its_outcome_when_its_command_is_retired)
 
 MUTANTS = (
     Mutant(
@@ -91,6 +120,69 @@ MUTANTS = (
         "bftkit.protocol.state.tree:Tree.fork",
         rewriting("Tree(self._nodes, self._ref, self._root)", "self"),
         (GroupTest(_tries_on_a_copy),),
+    ),
+    Mutant(
+        "upgrade: the members change too",
+        "An upgrade keeps the members, because only the next members vote that they have the new class.",
+        "bftkit.protocol.reconfig.change:change_problem",
+        rewriting("keys_of(new.members) != keys_of(old.members)", "False"),
+        _READY,
+    ),
+    Mutant(
+        "upgrade: fewer than a current quorum are ready",
+        "The members that are ready for an upgrade can certify its handoff.",
+        "bftkit.protocol.reconfig.commands:ready_needed",
+        rewriting("max(needed, old.quorum.quorum)", "needed"),
+        _READY,
+    ),
+    Mutant(
+        "upgrade: an executed transaction is rejected",
+        "A transaction keeps its outcome after an upgrade has retired its command.",
+        "bftkit.app.typed.machine:TypedMachine._apply_transaction",
+        rewriting("    with acting_as(", "    open_call(transaction, commands)\n        with acting_as("),
+        _RETIRED,
+    ),
+    Mutant(
+        "upgrade: an executed transaction fails its check",
+        "A check looks for the replay record before it looks for the command.",
+        "bftkit.app.typed.machine:TypedMachine._check_transaction",
+        rewriting("    if (earlier :=", "    open_call(transaction, commands)\n        if (earlier :="),
+        _RETIRED,
+    ),
+    Mutant(
+        "upgrade: a difference between schemas is final",
+        "A client reports no rejection as final that an upgrade can contradict.",
+        "bftkit.app.typed.calls:TypedCalls.relay",
+        rewriting("with may_execute_later():", "if True:"),
+        (GroupTest(test_relay.test_a_difference_between_schemas_is_not_a_final_rejection),),
+    ),
+    Mutant(
+        "schema: a required attribute is omitted",
+        "A row has every attribute for which the schema has no default.",
+        "bftkit.app.typed.shapes:_object_type",
+        rewriting("if each.is_required", "if is_strict and each.is_required"),
+        fails(_replaces_forms),
+    ),
+    Mutant(
+        "schema: a union gains an Ext",
+        "A new alternative does not take over the stored big integers and timestamps.",
+        "bftkit.app.typed.schema:_union_differences",
+        rewriting('"Ext" in added or ', ""),
+        _LEAF_EDITS,
+    ),
+    Mutant(
+        "schema: a union gains a constraint",
+        "A new alternative does not constrain the stored values of its kind.",
+        "bftkit.app.typed.schema:_union_differences",
+        rewriting(' or constrained & (_kinds(old) - {"enum"})', ""),
+        _LEAF_EDITS,
+    ),
+    Mutant(
+        "schema: a part of a key becomes unhashable",
+        "An upgrade cannot put a list or a bytearray into the key of a stored dictionary.",
+        "bftkit.app.typed.values:require_encodable",
+        rewriting("_walk(part.key_type)", "[part.key_type]"),
+        _LEAF_EDITS,
     ),
     Mutant(
         "schema: a scheduled command is removed",
