@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from bftkit.testing.faults.disk_files import CrashMode
 from tests.chain import (
     test_attacks as attacks,
@@ -23,6 +25,12 @@ from tests.mutants.runner import Mutant, fails, rewriting
 _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides_it
 _FALSE = machine.test_a_fetched_block_must_be_certified
 _FORGED = sync.test_a_forged_offer_is_not_downloaded
+
+
+def _outruns_slow_sources() -> None:
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        sync.test_slow_validators_cannot_hold_all_requests(monkeypatch)
+
 
 # Each row has the rule, the function, the code and its replacement, and the test with its arguments.
 # fmt: off
@@ -335,6 +343,9 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
          sync.test_new_keys_cannot_keep_a_failed_snapshot_chosen, 5),
         ("an agreed snapshot wins", "Download._advance", " or rival > support", "",
          sync.test_an_agreed_snapshot_replaces_that_of_a_slow_liar),
+        ("the fastest validators get the requests", "Download._advance",
+         "(key not in validators, self._reply_ms.get(key, 0))", "-validators.powers.get(key, 0)",
+         _outruns_slow_sources),
     ],
     "protocol.pool": [
         ("a peer has a share", "Pool._enforce_limits", " // PEER_DIVISOR", "",

@@ -54,6 +54,8 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("an earlier run displaces no connection", "TlsTransport._run",
          "self._rank(rival.session) > self._rank(connection.session)", "False",
          network.test_a_restarted_peer_replaces_its_connection_but_an_earlier_run_does_not),
+        ("a node that syncs dials full nodes", "TlsTransport._targets", "(len(validators), OUTBOUND_OTHERS)",
+         "(len(validators), 0)", network.test_a_node_dials_all_validators_only_while_it_syncs),
         ("handshakes are bounded", "TlsTransport._accept", "len(self._handshakes) >= MAX_HANDSHAKES", "False",
          network.test_idle_sockets_do_not_keep_a_validator_out),
         ("a stranger evicts no validator", "TlsTransport._evict_others", " if not each.is_validator", "",
