@@ -7,7 +7,7 @@ import anyio
 import pytest
 
 from tests.client import test_admin_queries as queries
-from tests.mutants.runner import Mutant, fails, rewriting
+from tests.mutants.runner import Mutant, answering, fails, rewriting
 from tests.web import (
     test_documents as documents,
     test_frame_limit as frames,
@@ -20,6 +20,7 @@ from tests.web import (
 
 _ADMIT = "bftkit.web.guard:Guard.admit"
 _LOCAL = fails(guard.test_only_this_machine_reads_without_a_token_and_never_writes)
+_STREAMS = fails(frames.test_the_parser_gets_a_stream_exactly_as_long_as_it_keeps_to_the_limits)
 
 
 def _in_a_directory(test):
@@ -115,7 +116,14 @@ MUTANTS = (
         "A reader cannot occupy the event loop by sending its frames one byte at a time.",
         "bftkit.web.frame_limit:with_frame_limit",
         rewriting("max(count, 1)", "count"),
-        fails(frames.test_each_piece_of_a_split_frame_counts),
+        _STREAMS + fails(frames.test_each_piece_of_a_split_frame_counts),
+    ),
+    Mutant(
+        "gateway: invalid text reaches uvicorn",
+        "A reader cannot fill the log with tracebacks.",
+        "bftkit.web.frame_limit:_is_utf_8",
+        answering(True),
+        _STREAMS,
     ),
     Mutant(
         "gateway: closing does not wait for calls",
