@@ -1,5 +1,8 @@
 """A client counts a member's word only under a lease for its newest known epoch."""
 
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
 import anyio
 import pytest
 from msgspec.structs import replace
@@ -131,6 +134,15 @@ async def test_one_member_of_an_unconfirmed_epoch_cannot_close_the_client():
         assert not client._is_closed
         client.on_down(member, Reason(RefusalCode.REVOKED, "revoked"))
     assert client._is_closed
+
+
+async def test_a_verified_epoch_is_stored():
+    with TemporaryDirectory() as directory:
+        store = EpochStore(path := Path(directory, "chain.json"), GENESIS, known := [], None)
+        known += LINKS
+        await store.save()
+        assert path.exists()
+        assert read_chain(path).links == LINKS
 
 
 async def test_workers_that_share_a_directory_leave_the_newest_epoch(tmp_path):

@@ -50,7 +50,7 @@ MUTANTS = (
         "A client stores the newest epoch that it has verified.",
         "bftkit.client.epochs.store:advance_chain",
         doing_nothing,
-        (Forgery("forged result"),),
+        (GroupTest(clients.test_a_verified_epoch_is_stored),),
     ),
     Mutant(
         "trust: false blocks stay",
