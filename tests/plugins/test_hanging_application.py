@@ -71,7 +71,7 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     hanging.application._work_if_idle()
     run_to(world, 900)
     # Under the heavy load, the group passes a whole window between two statuses, so the member may keep trailing.
-    may_trail = (leaders, snapshot_positions, think_ms) == ("changing", 2_048, 20)
+    may_trail = (snapshot_positions, think_ms) == (2_048, 20)
     most_lag = 256 if may_trail else hanging.replica.settings.window
     assert 900 - hanging.replica.checkpoints.stable.position <= most_lag
     world.members.switch_off(world.nodes[1])

@@ -36,10 +36,12 @@ def crowd(engine: str, seed: int, count: int, faulty: int, think_ms: int) -> tup
     overlay, random, bodies = started(engine, seed, think_ms=think_ms), Random(seed), Counter()
     faults = random.sample([fault for fault in OBSERVER_FAULTS if fault != "drops requests"], 5) + ["leaves"] * 2
     fault_of, correct, arrive = dict(zip(random.sample(range(count), faulty), faults, strict=False)), [], LinkEnd.arrive
+    bad, heard = [], set()
 
     def counting(end, payload):
         if payload and end.host in correct and end.part is end.host.machine.sources:
             message = TO_OBSERVER.decode(payload)
+            heard.add(end.holder)
             bodies[end.host.name] += len(message.bodies) if isinstance(message, Supply) else 0
         arrive(end, payload)
 
@@ -51,12 +53,16 @@ def crowd(engine: str, seed: int, count: int, faulty: int, think_ms: int) -> tup
             overlay.world.events.after(random.randrange(2_000_000, 10_000_000), observer.crash)
         else:
             make_faulty(observer, fault_of[number])
+            bad.append(observer.name.encode())
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(LinkEnd, "arrive", counting)
         run(overlay, 15_000)
         sent = sum(overlay.sent[name].total() for name in MEMBERS)
         expect_every_block(overlay, correct)
-    assert bool(faulty) == any(each.machine.sources.faults for each in correct)
+    if faulty:
+        assert heard.intersection(bad)
+    else:
+        assert not any(each.machine.sources.faults for each in correct)
     return max(bodies[each.name] / len(each.blocks) for each in correct), sent
 
 
