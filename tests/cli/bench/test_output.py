@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from bftkit.bench import run as bench
+from bftkit.bench.run import run_once as measure
 from bftkit.cli.main import FINE, UNSAFE, USAGE, run
 from tests.bench.report.measured import document, killed, made_up
 from tests.bench.report.reader import Reader
@@ -91,7 +92,8 @@ def test_a_missing_extra_is_named_before_anything_runs(verb, option, monkeypatch
         ),
     ],
 )
-def test_measured_results_are_read_again_and_no_plot_stands_twice(command, text, capsys):
+def test_measured_results_are_read_again_and_no_plot_stands_twice(command, text, capsys, monkeypatch):
+    monkeypatch.setattr(bench, "run_once", measure)
     assert run([*command.split(), "--json"]) == FINE
     Path("saved.json").write_text(capsys.readouterr().out, "utf-8")
     assert run(["bench", "report", "saved.json", "--html", "page.html", "--plots", "plots"]) == FINE
