@@ -76,7 +76,7 @@ function accept(trusted, { header: h, certificate: { height, block_hash, votes }
     "header", string(h.chain_id), integer(h.height), integer(h.time_ms),
     ...[h.proposer, h.parent_hash, h.payload_hash, h.consensus_hash].map((each) => bytes(each)),
     bytes(h.app_hash, 0, 64), bytes(h.validators_hash), bytes(h.state_hash), engine(h.engine),
-    optional(h.next_validators, validatorSet), optional(h.next_engine, engine),
+    string(h.engine_version), optional(h.next_validators, validatorSet), optional(h.next_engine, engine),
   );
   const rule = (number, holds) => check(holds, `block ${h.height} breaks rule ${number}`);
   rule(2, h.chain_id === trusted.chainId);
