@@ -10,9 +10,10 @@ import math
 import re
 import reprlib
 from binascii import unhexlify
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Decimal, InvalidOperation
+from functools import lru_cache
 from typing import Any, NoReturn
 
 import msgspec
@@ -247,7 +248,7 @@ def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str) -> dict
         if (limit and len(names) > limit) or sum(map(_may_collide, names)) > MAX_COLLIDING_KEYS:
             raise ValueError(f"{TOO_MANY_KEYS} - at `{path}`")
         with suppress(msgspec.ValidationError):  # the decoder names the key that does not fit
-            if len(set(map(decoder_for(wire_type(keys)), map(dump, names)))) < len(names):
+            if len(set(map(_key_decoder(keys), map(dump, names)))) < len(names):
                 raise ValueError(f"Duplicate key after type conversion - at `{path}`")
         return {name: _plain(item, items, f"{path}[...]") for name, item in zip(names, value.values(), strict=True)}
     known = {each.name: each.shape for each in shape.attributes} | ({shape.tag[0]: ANY} if shape.tag else {})
@@ -257,6 +258,11 @@ def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str) -> dict
                 f"Object contains unknown field `{name}` - at `{path}`; expected {', '.join(known) or 'none'}"
             )
     return {name: _plain(item, known[name], f"{path}.{name}") for name, item in value.items()}
+
+
+@lru_cache(maxsize=256)
+def _key_decoder(shape: Shape) -> Callable[[bytes], Any]:
+    return decoder_for(wire_type(shape))
 
 
 def _may_collide(key: Any) -> bool:
