@@ -176,11 +176,15 @@ def test_an_open_loop_has_no_cap_unless_one_is_given_and_then_says_so(host):
 @pytest.mark.parametrize("engine", DELAYS)
 @pytest.mark.quick("pbft-*")
 def test_no_block_exceeds_the_block_size(host, engine):
-    found = simulate_run(
-        replace(FULL, host=host, engine=engine, replicas=4, outstanding=3_200, block_size=28_000, seconds=0.3)
-    )
-    # Blocks count when they are decided and commands when they are executed, so the mean can be slightly too high.
-    assert 100 < found.commands_per_block <= 210
+    plan = replace(FULL, host=host, engine=engine, replicas=4, outstanding=3_200, block_size=28_000, seconds=0.3)
+    simulation = (ValidatorRun if host == "validator" else NodeRun)(plan, Machine(), 1)
+    simulation.warm_up()
+    assert simulation.measure().commands_per_block > 100
+    if host == "validator":
+        sizes = [len(block.payload) for block in simulation.world.checks.blocks.values()]
+    else:
+        sizes = [sum(ref.size for ref in refs) for _, refs in simulation.world.checkers._positions.values()]
+    assert 14_000 < max(sizes) <= 28_000
 
 
 def test_a_wait_for_the_session_window_counts_as_a_cap():

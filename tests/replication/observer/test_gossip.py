@@ -36,7 +36,7 @@ def crowd(engine: str, seed: int, count: int, faulty: int, think_ms: int) -> tup
     overlay, random, bodies = started(engine, seed, think_ms=think_ms), Random(seed), Counter()
     faults = random.sample([fault for fault in OBSERVER_FAULTS if fault != "drops requests"], 5) + ["leaves"] * 2
     fault_of, correct, arrive = dict(zip(random.sample(range(count), faulty), faults, strict=False)), [], LinkEnd.arrive
-    bad, heard = [], set()
+    bad, leaving, heard = [], [], set()
 
     def counting(end, payload):
         if payload and end.host in correct and end.part is end.host.machine.sources:
@@ -51,6 +51,7 @@ def crowd(engine: str, seed: int, count: int, faulty: int, think_ms: int) -> tup
             correct.append(observer)
         elif fault_of[number] == "leaves":
             overlay.world.events.after(random.randrange(2_000_000, 10_000_000), observer.crash)
+            leaving.append(observer.name.encode())
         else:
             make_faulty(observer, fault_of[number])
             bad.append(observer.name.encode())
@@ -59,10 +60,10 @@ def crowd(engine: str, seed: int, count: int, faulty: int, think_ms: int) -> tup
         run(overlay, 15_000)
         sent = sum(overlay.sent[name].total() for name in MEMBERS)
         expect_every_block(overlay, correct)
-    if faulty:
-        assert heard.intersection(bad)
-    else:
-        assert not any(each.machine.sources.faults for each in correct)
+    assert bool(faulty) == bool(heard.intersection(bad))
+    # A fault shows only if the faulty observer is asked, but no correct node may ever be blamed.
+    banned = {identity for each in correct for identity in each.machine.sources._banned}
+    assert banned <= {*bad, *leaving}
     return max(bodies[each.name] / len(each.blocks) for each in correct), sent
 
 
