@@ -63,7 +63,7 @@ def try_library() -> None:
         anyio.run(replicate_in_memory, engine)
         outcome = simulate(Counter, engine=engine, seed=7)
         assert outcome.ok, outcome.violations
-        check_engine(engine, properties=["adversary", "codec"], members=[4], seeds=[1])
+        check_engine(engine, properties=["adversary", "codec"], members=[5], seeds=[1])  # 4 would start a deep search
     anyio.run(replicate_over_tls)
     assert "pip install 'bftkit[cli]'" in command("--help", 2)
 
