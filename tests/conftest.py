@@ -1,4 +1,4 @@
-"""Fixtures and profiles that every test file shares."""
+"""Fixtures and hooks that every test file shares."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, settings
+
+from tests.profiles import load_profile
 
 pytest_plugins = ["bftkit.testing.pytest_plugin"]
 
@@ -21,9 +22,7 @@ collect_ignore = [
 ]
 """These directories need the dependency group of the same name, which the nox session of that name installs."""
 
-settings.register_profile("ci", derandomize=True, deadline=None, print_blob=True)
-settings.register_profile("explore", deadline=None, max_examples=2_000, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
+load_profile()
 
 
 def pytest_configure() -> None:

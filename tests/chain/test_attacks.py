@@ -301,23 +301,17 @@ def test_a_new_validator_learns_the_version_of_the_engine_from_the_blocks():
     assert "runs version 1 of pbft, but version 2 is installed" in str(node.machine.engine_error)
 
 
-def with_own_plugins(world: ChainWorld) -> list[dict]:
-    """Return each node's plugins by name, which take effect when it starts."""
-    world.checks.reported = lambda _: None
-    return [node.plugins for node in world.nodes]
-
-
 def test_a_swap_by_the_application_waits_until_the_versions_agree():
     world = ChainWorld()
-    plugins, newer = with_own_plugins(world), replace(spec_of("hotstuff"), version="2")
+    world.checks.reported, newer = lambda _: None, replace(spec_of("hotstuff"), version="2")
     world.changes = lambda height: (None, ("hotstuff", {}) if height == 3 else None)
-    plugins[0]["hotstuff"] = plugins[1]["hotstuff"] = newer
+    world.nodes[0].plugins["hotstuff"] = world.nodes[1].plugins["hotstuff"] = newer
     world.set_busy(is_busy=True)
     world.start()
     world.run(10_000)
     assert world.checks.height == 3
     for node in world.nodes[2:]:
-        plugins[node.instance]["hotstuff"] = newer
+        node.plugins["hotstuff"] = newer
         node.crash()
         node.start()
     world.expect_blocks(3)
@@ -325,14 +319,13 @@ def test_a_swap_by_the_application_waits_until_the_versions_agree():
 
 
 def test_a_release_may_change_the_default_of_an_option():
-    world = ChainWorld()
-    plugins, spec = with_own_plugins(world), spec_of("pbft")
+    world, spec = ChainWorld(), spec_of("pbft")
     options = defstruct("Options", [("batches_per_proposal", int, 8)], bases=(spec.options_type,), frozen=True)
     world.set_busy(is_busy=True)
     world.start()
     for node in world.nodes:
         world.expect_blocks(3)
-        plugins[node.instance]["pbft"] = replace(spec, options_type=options)
+        node.plugins["pbft"] = replace(spec, options_type=options)
         node.crash()
         node.start()
     world.expect_blocks(3)
@@ -340,7 +333,7 @@ def test_a_release_may_change_the_default_of_an_option():
 
 def test_a_validator_with_another_plugin_follows_a_change_of_stakes():
     world = ChainWorld(engine_options={"batches_per_proposal": 8})
-    plugins, node = with_own_plugins(world), world.nodes[0]
+    world.checks.reported, node = lambda _: None, world.nodes[0]
     world.changes = lambda height: (world.stakes((10, 10, 10, 11 + height % 2)), None)
     world.set_busy(is_busy=True)
     world.start()
@@ -348,7 +341,8 @@ def test_a_validator_with_another_plugin_follows_a_change_of_stakes():
     node.may_halt = True
     fields = [("batches_per_proposal", Literal[16], 16)]
     narrower = defstruct("Options", fields, bases=(spec_of("pbft").options_type,), frozen=True)
-    plugins[0]["pbft"], node.engine = replace(spec_of("pbft"), version="2", options_type=narrower), EngineChoice("pbft")
+    node.plugins["pbft"] = replace(spec_of("pbft"), version="2", options_type=narrower)
+    node.engine = EngineChoice("pbft")
     node.crash()
     node.start()
     height = node.height + 5

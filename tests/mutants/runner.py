@@ -25,7 +25,6 @@ import anyio
 import msgspec
 import pytest
 
-import tests.conftest  # noqa: F401  # its profile makes the hunts by property tests repeatable
 from bftkit.core.outputs import SetTimer
 from bftkit.errors import EngineError
 from bftkit.plugins import ENTRY_POINT_GROUP as ENGINES
@@ -39,6 +38,7 @@ from bftkit.testing.engines.twins_scenarios import parse_scenario
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import Outcome, finish, run_schedule
+from tests.profiles import load_profile
 
 ENOUGH_S = 60.0
 """A mutant that is not found within so long counts as a survivor."""
@@ -302,6 +302,7 @@ class MutantResult(msgspec.Struct, frozen=True):
 @cache
 def load_mutants() -> dict[str, Mutant]:
     """Return every mutant by name, from `MUTANTS` of each file in the directories beside this one."""
+    load_profile()
     found: dict[str, Mutant] = {}
     for path in sorted(Path(__file__).parent.glob("*/*.py")):
         module = import_module(f"tests.mutants.{path.parent.name}.{path.stem}")

@@ -50,7 +50,7 @@ MUTANTS = (
         "A client stores the newest epoch that it has verified.",
         "bftkit.client.epochs.store:advance_chain",
         doing_nothing,
-        (GroupTest(clients.test_a_verified_epoch_is_stored),),
+        (GroupTest(clients.test_a_verified_epoch_is_stored), Forgery("forged")),
     ),
     Mutant(
         "trust: false blocks stay",

@@ -7,7 +7,6 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from bftkit.app.typed.shapes import wire_type
-from bftkit.protocol.reconfig.change import change_problem
 from tests.app.typed import (
     test_migration,
     test_relay,
@@ -56,19 +55,13 @@ def _replaces_forms() -> None:
         wire_type.cache_clear()
 
 
-def _counts_the_ready_members() -> None:
-    with pytest.MonkeyPatch.context() as patches:
-        patches.setattr(test_change, "change_problem", change_problem)  # a mutant does not replace a test's imports
-        test_change.test_the_members_that_are_ready_for_an_upgrade_can_certify_its_handoff()
-
-
 async def _tries_on_a_copy() -> None:
     with TemporaryDirectory() as directory:
         await test_upgrades.test_a_migration_is_tried_on_a_copy_and_a_late_failure_is_reported(Path(directory))
 
 
 _LEAF_EDITS = fails(test_type_upgrades.test_an_edit_of_a_leaf_preserves_the_values_in_every_container)
-_READY = fails(_counts_the_ready_members)
+_READY = fails(test_change.test_the_members_that_are_ready_for_an_upgrade_can_certify_its_handoff)
 _RETIRED = fails(test_signed.test_a_transaction_keeps_its_outcome_when_its_command_is_retired)
 
 MUTANTS = (
@@ -124,7 +117,7 @@ MUTANTS = (
     Mutant(
         "upgrade: the members change too",
         "An upgrade keeps the members, because only the next members vote that they have the new class.",
-        "bftkit.protocol.reconfig.change:change_problem",
+        "tests.protocol.reconfig.test_change:change_problem",
         rewriting("keys_of(new.members) != keys_of(old.members)", "False"),
         _READY,
     ),
