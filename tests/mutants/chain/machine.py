@@ -343,8 +343,8 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
          sync.test_new_keys_cannot_keep_a_failed_snapshot_chosen, 5),
         ("an agreed snapshot wins", "Download._advance", " or rival > support", "",
          sync.test_an_agreed_snapshot_replaces_that_of_a_slow_liar),
-        ("the fastest validators get the requests", "Download._advance",
-         "(key not in validators, self._reply_ms.get(key, 0))", "-validators.powers.get(key, 0)",
+        ("a correct validator always has a request", "Download._has_room",
+         " or not _holds_a_third(validators, self.requests)", "",
          _outruns_slow_sources),
     ],
     "protocol.pool": [

@@ -45,7 +45,10 @@ MAX_OTHER_OFFERS = 16
 """Maximum number of offers from peers that are not trusted validators. Half as many are asked at a time."""
 
 MAX_REQUESTS = 8
-"""Maximum number of chunks in flight, of which one is reserved for a validator. Each source has at most one."""
+"""Number of chunks in flight, of which one is reserved for a validator. Each source has at most one.
+
+More validators are asked while those that owe a chunk may all be Byzantine.
+"""
 
 CHUNK_TIMEOUTS = 2
 """The average time for a chunk at which a snapshot that is not agreed gives way to a rival. It doubles each time."""
@@ -138,8 +141,6 @@ class Download:
         self._patience = self._slow_at = 0
         self.requests: dict[bytes, tuple[int, int]] = {}
         """The chunk that each source owes, and since when."""
-        self._reply_ms: dict[bytes, int] = {}
-        """The time that each validator has taken for its last chunk."""
         self._problem = ""
         self._kept: tuple[bytes, tuple[int, ...]] = b"", ()
         """The name of the snapshot on the disk, with its chunks."""
@@ -315,8 +316,9 @@ class Download:
             self._advance()
             return
         self._backers |= dict.fromkeys(key for key in own if key in validators or len(self._backers) < MAX_OTHER_OFFERS)
-        # The fastest come first, so that slow liars cannot hold all requests. An untried validator counts as fast.
-        for key in sorted(own, key=lambda key: (key not in validators, self._reply_ms.get(key, 0))):
+        for key in sorted(own, key=lambda key: -validators.powers.get(key, 0)):
+            if not self._has_room(key, validators):
+                break
             self._request(key)
 
     def _begin(self, snapshot: Snapshot) -> None:
@@ -330,9 +332,14 @@ class Download:
 
     # --- Chunks ------------------------------------------------------------------------------------------------------
 
+    def _has_room(self, peer: bytes, validators: ValidatorSet) -> bool:
+        """Return whether one more request may go to a peer. Slow liars must not be able to hold all requests."""
+        if peer not in validators:
+            return len(self.requests) < MAX_REQUESTS - 1
+        return len(self.requests) < MAX_REQUESTS or not _holds_a_third(validators, self.requests)
+
     def _request(self, peer: bytes) -> None:
-        is_full = len(self.requests) >= MAX_REQUESTS - (peer not in (self.validators or ()))
-        if self.current is None or not self._missing or peer in self.requests or is_full:
+        if self.current is None or not self._missing or peer in self.requests:
             return
         # The last chunks are requested from every source, so that a slow one delays nothing.
         owed = [index for index, _ in self.requests.values()]
@@ -349,9 +356,7 @@ class Download:
             or (chunk.height, index) != (current.state.height, self.requests[peer][0])
         ):
             return
-        _, since = self.requests.pop(peer)
-        if peer in (self.validators or ()):
-            self._reply_ms[peer] = self._context.now - since
+        del self.requests[peer]
         expected = current.offer.hashes[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
         if len(chunk.data) != min(size, current.offer.size - index * size) or sha256(chunk.data).digest() != expected:
             self._suspend(peer, f"its chunk {index} is missing or is not the one that it has offered")
