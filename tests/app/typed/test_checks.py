@@ -149,6 +149,39 @@ def test_an_override_of_a_command_is_checked_once():
     assert WithFee(money=5).pay(5) == -1
 
 
+def test_another_command_that_calls_an_overridden_one_is_checked():
+    class Generous(Purse):
+        @command
+        def pay(self, amount: int) -> int:
+            return super().pay(amount)
+
+        @command
+        def donate(self, amount: int) -> int:
+            return super().pay(amount)
+
+    calls = encode_call(Generous.pay, 1), encode_call(Generous.donate, 5), encode_call(Generous.donate, 4)
+    assert run(TypedMachine(Generous(money=5)), *calls) == ["", "there are only 4", ""]
+    with pytest.raises(Rejected, match="only 5"):
+        Purse.pay(Generous(money=5), 6)
+
+
+def test_a_check_cannot_hide_that_of_another_command():
+    class Tips(Replicated):
+        @command
+        def tip(self, amount: int) -> None: ...
+
+        @tip.check
+        def affordable(self, amount: int) -> None: ...
+
+    class Child(Purse):
+        @Purse.earn.check
+        def affordable(self, amount: int) -> None: ...
+
+    for hiding in (type("Both", (Tips, Purse), {}), Child):
+        with pytest.raises(ConfigurationError, match="affordable hides a check of pay"):
+            interface_of(hiding)
+
+
 def test_a_failing_check_fails_its_command_and_changes_nothing():
     moody, ways = Moody(), ("write", "tell", "answer", "raise", "")
     failures = run(TypedMachine(moody), *(encode_call(Moody.act, how, times=3) for how in ways))

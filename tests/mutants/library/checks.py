@@ -6,6 +6,20 @@ from tests.trust import test_application_text
 
 MUTANTS = (
     Mutant(
+        "checks: an overridden command is never checked",
+        "Every execution of a command runs its checks (decision 0137).",
+        "bftkit.app.typed.procedures:_is_super_call",
+        rewriting(" and instance.__dict__[STATE].running == (id(instance), name)", ""),
+        fails(test_checks.test_another_command_that_calls_an_overridden_one_is_checked),
+    ),
+    Mutant(
+        "checks: one hides that of another command",
+        "A declaration that cannot take effect is an error (decision 0137).",
+        "bftkit.app.typed.checks:_commands_checked_by",
+        rewriting("if command not in declared", "if False"),
+        fails(test_checks.test_a_check_cannot_hide_that_of_another_command),
+    ),
+    Mutant(
         "checks: a part knows only the class that declares it",
         "Every execution of a command runs its checks (decision 0137).",
         "bftkit.app.typed.checks:active_checks",

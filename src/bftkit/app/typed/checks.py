@@ -53,15 +53,27 @@ def checks_of(owner: type) -> Checks:
             _require_visible(base)
         for name, method in class_attributes(part.owner).items():
             # A method that overrides a check is a check, with or without the decorator.
-            versions = (vars(base).get(name) for base in part.owner.__mro__)
-            commands = [
-                command for each in filter(inspect.isfunction, versions) for command in vars(each).get(_COMMANDS, ())
-            ]
+            commands = _commands_checked_by(part.owner, name)
             if commands and not inspect.isfunction(method):
                 raise ConfigurationError(f"{part.owner.__name__}.{name} overrides a check, so it must be a method")
-            for command in dict.fromkeys(commands):
+            for command in commands:
                 checks.setdefault(command, []).append((part, method))
     return checks
+
+
+def _commands_checked_by(owner: type, name: str) -> list[str]:
+    """Return the commands that a method checks, in any of its versions."""
+    commands: list[str] = []
+    for base in reversed(owner.__mro__):
+        method = vars(base).get(name)
+        declared = vars(method).get(_COMMANDS, ()) if inspect.isfunction(method) else ()
+        if declared and (lost := [command for command in commands if command not in declared]):
+            raise ConfigurationError(
+                f"the check {base.__name__}.{name} hides a check of {lost[0]} in {owner.__name__}: rename it, or "
+                f"declare it as a check of {lost[0]} too"
+            )
+        commands = list(dict.fromkeys(declared)) or commands
+    return commands
 
 
 def _require_visible(owner: type) -> None:

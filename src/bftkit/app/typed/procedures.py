@@ -159,6 +159,27 @@ def _refuse_check(name: str, method: object) -> None:
     raise ConfigurationError(f"invalid check of {name}: only a command has checks; a query raises `Rejected` itself")
 
 
+def _run_as(
+    name: str, instance: Any, method: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]
+) -> Any:
+    """Call a method, and record meanwhile which command or query is running."""
+    state: ObjectState = instance.__dict__[STATE]
+    outer, state.running = state.running, (id(instance), name)
+    try:
+        return method(instance, *arguments, **options)
+    finally:
+        state.running = outer
+
+
+def _is_super_call(instance: Any, method: Callable[..., Any], name: str) -> bool:
+    """Return whether an override is calling the command that it overrides.
+
+    The override has passed the checks already, and may have changed the state since.
+    """
+    is_overridden = inspect.unwrap(getattr(type(instance), method.__name__)) is not inspect.unwrap(method)
+    return is_overridden and instance.__dict__[STATE].running == (id(instance), name)
+
+
 def _marked(mark: _Mark, method: F) -> F:
     """Wrap a method so that a direct call runs as a transaction, just like a call from the node."""
     is_command, name = mark.kind == "command", mark.former_name or method.__name__
@@ -166,8 +187,7 @@ def _marked(mark: _Mark, method: F) -> F:
 
     def run_checks(application: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
         checks = active_checks(application, name)
-        # An override that calls `super()` has passed the checks already, and may have changed the state since.
-        if checks and inspect.unwrap(getattr(type(application), method.__name__)) is inspect.unwrap(method):
+        if checks and not _is_super_call(application, method, name):
             bound = inspect.signature(method).bind(application, *arguments, **options)
             bound.apply_defaults()
             for check in checks:
@@ -186,7 +206,7 @@ def _marked(mark: _Mark, method: F) -> F:
         if state.thread == get_ident():
             if is_command:
                 run_checks(application, arguments, options)
-            return method(application, *arguments, **options)
+            return _run_as(name, application, method, arguments, options)
         if is_command and state.initial is not None:
             raise RuntimeError(
                 "cannot call a command directly on an instance owned by a node: write `await "
@@ -194,7 +214,7 @@ def _marked(mark: _Mark, method: F) -> F:
             )
 
         def checked() -> Any:
-            result = method(application, *arguments, **options)
+            result = _run_as(name, application, method, arguments, options)
             procedure_of(call).results.encode(result)  # an ill-typed result fails the call, as on a node
             return result
 
@@ -327,9 +347,9 @@ class Procedure:
             Rejected: A command's result is too large.
         """
         if self._has_keywords:
-            value = self.method(machine, **msgspec.structs.asdict(arguments))
+            value = _run_as(self.name, machine, self.method, (), msgspec.structs.asdict(arguments))
         else:
-            value = self.method(machine, *msgspec.structs.astuple(arguments))
+            value = _run_as(self.name, machine, self.method, msgspec.structs.astuple(arguments), {})
         result = self.results.encode(value)
         if not self.is_query and len(result) > limits.max_result_bytes:
             raise rejection(ErrorCode.RESULT_TOO_LARGE, len(result), limits.max_result_bytes, self.name)

@@ -73,6 +73,9 @@ class ObjectState:
     Only the thread that is running the transaction may call the row access methods.
     """
 
+    running: tuple[int, str] | None = None
+    """The innermost running command or query: the `id` of its instance, and its name."""
+
     def __init__(self) -> None:
         self.rows: Rows = Rows()
         self.initial: dict[bytes, bytes] | None = None
