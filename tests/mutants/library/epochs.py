@@ -204,6 +204,13 @@ MUTANTS = (
         (GroupTest(test_learner.test_the_backlog_of_a_learner_does_not_pause_a_group_that_lacks_a_member),),
     ),
     Mutant(
+        "epochs: a learner must outrun the members",
+        "A load that keeps the members' applications behind does not prevent a promotion.",
+        "bftkit.replication.replica.epochs.readiness:Readiness._has_caught_up",
+        rewriting("decided if each is None else each", "decided"),
+        (GroupTest(test_learner.test_a_learner_is_promoted_while_the_members_have_a_backlog_too),),
+    ),
+    Mutant(
         "epochs: a learner believes the highest position",
         "A Byzantine member cannot keep a learner from being promoted.",
         "bftkit.replication.replica.epochs.readiness:Readiness._has_caught_up",

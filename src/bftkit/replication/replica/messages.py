@@ -159,6 +159,8 @@ class PeerStatus(ReplicaMessage, frozen=True, tag="progress"):
     """Whether the sender is stopping or temporarily unable to lead, so that members should not wait for it."""
     receiver_is_away: bool = False
     """Whether the sender considers the receiver unavailable as a leader (always False in a broadcast)."""
+    executed: Number | None = None
+    """The last position that the sender's application has executed, if stated. A learner catches up with it."""
 
 
 class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):

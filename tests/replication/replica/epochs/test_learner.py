@@ -14,10 +14,11 @@ from bftkit.protocol.reconfig.epoch_chain import same_members
 from bftkit.replication.replica.batching.dissemination import NO_VOTE
 from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.replication.replica.message_validation import validate_message
-from bftkit.replication.replica.messages import FetchCommits, OfferBodies, PeerStatus, Probe
+from bftkit.replication.replica.messages import FetchCommits, OfferBodies, Probe
 from bftkit.replication.replica.outputs import Refuse
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.faults.profile import Profile
+from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import settle
 from tests.replication.replica.epochs.changes import SPECS, governed, next_config
@@ -125,6 +126,37 @@ def test_the_backlog_of_a_learner_does_not_pause_a_group_that_lacks_a_member():
     assert reach(world, 3, 3)
 
 
+def slow_down(node: SimulatedNode, batch_us: int) -> None:
+    """Let the execution of each batch take some time."""
+    application = node.application
+    executor, pay = application._stage.executor, application._pay
+    height = executor.height
+
+    def pay_later(*arguments) -> None:
+        nonlocal height
+        batches, height = executor.height - height, executor.height
+        if batches:
+            node.later(batch_us * batches, pay, *arguments)
+        else:
+            pay(*arguments)
+
+    application._pay = pay_later
+
+
+@pytest.mark.full
+def test_a_learner_is_promoted_while_the_members_have_a_backlog_too():
+    busy = replace(PROFILE, clients=12, envelopes=2_000, think_ms=100, checkpoint_interval=16, snapshot_positions=1_024)
+    world = World(3, busy, engine="pbft", replicas=5)
+    let_the_last_one_learn(world)
+    for node in world.nodes:
+        slow_down(node, 150_000)
+    world.events.run(world.events.now_us + 4_000_000)
+    commits = world.nodes[0].replica.commits
+    assert commits.position - commits.executed > 10
+    go_on(world, 5, heights=100_000)
+    assert world.events.run(world.events.now_us + 10_000_000, lambda: world.nodes[4].replica.settings.epoch == 3)
+
+
 @pytest.mark.full
 def test_a_false_position_does_not_delay_a_promotion():
     world = World(3, PROFILE, engine="pbft", replicas=5)
@@ -133,7 +165,7 @@ def test_a_false_position_does_not_delay_a_promotion():
     readiness, has_caught_up = world.nodes[4].replica.readiness, world.nodes[4].replica.readiness._has_caught_up
 
     def after_a_lie() -> bool:
-        peers.status[3] = PeerStatus(10**9, 10**9, 0)
+        peers.executed[3] = 10**9
         return has_caught_up()
 
     readiness._has_caught_up = after_a_lie

@@ -45,7 +45,7 @@ from bftkit.replication.replica.sync.peers import Peers
 from bftkit.replication.replica.time.readings import ClockReadings
 
 CATCH_UP_ROUND_MS = 1_000
-"""A learner has caught up once it has executed, within this time, all that the group had decided at its beginning."""
+"""A learner has caught up once it has executed, within this time, all that the group had executed at its beginning."""
 
 
 @dataclass(eq=False)
@@ -180,10 +180,11 @@ class Readiness:
                 return False
             if now - began <= CATCH_UP_ROUND_MS:
                 return True
-        # At least one correct member has reached this position, so liars cannot delay the promotion.
-        claims = (self._peers.status[member] for member in settings.other_members)
-        highest = nlargest(settings.membership.quorum.weak, (0 if each is None else each.position for each in claims))
-        self._round = max(self._commits.position, highest[-1]), now
+        # At least one correct member has reached this position, so liars cannot delay the promotion. The decided
+        # position would be out of reach under a load that keeps the members' own applications behind.
+        claims, decided = (self._peers.executed[member] for member in settings.other_members), self._commits.position
+        highest = nlargest(settings.membership.quorum.weak, (decided if each is None else each for each in claims))
+        self._round = highest[-1], now
         return executed >= self._round[0]
 
     def _has_passed_trial(self, version: int) -> bool:
