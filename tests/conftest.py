@@ -66,7 +66,7 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark each case for its session, as `tests/portions.py` describes."""
+    """Mark each case for its session, as `tests/portions.py` describes, and order the cases."""
     from tests.portions import is_fast, other_cases, other_loops, variants
 
     for item in [*other_loops(items), *other_cases(items)]:
@@ -75,6 +75,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         item.add_marker(pytest.mark.fast)
     for item in variants(items):
         item.add_marker(pytest.mark.variant)
+    # The tests of documents are long and mostly wait. At the end of a run, they would leave the other workers idle.
+    items.sort(key=lambda item: not item.nodeid.startswith("tests/docs/"))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
