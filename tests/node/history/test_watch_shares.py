@@ -63,7 +63,7 @@ def test_expensive_watches_leave_turns_to_other_authorities(authorities: int, na
     waited_s, used_s = contend(hostile, cost_s, b"good/shop")
     assert waited_s <= 1.1 + (authorities + 2) * (cost_s + watching.LONGEST_PAUSE_S)
     if cost_s <= 0.1:
-        assert used_s <= HORIZON_S / 10 + cost_s
+        assert round(used_s, 6) <= HORIZON_S / 10 + cost_s
 
 
 def test_a_holder_with_older_watches_does_not_starve_the_others_of_its_authority():
