@@ -207,6 +207,7 @@ def test_a_backlog_is_offered_again_only_as_far_as_the_next_block_can_take_it():
     assert len(repeated) == 3
 
 
+@pytest.mark.full
 def test_checks_that_all_have_one_shard_fit_into_its_channel():
     lone = Lone(mempool=MempoolRules(bytes, 1 << 24, 4_096))
     ingress, same_shard = Ingress(lone.machine, 64, lambda *signed: None), []

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.house.sources import ROOT, Source
 
 OPTIONAL = ("mempool", "pool", "intake", "gossip", "snapshots", "state_sync")
@@ -41,6 +43,7 @@ def test_the_package_has_at_most_5_000_code_lines_besides_its_optional_parts():
     assert 0 < code_lines(path for path in paths if path.stem in OPTIONAL) <= 1_200
 
 
+@pytest.mark.full
 def test_a_running_validator_imports_at_most_15_000_code_lines(tmp_path):
     listed = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert 0 < code_lines(map(Path, listed.stdout.splitlines())) <= 15_000

@@ -155,6 +155,7 @@ async def test_a_revocation_that_did_not_reach_the_cluster_is_listed_as_pending(
 
 
 @pytest.mark.anyio
+@pytest.mark.full
 async def test_a_revocation_binds_a_member_that_joins_later(bftkit):
     write_testnet(Path("net"), NewCluster(base_port=0, engine="raft", replicas=3))
     directory = (await bftkit("clients add web"))["directory"]

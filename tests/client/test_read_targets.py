@@ -136,6 +136,7 @@ async def test_reads_leave_a_slow_leader_and_return_when_it_recovers():
     assert (await members.read(200))[-1] == 10
 
 
+@pytest.mark.full
 def test_concurrent_raft_reads_do_not_wait_for_each_other():
     async def scenario(net):
         async with net.client() as client:

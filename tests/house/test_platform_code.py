@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.house.sources import check, product
 
 PLATFORM_CODE = re.compile(
@@ -13,6 +15,7 @@ PLATFORM_CODE = re.compile(
 )
 
 
+@pytest.mark.full
 def test_platform_code_stays_in_one_module():
     found = {source.name: match[0].strip() for source in product() if (match := PLATFORM_CODE.search(source.text))}
     assert found.pop("src/bftkit/host/platform.py")

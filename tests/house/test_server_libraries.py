@@ -20,6 +20,7 @@ def private_imports(sources: Iterable[Source]) -> Iterator[str]:
                     yield f"{source.at(node)}: {module}"
 
 
+@pytest.mark.full
 def test_only_documented_modules_are_imported():
     check(private_imports(product()), "Use the library's documented API (decision 0135):")
 

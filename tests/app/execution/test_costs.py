@@ -75,6 +75,7 @@ def test_a_random_key_at_most_doubles_the_cost_including_its_expiry(callers):
         assert keyed.run(6, time_ms) <= 2 * plain.run(6, time_ms)
 
 
+@pytest.mark.full
 def test_random_keys_share_the_nodes_that_a_commit_writes():
     callers = Callers(40, has_keys=True)
     callers.run(50)

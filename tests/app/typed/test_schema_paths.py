@@ -142,6 +142,7 @@ def meeting(old, new, values, *, may_lack=False):
 
 @given(pairs())
 @settings(max_examples=60, deadline=None)
+@pytest.mark.full
 def test_a_state_keeps_its_meaning(pair):
     (old, row), (new, new_row) = program(pair[0]), program(pair[1])
     writer = Sandbox(old())

@@ -370,6 +370,7 @@ async def test_a_handshake_that_arrives_byte_by_byte_ends_after_few_reads(tmp_pa
         assert "too long" in refusals.latest()[0].reason
 
 
+@pytest.mark.full
 def test_a_member_has_one_known_address_and_clients_have_a_limited_number():
     endpoint = Authenticator(lambda: None, {}, credentials=None)
     endpoint._add_host(("peer", "n0"), "192.0.2.1")

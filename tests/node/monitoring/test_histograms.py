@@ -27,6 +27,7 @@ def test_a_quantile_is_within_the_relative_error(values, share, precision_bits):
 
 
 @given(VALUES)
+@pytest.mark.full
 def test_the_count_and_the_greatest_value_are_exact(values):
     histogram = recorded(values)
     assert (histogram.count, histogram.greatest) == (len(values), max(values))

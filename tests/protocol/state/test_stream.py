@@ -205,6 +205,7 @@ def test_a_malformed_tree_is_refused_despite_matching_roots(case):
         verify(FORGED[case])
 
 
+@pytest.mark.full
 def test_every_tree_that_commands_build_is_well_formed():
     random, rows = Random(1), rows_with({})
     with small_nodes():
