@@ -179,7 +179,7 @@ def test_no_block_exceeds_the_block_size(host, engine):
     plan = replace(FULL, host=host, engine=engine, replicas=4, outstanding=3_200, block_size=28_000, seconds=0.3)
     simulation = (ValidatorRun if host == "validator" else NodeRun)(plan, Machine(), 1)
     simulation.warm_up()
-    assert simulation.measure().commands_per_block > 100
+    assert (simulation.measure().commands_per_block or 0) > 100
     if host == "validator":
         sizes = [len(block.payload) for block in simulation.world.checks.blocks.values()]
     else:
