@@ -288,7 +288,8 @@ def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
         case Scenarios():
             assert msgspec.structs.replace(each, count=20).run(float("inf")) is None
         case ConformanceHunt():
-            assert msgspec.structs.replace(each, first=UNHARMED, count=8).run(float("inf")) is None
+            count = 8 if each.story else 1  # without a story, each seed can be a deep search
+            assert msgspec.structs.replace(each, first=UNHARMED, count=count).run(float("inf")) is None
 
 
 def test_a_survivor_is_told():
