@@ -1,9 +1,12 @@
 """A new node starts from a snapshot, in a simulated chain whose nodes prune their blocks."""
 
+from collections import Counter
 from dataclasses import replace as changed
+from hashlib import sha256
 from io import BytesIO
 from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec import msgpack
@@ -414,18 +417,22 @@ def test_a_validator_replaces_the_snapshot_of_strangers_at_once():
     assert download.current.state.height == 12
 
 
-def test_slow_validators_cannot_hold_all_requests(monkeypatch):
-    monkeypatch.setattr("bftkit.chain.protocol.state_sync.MAX_REQUESTS", 1)
-    world, replied = pruned((4, 3, 3, 3, 0)), [0]
-
-    def drops(sender, receiver, message) -> bool:
-        if sender == 0 and isinstance(message, Chunk):
-            replied[0] += 1
-            return replied[0] % 5 > 0  # it answers every fifth repetition, which is too soon to count as a failure
-        return False
-
-    world.drops = drops
-    expect_level(world, world.join(NEW), 2_500)
+@pytest.mark.parametrize("powers", [(1, 1, 1, 1), (1, 9, 9, 9), (4, 3, 3, 3)], ids=str)
+def test_validators_share_a_bounded_number_of_requests_by_power(powers):
+    world, node, download, _, new = downloading((*powers, 0))
+    size, data = node.machine.context.chunk_bytes, bytes(node.machine.context.chunk_bytes)
+    large = replace(new, size=300 * size, hashes=sha256(data).digest() * 300)
+    asked: Counter[bytes] = Counter()
+    with patch("bftkit.chain.protocol.state_sync.MAX_REQUESTS", 1):
+        for key in world.keys[:NEW]:
+            offer(node, key, large)
+        while not download.is_complete:
+            ((key, (index, _)),) = download.requests.items()
+            asked[key] += 1
+            download.on_chunk(key, Chunk(download.current.state.height, index, data))
+    assert [asked[key] for key in world.keys[:NEW]] == [
+        pytest.approx(300 * each / sum(powers), abs=2) for each in powers
+    ]
 
 
 def test_a_heavy_liar_cannot_declare_every_snapshot_pruned():

@@ -3,8 +3,6 @@
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 from bftkit.testing.faults.disk_files import CrashMode
 from tests.chain import (
     test_attacks as attacks,
@@ -25,11 +23,6 @@ from tests.mutants.runner import Mutant, fails, rewriting
 _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides_it
 _FALSE = machine.test_a_fetched_block_must_be_certified
 _FORGED = sync.test_a_forged_offer_is_not_downloaded
-
-
-def _outruns_slow_sources() -> None:
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        sync.test_slow_validators_cannot_hold_all_requests(monkeypatch)
 
 
 # Each row has the rule, the function, the code and its replacement, and the test with its arguments.
@@ -343,9 +336,10 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
          sync.test_new_keys_cannot_keep_a_failed_snapshot_chosen, 5),
         ("an agreed snapshot wins", "Download._advance", " or rival > support", "",
          sync.test_an_agreed_snapshot_replaces_that_of_a_slow_liar),
-        ("a correct validator always has a request", "Download._has_room",
-         " or not _holds_a_third(validators, self.requests)", "",
-         _outruns_slow_sources),
+        ("validators take turns at the requests", "Download._request", "self._turns[peer] += 1", "pass",
+         sync.test_validators_share_a_bounded_number_of_requests_by_power, (4, 3, 3, 3)),
+        ("light validators get few requests", "Download._advance", " / powers[key]", "",
+         sync.test_validators_share_a_bounded_number_of_requests_by_power, (1, 9, 9, 9)),
     ],
     "protocol.pool": [
         ("a peer has a share", "Pool._enforce_limits", " // PEER_DIVISOR", "",

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from hashlib import sha256
 from itertools import chain
+from math import inf
 from typing import NamedTuple
 
 import msgspec
@@ -45,10 +46,7 @@ MAX_OTHER_OFFERS = 16
 """Maximum number of offers from peers that are not trusted validators. Half as many are asked at a time."""
 
 MAX_REQUESTS = 8
-"""Number of chunks in flight, of which one is reserved for a validator. Each source has at most one.
-
-More validators are asked while those that owe a chunk may all be Byzantine.
-"""
+"""Number of chunks in flight, of which one is reserved for a validator. Each source has at most one."""
 
 CHUNK_TIMEOUTS = 2
 """The average time for a chunk at which a snapshot that is not agreed gives way to a rival. It doubles each time."""
@@ -141,6 +139,8 @@ class Download:
         self._patience = self._slow_at = 0
         self.requests: dict[bytes, tuple[int, int]] = {}
         """The chunk that each source owes, and since when."""
+        self._turns: Counter[bytes] = Counter()
+        """The number of chunks that each validator has been asked for."""
         self._problem = ""
         self._kept: tuple[bytes, tuple[int, ...]] = b"", ()
         """The name of the snapshot on the disk, with its chunks."""
@@ -316,31 +316,29 @@ class Download:
             self._advance()
             return
         self._backers |= dict.fromkeys(key for key in own if key in validators or len(self._backers) < MAX_OTHER_OFFERS)
-        for key in sorted(own, key=lambda key: -validators.powers.get(key, 0)):
-            if not self._has_room(key, validators):
-                break
-            self._request(key)
+        # Validators take turns by power, so that slow liars get no more than their share of the requests.
+        powers = validators.powers
+        for key in sorted(own, key=lambda key: (self._turns[key] + 1) / powers[key] if key in powers else inf):
+            self._request(key, is_validator=key in powers)
 
     def _begin(self, snapshot: Snapshot) -> None:
         context, stored = self._context, set(self._kept[1] if self._kept[0] == snapshot.name else ())
         if self._kept[0] != snapshot.name:
             context.outputs.append(KeepOffer(snapshot.offer))
         self.current, self.requests, self._kept, self._backers = snapshot, {}, (b"", ()), {}
+        self._turns.clear()
         self._missing = {
             index: None for index in range(len(snapshot.offer.hashes) // DIGEST_BYTES) if index not in stored
         }
 
     # --- Chunks ------------------------------------------------------------------------------------------------------
 
-    def _has_room(self, peer: bytes, validators: ValidatorSet) -> bool:
-        """Return whether one more request may go to a peer. Slow liars must not be able to hold all requests."""
-        if peer not in validators:
-            return len(self.requests) < MAX_REQUESTS - 1
-        return len(self.requests) < MAX_REQUESTS or not _holds_a_third(validators, self.requests)
-
-    def _request(self, peer: bytes) -> None:
-        if self.current is None or not self._missing or peer in self.requests:
+    def _request(self, peer: bytes, *, is_validator: bool) -> None:
+        is_full = len(self.requests) >= MAX_REQUESTS - (not is_validator)
+        if self.current is None or not self._missing or peer in self.requests or is_full:
             return
+        if is_validator:
+            self._turns[peer] += 1
         # The last chunks are requested from every source, so that a slow one delays nothing.
         owed = [index for index, _ in self.requests.values()]
         index = next((index for index in self._missing if index not in owed), next(iter(self._missing)))
