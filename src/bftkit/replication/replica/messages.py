@@ -159,8 +159,8 @@ class PeerStatus(ReplicaMessage, frozen=True, tag="progress"):
     """Whether the sender is stopping or temporarily unable to lead, so that members should not wait for it."""
     receiver_is_away: bool = False
     """Whether the sender considers the receiver unavailable as a leader (always False in a broadcast)."""
-    executed: Number | None = None
-    """The last position that the sender's application has executed, if stated. A learner catches up with it."""
+    backlog: Number = 0
+    """The number of decided positions that the sender has yet to execute. A learner need not be faster than that."""
 
 
 class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):

@@ -14,7 +14,7 @@ from bftkit.protocol.reconfig.epoch_chain import same_members
 from bftkit.replication.replica.batching.dissemination import NO_VOTE
 from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.replication.replica.message_validation import validate_message
-from bftkit.replication.replica.messages import FetchCommits, OfferBodies, Probe
+from bftkit.replication.replica.messages import FetchCommits, OfferBodies, PeerStatus, Probe
 from bftkit.replication.replica.outputs import Refuse
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.faults.profile import Profile
@@ -143,18 +143,44 @@ def slow_down(node: SimulatedNode, batch_us: int) -> None:
     application._pay = pay_later
 
 
+def falsify_status(node: SimulatedNode, liar: int, **claims: int) -> None:
+    """Change each status that a node receives from one member."""
+    peers, on_status = node.replica.peers, node.replica.peers.on_status
+    peers.on_status = lambda sender, status: on_status(sender, replace(status, **claims) if sender == liar else status)
+
+
 @pytest.mark.full
-def test_a_learner_is_promoted_while_the_members_have_a_backlog_too():
+@pytest.mark.parametrize("case", ["all are slow", "one is down", "one is fast, and one claims to be"])
+def test_a_learner_is_promoted_while_the_members_have_a_backlog_too(case):
     busy = replace(PROFILE, clients=12, envelopes=2_000, think_ms=100, checkpoint_interval=16, snapshot_positions=1_024)
-    world = World(3, busy, engine="pbft", replicas=5)
+    world = World(3, busy, engine="raft" if "down" in case else "pbft", replicas=5)
     let_the_last_one_learn(world)
-    for node in world.nodes:
-        slow_down(node, 150_000)
+    for index, node in enumerate(world.nodes):
+        if index != 1 or "fast" not in case:
+            slow_down(node, 150_000)
+    if "down" in case:
+        world.members.switch_off(world.nodes[3])
+    if "fast" in case:
+        falsify_status(world.nodes[4], 3, backlog=0)
     world.events.run(world.events.now_us + 4_000_000)
     commits = world.nodes[0].replica.commits
     assert commits.position - commits.executed > 10
+    go_on(world, 5, heights=100_000, allow_missing="down" in case)
+    assert world.events.run(world.events.now_us + 30_000_000, lambda: world.nodes[0].replica.settings.epoch == 3)
+
+
+@pytest.mark.full
+def test_a_false_backlog_does_not_make_a_slow_learner_ready():
+    profile = replace(PROFILE, envelopes=400, think_ms=100, checkpoint_interval=16, snapshot_positions=1_024)
+    world = World(3, profile, engine="pbft", replicas=5)
+    let_the_last_one_learn(world)
+    learner = world.nodes[4]
+    falsify_status(learner, 3, backlog=10**9)
+    slow_down(learner, 150_000)
+    world.events.run(world.events.now_us + 1_000_000)
     go_on(world, 5, heights=100_000)
-    assert world.events.run(world.events.now_us + 10_000_000, lambda: world.nodes[4].replica.settings.epoch == 3)
+    world.events.run(world.events.now_us + 1_500_000)
+    assert learner.replica.readiness.is_preparing
 
 
 @pytest.mark.full
@@ -165,7 +191,7 @@ def test_a_false_position_does_not_delay_a_promotion():
     readiness, has_caught_up = world.nodes[4].replica.readiness, world.nodes[4].replica.readiness._has_caught_up
 
     def after_a_lie() -> bool:
-        peers.executed[3] = 10**9
+        peers.status[3] = PeerStatus(10**9, 10**9, 0)
         return has_caught_up()
 
     readiness._has_caught_up = after_a_lie

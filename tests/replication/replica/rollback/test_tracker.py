@@ -264,7 +264,7 @@ def test_a_member_that_has_not_returned_its_mark_is_asked_again():
     host.sent.clear()
     host.fire(PROGRESS_TIMER)
     host.fire(PROGRESS_TIMER)
-    request = PeerStatus(0, 0, 0, wants_reply=True, receiver_mark=NO_MARK, executed=0)
+    request = PeerStatus(0, 0, 0, wants_reply=True, receiver_mark=NO_MARK)
     assert request in [message for to, message in host.sent if to == 1]
 
 

@@ -80,7 +80,7 @@ def test_peers_exchange_their_status_when_they_connect():
     host = host_of(0)
     host.start()
     host.step(LinkUp(0, 2))
-    assert host.messages(PeerStatus) == [(2, PeerStatus(0, 0, 0, receiver_mark=NO_MARK, executed=0))]
+    assert host.messages(PeerStatus) == [(2, PeerStatus(0, 0, 0, receiver_mark=NO_MARK))]
 
 
 def test_equal_peers_stop_to_send_their_status():
@@ -267,7 +267,7 @@ def test_a_status_request_is_answered_by_an_equal_peer():
     host.hear(1, PeerStatus(0, 0, 0))
     assert host.messages(PeerStatus) == []
     host.hear(1, PeerStatus(0, 0, 0, wants_reply=True))
-    assert host.messages(PeerStatus) == [(1, PeerStatus(0, 0, 0, receiver_mark=NO_MARK, executed=0))]
+    assert host.messages(PeerStatus) == [(1, PeerStatus(0, 0, 0, receiver_mark=NO_MARK))]
 
 
 def test_a_peer_without_a_status_is_asked():
@@ -277,7 +277,7 @@ def test_a_peer_without_a_status_is_asked():
     host.fire("replica/progress")
     host.sent.clear()
     host.fire("replica/progress")
-    assert host.messages(PeerStatus) == [(1, PeerStatus(0, 0, 0, wants_reply=True, receiver_mark=NO_MARK, executed=0))]
+    assert host.messages(PeerStatus) == [(1, PeerStatus(0, 0, 0, wants_reply=True, receiver_mark=NO_MARK))]
 
 
 def test_two_replicas_that_are_each_ahead_in_something_stop_to_reply_to_each_other():

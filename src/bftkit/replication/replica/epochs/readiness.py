@@ -8,7 +8,6 @@ members have then reached it.
 """
 
 from dataclasses import dataclass
-from heapq import nlargest
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
@@ -45,7 +44,7 @@ from bftkit.replication.replica.sync.peers import Peers
 from bftkit.replication.replica.time.readings import ClockReadings
 
 CATCH_UP_ROUND_MS = 1_000
-"""A learner has caught up once it has executed, within this time, all that the group had executed at its beginning."""
+"""A learner has caught up once it has executed, within this time, as much as the members had at its beginning."""
 
 
 @dataclass(eq=False)
@@ -180,11 +179,13 @@ class Readiness:
                 return False
             if now - began <= CATCH_UP_ROUND_MS:
                 return True
-        # At least one correct member has reached this position, so liars cannot delay the promotion. The decided
-        # position would be out of reach under a load that keeps the members' own applications behind.
-        claims, decided = (self._peers.executed[member] for member in settings.other_members), self._commits.position
-        highest = nlargest(settings.membership.quorum.weak, (decided if each is None else each for each in claims))
-        self._round = highest[-1], now
+        # At least one correct member has reached this position, so liars cannot move the goal out of reach.
+        quorum, peers, members = settings.membership.quorum, self._peers, settings.other_members
+        claims = (peers.status[member] for member in members)
+        decided = quorum.reached_by_correct([0 if each is None else each.position for each in claims])
+        # A load can keep every application behind. The handoff waits for a quorum's backlog in any case.
+        backlog = -quorum.reached_by_quorum([-peers.backlogs[member] for member in members])
+        self._round = max(self._commits.position, decided) - backlog, now
         return executed >= self._round[0]
 
     def _has_passed_trial(self, version: int) -> bool:

@@ -39,8 +39,8 @@ class Peers:
 
         A status is unverified, so it is used only to choose which peer to fetch from.
         """
-        self.executed: list[int | None] = [None] * members
-        """The position that each connected peer has last claimed to have executed."""
+        self.backlogs: list[int] = [0] * members
+        """The backlog that each connected peer has last claimed."""
         self.connected: list[bool] = [False] * members
         self.epochs: list[int] = [0] * members
         """Epoch of each peer's last message."""
@@ -66,7 +66,7 @@ class Peers:
         """
         status, connected, epochs = self.status, self.connected, self.epochs
         self.status, self.connected, self.epochs = [None] * members, [False] * members, [0] * members
-        self.executed = [None] * members
+        self.backlogs = [0] * members
         for old, new in enumerate(places):
             if new is not None:
                 self.status[new], self.connected[new], self.epochs[new] = status[old], connected[old], epochs[old]
@@ -104,11 +104,14 @@ class Peers:
         commits, stable = self._commits, self._checkpoints.stable
         return PeerStatus(commits.position, commits.height, stable.position, wants_reply=wants_reply)
 
+    def _detailed(self, status: PeerStatus) -> PeerStatus:
+        """Add what peers do not compare with their own status."""
+        return replace(status, is_away=self.is_away, backlog=max(0, status.position - self._commits.executed))
+
     def send_status(self, peer: ReplicaIndex, *, wants_reply: bool = False) -> None:
         """Send this replica's status to a peer, echoing the peer's newest progress mark for rollback detection."""
         name = self._context.settings.membership.name(peer)
-        own = self.own_status(wants_reply=wants_reply)
-        status = replace(own, is_away=self.is_away, receiver_is_away=name in self.away, executed=self._commits.executed)
+        status = replace(self._detailed(self.own_status(wants_reply=wants_reply)), receiver_is_away=name in self.away)
         self._context.emit(Send(peer, self._incarnations.with_marks(status, self._context.settings.epoch, name)))
 
     def on_peer_up(self, peer: ReplicaIndex) -> None:
@@ -123,7 +126,7 @@ class Peers:
     def on_peer_down(self, peer: ReplicaIndex) -> None:
         """Discard the status of a peer that has disconnected."""
         self.connected[peer] = False
-        self.status[peer] = self.executed[peer] = None
+        self.status[peer], self.backlogs[peer] = None, 0
         self.notify_engine()
 
     def set_away(self, event: SetAway) -> None:
@@ -175,8 +178,7 @@ class Peers:
         ]
         if own != self._last_broadcast:
             self._last_broadcast = own
-            status = replace(own, is_away=self.is_away, executed=self._commits.executed)
-            self._context.emit(Broadcast(self._incarnations.with_marks(status, settings.epoch)))
+            self._context.emit(Broadcast(self._incarnations.with_marks(self._detailed(own), settings.epoch)))
         else:
             # Their status may have been lost, and they repeat it only when it changes or on request.
             for peer in differing:
@@ -194,7 +196,7 @@ class Peers:
         # Without the marks and the flag, which would make equal positions look different.
         claim = PeerStatus(message.position, message.height, message.stable)
         is_news = claim != self.status[sender]
-        self.status[sender], self.executed[sender] = claim, message.executed
+        self.status[sender], self.backlogs[sender] = claim, message.backlog
         self._note_away(sender, message)
         own, stable, settings = self.own_status(), self._checkpoints.stable, self._context.settings
         # Reply only to a changed status: two replicas that are each ahead in something would otherwise reply to replies
