@@ -1,7 +1,7 @@
 """`@name.check`: what a class may declare, and what callers see."""
 
 from datetime import timedelta
-from functools import partialmethod
+from functools import partialmethod, wraps
 from typing import Any, assert_type
 
 import pytest
@@ -178,8 +178,52 @@ def test_a_check_cannot_hide_that_of_another_command():
         def affordable(self, amount: int) -> None: ...
 
     for hiding in (type("Both", (Tips, Purse), {}), Child):
-        with pytest.raises(ConfigurationError, match="affordable hides a check of pay"):
+        with pytest.raises(ConfigurationError, match=r"affordable hides (a check of pay|the check of an unrelated)"):
             interface_of(hiding)
+
+
+def test_an_unrelated_class_cannot_hide_a_check():
+    class Helper(Replicated):
+        def affordable(self, amount: int) -> None: ...
+
+    class Strict(Purse):
+        def affordable(self, amount: int) -> None:
+            raise Rejected("never")
+
+    class Lax(Purse):
+        @Purse.pay.check
+        def affordable(self, amount: int) -> None: ...
+
+    class Resolved(Lax, Strict):
+        def affordable(self, amount: int) -> None:
+            Strict.affordable(self, amount)
+
+    for bases in ((Helper, Purse), (Lax, Strict), (Strict, Lax)):
+        with pytest.raises(ConfigurationError, match="hides the check of an unrelated class"):
+            interface_of(type("Both", bases, {}))
+    assert run(TypedMachine(Resolved(money=5)), encode_call(Purse.pay, 1)) == ["never"]
+    assert run(TypedMachine(type("Both", (Strict, Helper), {})(money=5)), encode_call(Purse.pay, 1)) == ["never"]
+
+
+def test_a_decorator_either_runs_or_is_refused():
+    def guard(method):
+        @wraps(method)
+        def guarded(self, amount):
+            raise Rejected("not yours")
+
+        return guarded
+
+    def act(self, amount: int) -> int:
+        return amount
+
+    for outer in (guard(command(act)), guard(query(act))):
+        with pytest.raises(ConfigurationError, match="outermost decorator"):
+            interface_of(type("Guarded", (Replicated,), {"act": outer}))
+    with pytest.raises(ConfigurationError, match="outermost decorator"):
+        interface_of(type("Guarded", (Purse,), {"pay": guard(Purse.pay)}))
+    for inner in (guard(Purse.pay), guard(Purse.pay.__wrapped__)):
+        guarded = type("Guarded", (Purse,), {"pay": command(inner)})
+        assert run(TypedMachine(guarded(money=5)), encode_call(Purse.pay, 1)) == ["not yours"]
 
 
 def test_a_failing_check_fails_its_command_and_changes_nothing():

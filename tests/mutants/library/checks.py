@@ -20,6 +20,13 @@ MUTANTS = (
         fails(test_checks.test_a_check_cannot_hide_that_of_another_command),
     ),
     Mutant(
+        "checks: an unrelated class hides one",
+        "A declaration that cannot take effect is an error (decision 0137).",
+        "bftkit.app.typed.checks:_commands_checked_by",
+        rewriting("not issubclass(definers[0], base)", "False"),
+        fails(test_checks.test_an_unrelated_class_cannot_hide_a_check),
+    ),
+    Mutant(
         "checks: a part knows only the class that declares it",
         "Every execution of a command runs its checks (decision 0137).",
         "bftkit.app.typed.checks:active_checks",

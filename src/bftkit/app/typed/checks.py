@@ -64,8 +64,9 @@ def checks_of(owner: type) -> Checks:
 def _commands_checked_by(owner: type, name: str) -> list[str]:
     """Return the commands that a method checks, in any of its versions."""
     commands: list[str] = []
-    for base in reversed(owner.__mro__):
-        method = vars(base).get(name)
+    definers, declarers = [base for base in owner.__mro__ if name in vars(base)], list[type]()
+    for base in reversed(definers):
+        method = vars(base)[name]
         declared = vars(method).get(_COMMANDS, ()) if inspect.isfunction(method) else ()
         if declared and (lost := [command for command in commands if command not in declared]):
             raise ConfigurationError(
@@ -73,6 +74,13 @@ def _commands_checked_by(owner: type, name: str) -> list[str]:
                 f"declare it as a check of {lost[0]} too"
             )
         commands = list(dict.fromkeys(declared)) or commands
+        if declared:
+            declarers.append(base)
+        if issubclass(base, tuple(declarers)) and not issubclass(definers[0], base):
+            raise ConfigurationError(
+                f"{definers[0].__name__}.{name} hides the check of an unrelated class, {base.__name__}: rename one of "
+                f"them, or override both in {owner.__name__}"
+            )
     return commands
 
 

@@ -226,7 +226,7 @@ def _marked(mark: _Mark, method: F) -> F:
         except StateFailure as failure:
             raise failure.error from None
 
-    setattr(call, _MARK, mark)
+    setattr(call, _MARK, (mark, method))
     if is_command:
         vars(call)["check"] = partial(declare_check, name)
     else:
@@ -449,15 +449,18 @@ def procedure_of(method: Callable[..., Any]) -> Procedure:
 
     Raises:
         TypeError: The method is neither a command nor a query.
-        ConfigurationError: The method's signature is unsupported.
+        ConfigurationError: The method's signature is unsupported, or another decorator is above that one.
     """
-    mark = getattr(method, _MARK, None)
-    if mark is None:
-        name = getattr(method, "__qualname__", repr(method))
+    name = getattr(method, "__qualname__", repr(method))
+    if not hasattr(method, _MARK):
         raise TypeError(
             f"{name} is neither a @command nor a @query; pass a decorated method, as in `call(Bank.deposit, ...)`"
         )
-    return Procedure(method.__wrapped__, mark)  # type: ignore[attr-defined]  # see `_marked`
+    mark, inner = getattr(method, _MARK)
+    # `functools.wraps` copies the mark to an outer decorator's wrapper, which a node would never call.
+    if method.__wrapped__ is not inner:  # type: ignore[attr-defined]  # see `_marked`
+        raise ConfigurationError(f"a decorator of {name} would not run: make @{mark.kind} the outermost decorator")
+    return Procedure(inner, mark)
 
 
 def procedures_of(owner: type) -> Iterator[Procedure]:
