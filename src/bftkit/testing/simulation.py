@@ -437,7 +437,8 @@ def _read_back(world: World) -> None:
         height = node.executor.height
         if node.replica.commits.height == height:  # otherwise the root belongs to a later height
             checkers.log_root(node.index, height, node.replica.commits.log_root)
-        checkers.roots(node.index, height, node.executor.roots())
+        if not node.replica.commits.lacks_state:  # in a halted group, no member may be left to serve a snapshot
+            checkers.roots(node.index, height, node.executor.roots())
         if not world.may_halt and height < max(client.height for client in world.clients):
             raise Violation(
                 f"acknowledged commands lost: n{node.index} ends at height {height}, "
