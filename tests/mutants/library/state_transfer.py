@@ -23,7 +23,7 @@ from tests.mutants.library.schedules import AWAY, CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replication.replica import test_message_validation
 from tests.replication.replica.epochs import test_epochs_gone_wrong, test_unproven_log
-from tests.replication.replica.sync import test_state_sources, test_withheld_chunks
+from tests.replication.replica.sync import test_state_sources, test_state_transfer, test_withheld_chunks
 from tests.replication.replica.sync.fetching import at_the_leaves, fetching, offered, state_of
 
 FETCHING = msgspec.structs.replace(AWAY, duration_ms=500, crashes=1, down_ms=(1_500, 100), clients=6, envelopes=30)
@@ -345,6 +345,13 @@ MUTANTS = (
         "bftkit.replication.replica.sync.state_transfer:StateTransfer._may_replace",
         rewriting("self._abandoned", "self.failures"),
         fails(test_state_sources.test_wrong_chunks_do_not_prolong_the_wait_for_a_newer_snapshot),
+    ),
+    Mutant(
+        "states: an old snapshot becomes the stable checkpoint",
+        "The stable checkpoint moves only forwards, even if the replica installs a snapshot below it.",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing.continue_from",
+        rewriting("position >= self._checkpoints.stable.position", "True"),
+        fails(test_state_transfer.test_a_snapshot_below_the_stable_checkpoint_does_not_move_it_back),
     ),
     Mutant(
         "states: a NaN keeps its bits",

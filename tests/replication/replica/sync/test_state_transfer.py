@@ -19,6 +19,7 @@ from bftkit.replication.replica.outputs import InstallSnapshot
 from bftkit.replication.replica.reports import (
     HaltedReport,
     RejectedReport,
+    UnsignedReport,
 )
 from bftkit.replication.replica.settings import ReplicaTuning
 from tests.replication.replica.epochs.changes import OPERATOR, change_of, governed, place
@@ -100,6 +101,28 @@ def test_a_replica_with_a_damaged_snapshot_installs_none_that_is_older_than_its_
     assert again.replica.state_transfer.download is None
     again.hear(2, offered(again))
     assert download_of(again).certificate.position == again.replica.commits.base == 8
+
+
+def test_a_snapshot_below_the_stable_checkpoint_does_not_move_it_back():
+    """The replica has lost the snapshot at 16. Its log continues from there to a stable checkpoint without one."""
+    net, ahead, behind = pair(snapshot_positions=16, snapshot_chunk_bytes=16)
+    ahead.start()
+    decide(ahead, 18)
+    make_stable(ahead, 16)
+    connect(net, ahead, behind)
+    settle(net)
+    for host in (ahead, behind):
+        decide(host, 8)
+    stable = make_stable(behind, 24)
+    net.part(0, 1)
+    again = net.hosts[1] = Host(behind.settings, records=behind.records)
+    assert again.replica.commits.lacks_state
+    connect(net, ahead, again)
+    settle(net)
+    assert again.saved == ahead.saved
+    assert states(again) == states(ahead)
+    assert again.replica.checkpoints.stable == stable
+    assert not again.of(UnsignedReport), "it votes for checkpoints that it has left behind"
 
 
 def test_an_installed_snapshot_does_not_entitle_to_vote_again():

@@ -233,15 +233,20 @@ class Checkpointing:
         self._needed_from = needed_from
 
     def continue_from(self, event: SnapshotInstalled) -> None:
-        """Continue from an installed snapshot, which becomes the stable checkpoint."""
+        """Continue from an installed snapshot, which becomes the stable checkpoint unless a later one is stable.
+
+        That can happen if the state was lost. Execution then leads to the stable checkpoint, as after a restart.
+        """
         commits, certificate, position = self._commits, event.certificate, event.certificate.position
+        is_newest = position >= self._checkpoints.stable.position
         if position > commits.position:
             commits.reset(certificate.checkpoint)
         else:
             # The engine has committed as far in the meantime: keep the log, and execute from the snapshot on.
             commits.skip_execution_to(position)
             commits.certified_height = certificate.checkpoint.height
-        self._mark_stable(certificate)
+        if is_newest:
+            self._mark_stable(certificate)
         # Pending snapshots above this position stay: one of them may become stable next.
         self._pending_snapshots.take_through(position)
         commits.resume_snapshot_schedule()
@@ -249,7 +254,8 @@ class Checkpointing:
         self._host.queue(
             CaughtUp(self._context.now, commits.position, self._dissemination.on_snapshot_installed(), None)
         )
-        self._host.queue(CheckpointStable(self._context.now, certificate))
+        if is_newest:
+            self._host.queue(CheckpointStable(self._context.now, certificate))
         self._context.emit(CaughtUpReport(f"installed the snapshot at position {position}", certificate))
         self.trim(position)
 
