@@ -73,11 +73,11 @@ def test_an_engine_with_an_empty_waiting_on_is_found():
 def others() -> list[str]:
     """Return the interpreters that are there with what bftkit needs: those of nox, and what the environment names."""
     named = os.environ.get("BFTKIT_PYTHONS", "").split(os.pathsep)
-    return [*filter(None, named), *map(str, sorted(ROOT.glob(".nox/tests-*/bin/python")))]
+    return [*filter(None, named), *map(str, sorted(ROOT.glob(".nox/pure-*/bin/python")))]
 
 
 def run_elsewhere(interpreter: str, spec: EngineSpec = PBFT) -> Failure | None:
-    (case,) = conformance_cases(spec, properties=["hash-seeds"], interpreters=[interpreter])
+    (case,) = conformance_cases(spec, properties=["hash-seeds"], seeds=[1], interpreters=[interpreter])
     return case.failure()
 
 
