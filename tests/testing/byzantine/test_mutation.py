@@ -86,10 +86,7 @@ def test_elements_take_the_place_of_each_other():
 
 def test_no_place_gets_the_same_value_twice():
     message = PeerStatus(1, 0, 0)
-    made = [
-        (one.position, one.height, one.stable, one.wants_reply, one.is_away)
-        for one in (each() for each in mutations(message, message))
-    ]
+    made = [msgspec.structs.astuple(each()) for each in mutations(message, message)]
     assert len(set(made)) == len(made)
 
 
