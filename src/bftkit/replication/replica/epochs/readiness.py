@@ -183,7 +183,7 @@ class Readiness:
         quorum, peers, members = settings.membership.quorum, self._peers, settings.other_members
         claims = (peers.status[member] for member in members)
         decided = quorum.reached_by_correct([0 if each is None else each.position for each in claims])
-        # A load can keep every application behind. The handoff waits for a quorum's backlog in any case.
+        # A load can keep every application behind. Liars can raise this to the largest correct backlog.
         backlog = -quorum.reached_by_quorum([-peers.backlogs[member] for member in members])
         self._round = max(self._commits.position, decided) - backlog, now
         return executed >= self._round[0]
