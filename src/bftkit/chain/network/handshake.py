@@ -14,6 +14,7 @@ import ssl
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
+from platform import python_version
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
@@ -26,7 +27,7 @@ from bftkit.chain.network.address_book import NodeRecord
 from bftkit.chain.protocol.encoding import encode
 from bftkit.core.bounds import Digest, Number, Signature, WireStruct
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import HandshakeRefused, MalformedMessage
+from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage
 from bftkit.host.network.tls_stream import ByteStream, TlsStream
 from bftkit.protocol.wire.auth import SigningKey, verify
 from bftkit.protocol.wire.codec import Codec
@@ -156,6 +157,14 @@ def _context(protocol: int) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # TLS still proves that the server holds its certificate's key. The server's record says whose certificate it is.
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    # Otherwise the peer chooses the key exchange, and one with ffdhe8192 blocks the event loop for about 0.1 s.
+    try:
+        context.set_ecdh_curve("X25519")
+    except ssl.SSLError as error:
+        raise ConfigurationError(
+            f"Python {python_version()} with {ssl.OPENSSL_VERSION} cannot restrict TLS to X25519, which the default "
+            "transport requires; use Python 3.11.7 or later with OpenSSL 3"
+        ) from error
     return context
 
 
