@@ -7,7 +7,6 @@ skipped and reported if they are not installed.
 
 from __future__ import annotations
 
-import re
 import shutil
 import subprocess
 import sys
@@ -29,7 +28,7 @@ PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
 """The supported Python versions."""
 THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 """The interpreter that runs nox. It runs every test, whatever its version."""
-PURE = ["core", "app", "protocol"]
+PURE = ["core", "apps/replicated"]
 """Test directories that also run on other interpreters, because they are fast and the most version-sensitive."""
 JOBS = [("tests",), ("lint", "typing", "examples"), ("docs", "package", "pure")]
 """Jobs run in parallel, and the sessions within a job run in sequence, so `examples` reuses the cache of `typing`."""
@@ -43,47 +42,11 @@ SIZES = {"pbft": "4,7", "raft": "3,5,7", "hotstuff": "4,7"}
 VARIANTS = {
     "hotstuff with three chains": ("hotstuff", "rules=three_chain"),
     "hotstuff with leaders in turn": ("hotstuff", "leaders=round_robin"),
-    "raft with leases": ("raft", "lease_reads=true"),
 }
 """Non-default engine options that change the protocol rules. Each runs with a tenth of the seeds."""
 LARGEST = 31
 """Size of the largest simulated group, which runs with only a few seeds."""
 
-MODEL = ROOT / "docs" / "explanation" / "swap.pml"
-"""The SPIN model of an epoch transition."""
-TRACES = MODEL.with_name("swap-traces.txt")
-"""The shortest counterexample for each deliberately broken rule."""
-SOUND = {"crash faults": (), "a Byzantine member": ("BYZANTINE",)}
-"""Model configurations that must pass."""
-BROKEN = {
-    "NO_FENCE": (),
-    "FENCE_IN_MEMORY": (),
-    "EPOCH_APART": (),
-    "OWN_HEIGHT": (),
-    "TOO_FEW_SIGNERS": ("BYZANTINE",),
-    "SEAL_PASSED": (),
-    "OLD_POSITIONS_TAKEN": (),
-    "SESSIONS_LEFT_BEHIND": (),
-    "FIRST_LINK_ONLY": (),
-    "LEAP_BEFORE_STATE": (),
-}
-"""Flags that each break one rule, with any other flags that they require. Each must produce a counterexample."""
-TRUST_MODEL = MODEL.with_name("trust.pml")
-"""The SPIN model of how trust in an old epoch expires."""
-TRUST_SOUND = {"the same members": (), "a removed member": ("REMOVAL",)}
-TRUST_BROKEN = {
-    "NO_LEASE": (),
-    "MINORITY_CONFIRMS": (),
-    "NONCE_REUSED": (),
-    "LEASE_FROM_ARRIVAL": (),
-    "TOLERATED_AT_ONCE": (),
-    "REMOVED_KEYS_IGNORED": ("REMOVAL",),
-    "EPOCH_FORGOTTEN": (),
-    "LOG_UNVERIFIED": (),
-    "OLD_SIGNERS_ACCEPTED": (),
-}
-MODEL_MB = 2_000
-"""Memory limit for one model search, in megabytes."""
 
 COMPILED_ONCE = {"PYTHONDONTWRITEBYTECODE": ""}
 """Enables bytecode caching even if the environment disables it, because the tests start hundreds of processes."""
@@ -173,7 +136,7 @@ def examples(session: nox.Session) -> None:
     """Check the types of the example programs, and run them."""
     synchronize(session, "--group=examples")
     session.run("mypy", "--strict", "examples")
-    run_tests(session, 2, "-p", "no:asyncio", "tests/examples", *session.posargs)
+    run_tests(session, 2, "tests/examples", *session.posargs)
 
 
 @nox.session(reuse_venv=True)
@@ -197,9 +160,9 @@ def pure(session: nox.Session) -> None:
 
 @nox.session(reuse_venv=True, default=False)
 def outside(session: nox.Session) -> None:
-    """Test clusters with external tools, and report missing tools. `-- -m slow` runs the slow tests instead."""
-    synchronize(session, "--group=outside")
-    run_tests(session, 2, "-o", "testpaths=tests/outside", "-m", "not slow", *session.posargs)
+    """Test with the programs of other projects: ABCI applications and clients, Node.js and SoftHSM."""
+    synchronize(session)
+    run_tests(session, 3, "tests/outside", *session.posargs)
 
 
 @nox.session(reuse_venv=True, default=False)
@@ -276,24 +239,19 @@ def coverage(session: nox.Session) -> None:
 
 
 def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
-    """Return the campaign's commands by name: schedules, large groups, reconfigurations, governance and Twins."""
+    """Return the campaign's commands by name: the chain's schedules, large groups and Twins."""
     first, end = map(int, seeds.split(":"))
     tenth = f"{first}:{first + max(1, (end - first) // 10)}"
     runs = {}
     for engine, sizes in SIZES.items():
         command = ["sim", "run", "--engine", engine, *options]
-        runs[engine] = [*command, "--seeds", seeds, "--replicas", sizes]
-        runs[f"{engine} of {LARGEST}"] = [*command, "--seeds", f"{first}:{first + 10}", "--replicas", str(LARGEST)]
-        runs[f"{engine} in changes"] = [*command, "--seeds", tenth, "--replicas", sizes, "--profile", "changes"]
-        runs[f"{engine} governed"] = [*command, "--seeds", tenth, "--replicas", "5,8", "--profile", "governed"]
-        runs[f"{engine} with signers"] = [*command, "--seeds", tenth, "--replicas", sizes, "--profile", "signer"]
+        runs[engine] = [*command, "--seeds", seeds, "--validators", sizes]
+        runs[f"{engine} of {LARGEST}"] = [*command, "--seeds", f"{first}:{first + 10}", "--validators", str(LARGEST)]
     for name, (engine, option) in VARIANTS.items():
         command = ["sim", "run", "--engine", engine, *options]
-        runs[name] = [*command, "--seeds", tenth, "--replicas", SIZES[engine], "--option", option]
+        runs[name] = [*command, "--seeds", tenth, "--validators", SIZES[engine], "--option", option]
     for engine in ("pbft", "hotstuff"):
-        twins = ["sim", "twins", "--engine", engine]
-        runs[f"{engine} with twins"] = [*twins, "--views", "3"]
-        runs[f"{engine} with twins in a change"] = [*twins, "--change", "--views", "2"]
+        runs[f"{engine} with twins"] = ["sim", "twins", "--engine", engine, "--views", "3"]
     return runs
 
 
@@ -319,52 +277,10 @@ def campaign(session: nox.Session) -> None:
             except CommandFailed:
                 failed.append(name)
     first, end = map(int, seeds.split(":"))
-    for engine in SIZES:
-        try:
-            session.run("python", "-m", "tests.batteries.schedules", engine, f"{first}:{min(end, first + 2_000)}")
-        except CommandFailed:
-            failed.append(f"batteries with {engine}")
     try:
-        session.run("python", "-m", "tests.trust", f"{first}:{min(end, first + 500)}")
+        session.run("python", "-m", "tests.apps.replicated.batteries.schedules", f"{first}:{min(end, first + 2_000)}")
     except CommandFailed:
-        failed.append("what clients accept")
+        failed.append("batteries")
     session.log(f"the results are in {directory}")
-    if failed:
-        session.error(f"failed: {', '.join(failed)}")
-
-
-def search(session: nox.Session, model: Path, switches: list[str]) -> bool:
-    """Search the model breadth-first. Return whether all invariants hold, and log a counterexample if not."""
-    defined = [f"-D{switch}" for switch in switches]
-    session.run("spin", "-a", *defined, model.name, external=True, log=False)
-    options = ("-O2", "-w", "-DSAFETY", "-DBFS", f"-DMEMLIM={MODEL_MB}")
-    session.run("gcc", *options, "-o", "pan", "pan.c", external=True, log=False)
-    report = str(session.run("./pan", external=True, silent=True, log=False))
-    found = re.search(r"errors: (\d+)\s+(\d+) states, stored", report)
-    if found is None or (found[1] == "0" and "Search not completed" in report):
-        session.error(f"the search did not complete:\n{report}")
-    session.log(f"{' '.join(switches) or 'unmodified'}: {found[2]} states, {found[1]} errors")
-    if found[1] == "0":
-        return True
-    replay = str(session.run("spin", "-T", "-t", *defined, model.name, external=True, silent=True, log=False))
-    trace = replay[: replay.index("spin: ")]
-    session.log(f"counterexample:\n{trace}")
-    if trace not in TRACES.read_text(encoding="utf-8"):
-        session.warn(f"{TRACES.relative_to(ROOT)} contains a different trace")
-    return False
-
-
-@nox.session(venv_backend="none", default=False)
-def model(session: nox.Session) -> None:
-    """Check the SPIN models: each must pass unmodified, and fail for every deliberately broken rule."""
-    if shutil.which("spin") is None:
-        session.run("apt-get", "update", "--quiet", external=True)
-        session.run("apt-get", "install", "--quiet", "--yes", "spin", external=True)
-    directory, failed = session.create_tmp(), list[str]()
-    for path, sound, broken in ((MODEL, SOUND, BROKEN), (TRUST_MODEL, TRUST_SOUND, TRUST_BROKEN)):
-        shutil.copy(path, directory)
-        with session.chdir(directory):
-            failed += [name for name, switches in sound.items() if not search(session, path, [*switches])]
-            failed += [name for name, besides in broken.items() if search(session, path, [name, *besides])]
     if failed:
         session.error(f"failed: {', '.join(failed)}")

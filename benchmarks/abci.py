@@ -19,11 +19,11 @@ from pathlib import Path
 
 import psutil
 
-from bftkit.admin.testnet import choose_ports
-from bftkit_abci import Request, Response
-from bftkit_abci.client import frame, take_frame
-from bftkit_abci.genesis import Rules
-from bftkit_abci.home import Home, create_nodes, host_and_port
+from bftkit.apps.abci import Request, Response
+from bftkit.apps.abci.client import frame, take_frame
+from bftkit.apps.abci.genesis import Rules
+from bftkit.apps.abci.home import Home, create_nodes, host_and_port
+from tests.ports import choose_ports
 
 
 async def serve(counted: list[int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -82,7 +82,7 @@ async def measure(homes: list[Home], nodes: list[psutil.Process], callers: int, 
 def main(callers: str, seconds: str, interval_ms: str = "0") -> None:
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         homes, nodes = [Home(Path(directory) / str(index)) for index in range(4)], []
-        create_nodes(homes, "benchmark", Rules("pbft", False, int(interval_ms)), "0.38", choose_ports(0, 12).start)
+        create_nodes(homes, "benchmark", Rules("pbft", False, int(interval_ms)), "0.38", choose_ports(12).start)
         for home in homes:
             command = [sys.executable, "-m", "bftkit", "abci", "start", "--home", home.path]
             nodes.append(stack.enter_context(psutil.Popen(command, stderr=subprocess.DEVNULL)))

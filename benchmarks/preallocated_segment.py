@@ -10,11 +10,11 @@ import tempfile
 import time
 
 from bftkit.bench.percentiles import samples_needed
-from bftkit.host.platform import sync_file
+from bftkit.platform import sync_file
 
 SEGMENT_BYTES = 32 * 1024 * 1024
 RECORD_BYTES = (600, 4_096, 16_384, 65_536)
-"""Record lengths, from a vote to a batch of commands."""
+"""Record lengths, from a vote to a block."""
 SECONDS = 30
 """Time per record length."""
 QUANTILES = (0.005, 0.02, 0.1, 0.5)

@@ -2,8 +2,7 @@
 
 ``uv run python -m benchmarks.storage [--dir DIRECTORY] [--help]``.
 
-Record sizes and groups are those of a PBFT replica with commands of 128 bytes: one command at a time for the quiet
-load, 6,400 in flight for the busy one.
+Each group has the small records of a step of an engine. The busy load adds a large record to every other group.
 """
 
 import itertools
@@ -18,35 +17,28 @@ from typing import Any, Literal
 import rich_click as click
 from msgspec.structs import asdict
 
-from benchmarks.results import percentiles_of
-from bftkit.bench.load.environment import environment, syncs_to_disk
+from bftkit.bench.environment import environment, syncs_to_disk
+from bftkit.bench.percentiles import Histogram, percentiles
 from bftkit.bench.report.figures import Figure
 from bftkit.bench.report.layout import ReportTable, number
 from bftkit.bench.report.pages import page
 from bftkit.bench.report.plots import Bar, Plot, bars
+from bftkit.chain.storage.files import FileStorage
+from bftkit.chain.storage.wal.log import Log
 from bftkit.cli.bench.options import directory_option
 from bftkit.cli.bench.output import as_text
 from bftkit.cli.main import CHECK_FAILED, FINE, run_command
 from bftkit.cli.options import Number, emit, html_option, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals
-from bftkit.host.storage.files import FileStorage
-from bftkit.host.storage.wal.log import Log
-from bftkit.replication.replica.records import RecordKind
 
 Load = Literal["quiet", "busy"]
 
-GROUPS: dict[Load, tuple[tuple[tuple[RecordKind, int], ...], ...]] = {
-    "quiet": (
-        ((RecordKind.COMMIT, 293), (RecordKind.BODY, 220)),
-        ((RecordKind.STEP, 156),),
-        ((RecordKind.STEP, 353),),
-    ),
-    "busy": (
-        ((RecordKind.COMMIT, 298), (RecordKind.BODY, 235_000), (RecordKind.STEP, 160)),
-        ((RecordKind.STEP, 358),),
-    ),
+GROUPS: dict[Load, tuple[tuple[int, ...], ...]] = {
+    "quiet": ((293, 220), (156,), (353,)),
+    "busy": ((298, 235_000, 160), (358,)),
 }
-"""The records of one log position, with sizes in bytes. The records of each inner tuple share one sync."""
+"""The sizes of the records in bytes. The records of each inner tuple share one sync."""
+KIND = 1
 MAX_BYTES = 256 * 1024 * 1024
 """Maximum number of bytes to write in one measurement."""
 SYNCS = Figure("syncs_s", "syncs", "syncs/s", "more", "Appends per second, each of them durable before the next.", 0)
@@ -60,26 +52,26 @@ class _Meter:
         self.load, self.directory = load, directory
         self.seconds = self.cpu_s = 0.0
         self._groups = itertools.cycle(GROUPS[load])
-        self._content = random.Random(1).randbytes(max(size for group in GROUPS[load] for _, size in group))
+        self._content = random.Random(1).randbytes(max(size for group in GROUPS[load] for size in group))
         self._log = self._open()
-        self._latencies_ms: list[float] = []
+        self._latencies_us = Histogram()
         self._records = self._bytes = 0
 
     def _open(self) -> Log:
-        return Log.open(FileStorage(self.directory), "log", _IDENTITY, indexed_kinds=(RecordKind.BODY,))
+        return Log.open(FileStorage(self.directory), "log", _IDENTITY)
 
     def run(self, seconds: float) -> None:
         """Append and sync records for the given duration."""
         begin, cpu = time.perf_counter(), time.process_time()
         now = begin
         while now - begin < seconds and self._bytes < MAX_BYTES:
-            for kind, size in next(self._groups):
-                self._log.append(kind, 0, memoryview(self._content)[:size])
+            for size in next(self._groups):
+                self._log.append(KIND, 0, self._content[:size])
                 self._records += 1
                 self._bytes += size
             self._log.flush_and_sync()
             before, now = now, time.perf_counter()
-            self._latencies_ms.append((now - before) * 1000)
+            self._latencies_us.record(round((now - before) * 1e6))
         self.seconds = now - begin
         self.cpu_s = time.process_time() - cpu
 
@@ -93,7 +85,7 @@ class _Meter:
             opened = time.perf_counter()
             replayed = sum(1 for _ in log.records())
             replay_s = time.perf_counter() - opened
-        syncs = len(self._latencies_ms)
+        syncs = self._latencies_us.count
         return {
             "load": self.load,
             "syncs": syncs,
@@ -101,7 +93,7 @@ class _Meter:
             "replayed": replayed,
             "payload_bytes": self._bytes,
             "bytes_on_disk": on_disk,
-            "latency_ms": asdict(percentiles_of(each / 1000 for each in self._latencies_ms)),
+            "latency_ms": asdict(percentiles(self._latencies_us)),
             "syncs_s": syncs / self.seconds,
             "throughput_bytes_s": self._bytes / self.seconds,
             "cpu_ms_per_sync": self.cpu_s / syncs * 1000,

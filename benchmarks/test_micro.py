@@ -9,18 +9,17 @@ import itertools
 
 import pytest
 
-from bftkit.core.channel import CLIENTS, PROPOSALS, PriorityChannel
+from bftkit.chain.storage.files import FileStorage
+from bftkit.chain.storage.memory import MemoryStorage
+from bftkit.chain.storage.wal.log import Log
+from bftkit.core.codec import Codec
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Commit
 from bftkit.core.quorum import Quorum
-from bftkit.core.shard_router import CACHED_SHARDS, ShardRouter
+from bftkit.core.routing.channel import CLIENTS, PROPOSALS, PriorityChannel
+from bftkit.core.routing.shard_router import CACHED_SHARDS, ShardRouter
 from bftkit.core.statement import Statement
 from bftkit.core.votes import VoteTally
-from bftkit.host.storage.files import FileStorage
-from bftkit.host.storage.memory import MemoryStorage
-from bftkit.host.storage.wal.log import Log
-from bftkit.protocol.wire.codec import Codec
-from bftkit.replication.replica.records import RecordKind
 from bftkit_pbft.engine import SPEC, build
 from bftkit_pbft.messages import CommitVote, Prepare, PrePrepare, proposal_digest
 from tests.plugins.pbft.parts import START, batch, context_of, genesis_of, signature_of, signed
@@ -106,7 +105,7 @@ def test_a_step_is_appended_to_the_log_and_made_durable(benchmark, storage, tmp_
     with Log.open(where, "log", bytes(32)) as log:
 
         def append():
-            index = log.append(RecordKind.STEP, 0, record)
+            index = log.append(1, 0, record)
             return log.flush_and_sync() == index
 
         assert benchmark(append)

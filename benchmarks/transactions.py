@@ -29,7 +29,7 @@ from bftkit import SigningKey
 from bftkit.chain import Genesis, Validator, ValidatorConfig
 from bftkit.chain.network.tls import TlsTransport
 from bftkit.chain.protocol.messages import CODEC, Transactions
-from bftkit.host.storage.memory import MemoryStorage
+from bftkit.chain.storage.memory import MemoryStorage
 
 KEYS = [SigningKey(bytes([number]) * 32) for number in range(4)]
 GENESIS = Genesis("transfers", {key.public_key: 1 for key in KEYS}, block_interval_ms=100)

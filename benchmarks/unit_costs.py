@@ -1,4 +1,4 @@
-"""Measure the CPU time of a vote: its frame, and Ed25519 signatures compared with aggregated BLS signatures.
+"""Measure the CPU time of a vote: its encoding, and Ed25519 signatures compared with aggregated BLS signatures.
 
 `uv run --extra bls python benchmarks/unit_costs.py` takes a few seconds. Each figure is that of the fastest of many
 short rounds, so other work on the machine changes it little. Compare only figures of the same run.
@@ -10,10 +10,9 @@ from collections.abc import Callable
 
 from py_arkworks_bls12381 import GT, G1Point, G2Point, Scalar
 
-from bftkit.protocol.wire.auth import SigningKey, verify
-from bftkit.protocol.wire.framing import FrameDecoder
-from bftkit.replication.member.codec import PeerCodec
-from bftkit.testing.sim.world import World
+from bftkit.core.codec import Codec
+from bftkit.signatures import SigningKey, verify
+from bftkit_pbft.engine import SPEC
 from bftkit_pbft.messages import Prepare
 
 ROUNDS = 60
@@ -34,9 +33,9 @@ def fastest_us(step: Callable[[], object], repeat: int) -> float:
 
 def main() -> None:
     """Measure and print."""
-    codec = PeerCodec(World(0, "calm").settings)
+    codec = Codec(SPEC.messages)
     vote = Prepare(0, 1, bytes(32), bytes(64))
-    (frame,) = FrameDecoder().feed(b"".join(codec.encode(vote).buffers))
+    encoded = codec.encode(vote)
     key = SigningKey.generate()
     signature = key.sign(STATEMENT)
     secret, base = Scalar.from_be_bytes_mod_order(os.urandom(48)), G2Point()
@@ -52,7 +51,7 @@ def main() -> None:
 
     figures = {
         "A vote: encode": fastest_us(lambda: codec.encode(vote), 200),
-        "A vote: decode and check its form": fastest_us(lambda: codec.open(1, frame, lambda *claim: True), 200),
+        "A vote: decode and check its form": fastest_us(lambda: codec.decode(encoded), 200),
         "Ed25519: sign": fastest_us(lambda: key.sign(STATEMENT), 20),
         "Ed25519: verify one signature": fastest_us(lambda: verify(key.public_key, STATEMENT, signature), 20),
         "BLS12-381: sign": fastest_us(lambda: G1Point.hash_to_curve(STATEMENT, SUITE) * secret, 4),

@@ -14,7 +14,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from bftkit_abci import Request, Response
+from bftkit.apps.abci import Request, Response
 
 MAX_ABSENCES = 10
 SNAPSHOT_INTERVAL = 10

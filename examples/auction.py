@@ -1,9 +1,8 @@
-"""Run competing bidders on trio while the cluster hot-swaps its consensus engine: python auction.py."""
+"""Run competing bidders while the cluster hot-swaps its consensus engine: python auction.py."""
 
-import trio
+import anyio
 
 from bftkit import Cluster, Node, Rejected, Replicated, command, query
-from bftkit.admin import swap_engine
 
 
 class Auction(Replicated):
@@ -31,13 +30,13 @@ async def bidder(node: Node, name: str) -> None:
 
 async def main() -> None:
     async with Cluster.in_memory(4, Auction, engine="pbft") as cluster:
-        first, second, third, _ = cluster.nodes
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(bidder, first, "ann")
-            nursery.start_soon(bidder, second, "bob")
-            report = await swap_engine(third, "hotstuff")
-            print(f"{report.engine} since height {report.sealed_at}")
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(bidder, cluster.nodes[0], "ann")
+            tasks.start_soon(bidder, cluster.nodes[1], "bob")
+            await cluster.swap_engine("hotstuff")
+            status = cluster.nodes[0].validator.status()
+            print(f"{status.engine.name} runs at height {status.height}")
         print(*await cluster.call(Auction.best))
 
 
-trio.run(main)
+anyio.run(main)

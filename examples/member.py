@@ -1,9 +1,7 @@
-"""Embed a member in a program, follow its events, and stop it on SIGTERM or Ctrl-C.
+"""Embed a node in a program, follow its blocks, and stop it on SIGTERM or Ctrl-C.
 
-    bftkit testnet new net --replicas 1 --engine raft --application bftkit.batteries.counter:Counter
-    python member.py net/n0
-
-In a larger cluster, start one such process for each member.
+python found.py net 26650
+for n in n0 n1 n2 n3; do python member.py net/$n & done
 """
 
 import signal
@@ -11,35 +9,25 @@ import sys
 
 import anyio
 
-from bftkit import Committed, EngineChanged, Frozen, LeaderChanged, Node, PeerDown, Stopped
-from bftkit.batteries.counter import Counter
+from bftkit import Node, read_config, read_private_key
+from bftkit.apps.replicated.batteries import Counter
 
 
 async def work(node: Node) -> None:
-    """Call the node like any client. A real program would do its own work here."""
-    await node.ready()
-    print("starts so far:", await node.call(Counter.add, 1), flush=True)
+    """Call the class, and then follow the chain. A real program would do its own work here."""
+    print("starts so far:", await node.within(600).call(Counter.add, 1), flush=True)
+    async for block, _ in node.validator.blocks(node.validator.status().height + 1):
+        print("block", block.height, "under", block.header.engine, flush=True)
 
 
-async def stop_on_signal(node: Node) -> None:
+async def main(home: str) -> None:
+    config, key = read_config(f"{home}/node.toml"), read_private_key(f"{home}/node.key")
     with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async for _ in signals:
-            node.stop()
-
-
-async def main(directory: str) -> None:
-    node = Node.open(directory, Counter())
-    events = node.events()  # subscribe before starting, so that no event is missed
-    async with node, anyio.create_task_group() as tasks:
-        tasks.start_soon(stop_on_signal, node)
-        tasks.start_soon(work, node)
-        async for event in events:
-            match event:
-                case Committed(height=height):
-                    print("height", height, flush=True)
-                case LeaderChanged() | EngineChanged() | PeerDown() | Frozen() | Stopped():
-                    print(event, flush=True)
-        tasks.cancel_scope.cancel()
+        async with Node(config, key, Counter()) as node, anyio.create_task_group() as tasks:
+            tasks.start_soon(work, node)
+            await anext(signals)
+            tasks.cancel_scope.cancel()
+    print("stopped")
 
 
 anyio.run(main, sys.argv[1])

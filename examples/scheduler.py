@@ -1,20 +1,18 @@
-"""A job scheduler: the cluster stores the timetable, and only the elected worker runs the jobs.
+"""A job scheduler: the chain stores the timetable, and only the worker that holds the lock runs the jobs.
 
-bftkit testnet new net --application scheduler:Scheduler
-bftkit up net --detach
-bftkit call every backup 5
-python scheduler.py ann
+python found.py net 26650
+for n in n0 n1 n2 n3; do python scheduler.py net/$n & done
 """
 
+import os
 import sys
 from datetime import timedelta
 
 import anyio
 
-from bftkit import Client, ClientError, Rejected, Replicated, Table, command, now, schedule, unschedule
-from bftkit.batteries.lock import Lock, LockLost
-from bftkit.batteries.locks import Locks
-from bftkit.batteries.queue import Job, Queue, pop
+from bftkit import Node, Rejected, Replicated, Table, command, now, read_config, read_private_key, schedule, unschedule
+from bftkit.apps.replicated.batteries import Job, Lock, LockLost, Locks, Queue, pop
+from bftkit.errors import NotReady, OutcomeUnknown
 
 LEASE_S = 3
 JOB_S = 5  # a job that is not finished after this time is delivered again
@@ -53,18 +51,19 @@ async def run(job: Job) -> None:
     await anyio.sleep(0.1)
 
 
-async def work(name: str) -> None:
-    async with Client.open("net") as client:
+async def work(home: str) -> None:
+    async with Node(read_config(f"{home}/node.toml"), read_private_key(f"{home}/node.key"), Scheduler()) as node:
         while True:
             try:
-                async with Lock(client, "leader", ttl=LEASE_S) as lease:
-                    print(f"{name} leads with token {lease.token}", flush=True)
+                async with Lock(node, "leader", ttl=LEASE_S) as lease:
+                    print(f"process {os.getpid()} leads with token {lease.token}", flush=True)
+                    await node.call(Scheduler.every, "backup", 1)
                     while True:
-                        job = await pop(client, "jobs", ttl=JOB_S)
+                        job = await pop(node, "jobs", ttl=JOB_S)
                         await run(job)
-                        await client.call(Scheduler.finish, job.number, lease.token)
-            except (LockLost, ClientError) as error:  # includes a stale token or an unreachable cluster
-                print(f"{name} steps down: {error}", flush=True)
+                        await node.call(Scheduler.finish, job.number, lease.token)
+            except (LockLost, Rejected, NotReady, OutcomeUnknown) as error:  # a stale token, or no quorum
+                print(f"process {os.getpid()} steps down: {error}", flush=True)
                 await anyio.sleep(1)
 
 

@@ -1,9 +1,9 @@
-"""A web service with three processes that share state. Each embeds a replica, and any one of them may fail.
+"""A web service with four processes that share state. Each embeds a node, and any one of them may fail.
 
-    bftkit testnet new net --replicas 3 --engine raft --application shop:Stock
-    REPLICA=net/n0 uvicorn shop:app --port 8000
+    python found.py net 26650
+    NODE_HOME=net/n0 uvicorn shop:app --port 8000
 
-Start n1 and n2 in the same way, on other ports.
+Start n1, n2 and n3 in the same way, on other ports.
 """
 
 import os
@@ -14,7 +14,8 @@ from typing import Annotated
 from fastapi import Depends, FastAPI, Request
 from fastapi.responses import JSONResponse
 
-from bftkit import Node, NotReady, OutcomeUnknown, Overloaded, Rejected, Replicated, Table, command, query
+from bftkit import Node, Rejected, Replicated, Table, command, query, read_config, read_private_key
+from bftkit.errors import NotReady, OutcomeUnknown
 
 
 class Stock(Replicated):
@@ -35,7 +36,8 @@ class Stock(Replicated):
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with Node.open(os.environ["REPLICA"], Stock()) as app.state.node:
+    home = os.environ["NODE_HOME"]
+    async with Node(read_config(f"{home}/node.toml"), read_private_key(f"{home}/node.key"), Stock()) as app.state.node:
         yield
 
 
@@ -43,23 +45,23 @@ async def explain(request: Request, error: Exception) -> JSONResponse:
     return JSONResponse({"detail": str(error)}, STATUS[type(error)])
 
 
-STATUS = {Rejected: 409, Overloaded: 503, NotReady: 503, OutcomeUnknown: 504}
+STATUS = {Rejected: 409, NotReady: 503, OutcomeUnknown: 504}
 app = FastAPI(lifespan=lifespan, exception_handlers=dict.fromkeys(STATUS, explain))
 
 
-async def replica(request: Request) -> Node:
+async def own_node(request: Request) -> Node:
     node: Node = request.app.state.node
     return node
 
 
-Replica = Annotated[Node, Depends(replica)]
+OwnNode = Annotated[Node, Depends(own_node)]
 
 
 @app.post("/{item}")
-async def change(item: str, by: int, node: Replica) -> int:
+async def change(item: str, by: int, node: OwnNode) -> int:
     return await node.call(Stock.change, item, by)
 
 
 @app.get("/{item}")
-async def count(item: str, node: Replica) -> int:
+async def count(item: str, node: OwnNode) -> int:
     return await node.call(Stock.count, item)

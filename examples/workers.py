@@ -1,38 +1,68 @@
-"""Run a node with three signature workers, and show how many messages the router sends to each shard.
+"""Verify the signatures of each block in three worker processes: python workers.py.
 
-    python workers.py
-
-For a node that starts from files, set `workers = 3` in the `[runtime]` section of its bftkit.toml instead.
+For a validator that starts from a file, set `workers = 3` in its node.toml instead.
 """
 
+import os
+from collections import Counter
+
 import anyio
-from msgspec.structs import replace
-from prometheus_client import REGISTRY
+from nacl.exceptions import BadSignatureError
+from nacl.signing import VerifyKey
 
-from bftkit import Cluster, NodeComponents, SigningKey
-from bftkit.batteries.counter import Counter
+from bftkit import Genesis, SigningKey, Validator, ValidatorConfig
+from bftkit.chain import Block, Certificate, Finalized, MemoryStorage, ProposalContext
 
-
-def with_workers(parts: NodeComponents) -> NodeComponents:
-    return replace(parts, workers=3) if parts.settings.name == "n0" else parts
+TRANSACTION_BYTES = 32 + 64 + 8  # a public key, a signature and a number
 
 
-async def run_client(cluster: Cluster) -> None:
-    client = cluster.signed_by(SigningKey.generate()).within(60)
-    for _ in range(20):
-        await client.call(Counter.add, 1)
+def verify(transaction: bytes) -> int | None:
+    """Return the ID of this process if the signature is valid."""
+    try:
+        VerifyKey(transaction[:32]).verify(transaction[96:], transaction[32:96])
+    except (BadSignatureError, ValueError):
+        return None
+    return os.getpid()
+
+
+class Application:
+    validator: Validator
+
+    def __init__(self, payload: bytes) -> None:
+        self.payload = payload
+        self.verified_by = Counter[int | None]()
+
+    async def tip(self) -> Finalized:
+        return Finalized(0)
+
+    async def propose(self, context: ProposalContext) -> bytes | None:
+        return self.payload
+
+    async def validate(self, block: Block) -> bool:
+        from workers import verify  # a worker cannot import a function of the main program
+
+        starts = range(0, len(block.payload), TRANSACTION_BYTES)
+        processes = await self.validator.map(verify, [block.payload[at : at + TRANSACTION_BYTES] for at in starts])
+        self.verified_by = Counter(processes)
+        return None not in processes
+
+    async def finalize(self, block: Block, certificate: Certificate) -> Finalized:
+        return Finalized(block.height)
 
 
 async def main() -> None:
-    async with Cluster.in_memory(4, Counter, engine="pbft", adapt=with_workers) as cluster:
-        cluster.nodes[0].export_metrics()
-        async with anyio.create_task_group() as tasks:
-            for _ in range(50):  # a node uses its workers only when it has a backlog
-                tasks.start_soon(run_client, cluster)
-        for metric in REGISTRY.collect():
-            if metric.name == "bftkit_shard_messages":
-                for sample in metric.samples:
-                    print(f"shard {sample.labels['shard']}: {sample.value:.0f} messages")
+    key, numbers = SigningKey.generate(), [number.to_bytes(8) for number in range(1_000)]
+    application = Application(b"".join(key.public_key + key.sign(number) + number for number in numbers))
+    genesis = Genesis("workers-1", {key.public_key: 1})
+    config = ValidatorConfig(genesis, MemoryStorage(), listen="127.0.0.1:0", workers=3)
+    application.validator = Validator(config, key, application)
+    async with application.validator as validator:
+        while len(application.verified_by.keys() - {os.getpid()}) < 3:  # the workers start with the first job
+            await validator.wait_for_height(validator.status().height + 1)
+        counts = application.verified_by
+    for process, count in counts.items():
+        print("the validator" if process == os.getpid() else f"worker {process}", "verified", count)
 
 
-anyio.run(main)
+if __name__ == "__main__":
+    anyio.run(main)

@@ -17,10 +17,8 @@ from tests.profiles import load_profile
 
 pytest_plugins = ["bftkit.testing.pytest_plugin"]
 
-collect_ignore = [
-    directory for directory, needed in (("examples", "fastapi"), ("outside", "playwright")) if not find_spec(needed)
-]
-"""These directories need the dependency group of the same name, which the nox session of that name installs."""
+collect_ignore = ["outside", *(() if find_spec("fastapi") else ["examples"])]
+"""The nox session of the same name runs each of these directories, because they need more than the `dev` group."""
 
 load_profile()
 
@@ -28,7 +26,7 @@ load_profile()
 def pytest_configure() -> None:
     """Adapt the defaults of macOS: 256 open files, and temporary paths that are too long for Unix sockets."""
     if sys.platform == "darwin":
-        from bftkit.host.platform import raise_open_file_limit
+        from bftkit.platform import raise_open_file_limit
 
         raise_open_file_limit(10_240)
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
@@ -67,14 +65,12 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark each case for its session, as `tests/portions.py` describes, and order the cases."""
-    from tests.portions import is_fast, other_cases, other_loops, variants
+    from tests.portions import is_fast, other_cases, other_loops
 
     for item in [*other_loops(items), *other_cases(items)]:
         item.add_marker(pytest.mark.slow)
     for item in filter(is_fast, items):
         item.add_marker(pytest.mark.fast)
-    for item in variants(items):
-        item.add_marker(pytest.mark.variant)
     # The tests of documents are long and mostly wait. At the end of a run, they would leave the other workers idle.
     items.sort(key=lambda item: not item.nodeid.startswith("tests/docs/"))
 

@@ -1,27 +1,25 @@
 """Which tests run in which session.
 
 `uv run nox` runs the fast tests, `nox -s full` all but the slow ones, and `nox -s thorough` the slow ones.
-`.ci/run` has a time limit, so it leaves out the `variant` cases of `full`.
 """
 
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 import pytest
 from msgspec.structs import replace
 
 from bftkit.core.quorum import members_needed
-from bftkit.testing.conformance.case import Case
 
-WHOLE_CLUSTERS = tuple(
-    f"tests/{place}/" for place in ("admin", "batteries", "bench", "client", "integration", "node", "app/typed")
-)
+if TYPE_CHECKING:
+    from bftkit.testing.conformance.case import Case
+
+WHOLE_CLUSTERS = ("tests/apps/replicated/", "tests/bench/")
 """Where tests run whole clusters, so that each of them uses all that depends on the event loop."""
 
 LOOP_IN_A_NAME = re.compile(r"(?<=[\[-])(?:asyncio(?:\+uvloop)?|trio)(?=[\]-])")
@@ -29,9 +27,8 @@ LOOP_IN_A_NAME = re.compile(r"(?<=[\[-])(?:asyncio(?:\+uvloop)?|trio)(?=[\]-])")
 NOT_FAST = tuple(
     f"tests/{place}"
     for place in (
-        *("bench/", "benchmarks/", "cli/bench/", "cli/sim/", "docs/", "examples/", "node/failpoints/", "hostile/"),
-        *("abci/", "integration/", "mutants/", "namespaces/", "trust/"),
-        *("outside/", "releases/", "testing/", "test_house.py", "test_public_names.py"),
+        *("apps/abci/", "bench/", "benchmarks/", "cli/bench/", "cli/sim/", "docs/", "examples/", "hostile/"),
+        *("mutants/", "outside/", "releases/", "testing/", "test_house.py", "test_public_names.py"),
     )
 )
 """Tests of tools, documents and conventions, and long runs. The fast session does not even import them."""
@@ -39,11 +36,6 @@ NOT_FAST = tuple(
 SAMPLE = 20
 """One in so many of the tests with an event loop or a socket is fast."""
 
-VARIANT_SAMPLE = 4
-"""One in so many cases of a longer test is not a variant."""
-
-NOT_SAMPLED = ("tests/abci/", "tests/chain/", "tests/docs/", "tests/mutants/", "tests/test_")
-"""All cases of the small library, the documents and the conventions always run."""
 
 FAST_CPU_S = 1.0
 """The fast session lists the cases that need more CPU time. They are candidates for the mark `full`."""
@@ -79,19 +71,6 @@ def other_cases(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
             else:
                 others.append((test, item))
     return (item for test, item in others if test in represented)
-
-
-def variants(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
-    """Yield all but a sample of the cases of each test that is neither fast nor slow. Every test keeps a case."""
-    seen: Counter[str] = Counter()
-    for item in items:
-        if not item.nodeid.startswith(NOT_SAMPLED) and not {"fast", "slow"} & {
-            each.name for each in item.iter_markers()
-        }:
-            test = item.nodeid.partition("[")[0]
-            if seen[test] % VARIANT_SAMPLE:
-                yield item
-            seen[test] += 1
 
 
 def one_in(step: int, cases: Iterable[Any]) -> list[Any]:

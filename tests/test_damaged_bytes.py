@@ -1,4 +1,4 @@
-"""Damaged bytes from a peer or a client are either read or refused with the documented error."""
+"""Damaged bytes from a peer are either read or refused with the documented error."""
 
 import struct
 from contextlib import suppress
@@ -8,34 +8,22 @@ from itertools import product
 import msgspec
 import pytest
 
-from bftkit import Replicated, command
-from bftkit.app.execution.requests import CommandFailure, Reason, Refusal
-from bftkit.app.typed.machine import Interface
-from bftkit.client.replies import ReplyHead, answer_in, decode_reply, results_of
+from bftkit import Replicated, SigningKey, TransactionRejected, command
+from bftkit.apps.replicated.model.machine import Interface
+from bftkit.apps.replicated.node.transaction import Transaction, decode, decode_payload, encode_payload, sign
 from bftkit.core.ids import canonical
-from bftkit.errors import CommandFailed, MalformedMessage, Rejected
 
-FAILURE = CommandFailure("KeyError", "why")
-
-
-def results_in(data: bytes):
-    return results_of(ReplyHead((1, 1), 1, 1, 1, msgspec.Raw(data)))
+KEY = SigningKey.generate()
+TRANSACTION = sign(Transaction(KEY.public_key, 1, bytes(16), (b"command",)), KEY, bytes(32))
 
 
 @pytest.mark.parametrize(
-    ("read", "value", "errors"),
-    [
-        (decode_reply, Refusal((1, 1), 1, 1, Reason.invalid("why")), (MalformedMessage,)),
-        (answer_in, FAILURE, (MalformedMessage, CommandFailed, Rejected)),
-        (results_in, [FAILURE], ()),
-    ],
+    ("read", "data"), [(decode, TRANSACTION), (decode_payload, encode_payload([b"a", b"b"]))], ids=["call", "payload"]
 )
-def test_one_changed_byte_raises_no_other_error(read, value, errors):
-    data = canonical(value)
-    with suppress(CommandFailed):
-        assert read(data)
+def test_one_changed_byte_raises_no_other_error(read, data):
+    assert read(data)
     for place, byte in product(range(len(data)), range(256)):
-        with suppress(*errors):
+        with suppress(TransactionRejected):
             read(data[:place] + bytes([byte]) + data[place + 1 :])
 
 

@@ -10,11 +10,10 @@ from bftkit import errors
 @pytest.mark.parametrize(
     "error",
     [
-        errors.OutcomeUnknown(((1, 2), 3), "the session expired", is_final=True),
+        errors.NotReady("the node has stopped", is_final=True),
         errors.CommandFailed("KeyError"),
         errors.HandshakeRefused("unknown key", "ab"),
-        errors.HistoryLost(5, 9, 3),
-        errors.Overloaded("busy", 2.0),
+        errors.Rejected("no funds"),
         errors.CorruptLog("wrong checksum", "log/1"),
     ],
     ids=lambda error: type(error).__name__,

@@ -21,11 +21,11 @@ def test_the_table_has_every_package_of_every_extra():
         for requirement in requirements
         if not requirement.startswith("bftkit[")
     }
-    homes = {**packages_distributions(), "opentelemetry": ["opentelemetry-api"], "google": ["protobuf"]}  # namespaces
+    homes = {**packages_distributions(), "google": ["protobuf"]}  # a namespace
     assert {homes.get(name, [name])[0].replace("_", "-"): extra for name, extra in EXTRAS.items()} == declared
 
 
-@pytest.mark.parametrize("module", ["click", "rich", "rich_click"])
+@pytest.mark.parametrize("module", ["click", "psutil", "rich", "rich_click"])
 def test_the_command_names_its_extra_if_a_part_of_it_is_missing(module, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, module, None)
     monkeypatch.setattr(sys, "argv", ["bftkit", "engine", "list", "--json"])
@@ -43,12 +43,3 @@ def test_an_engine_that_imports_a_module_of_an_extra_names_it(monkeypatch):
     monkeypatch.setattr("importlib.metadata.entry_points", lambda group: [point])
     with pytest.raises(EngineError, match=r"engine 'aggregating' needs .*: pip install 'bftkit\[bls\]'"):
         load_engine("aggregating")
-
-
-@pytest.mark.parametrize("verb", [["demo"], ["up", "."]])
-def test_the_live_page_names_its_extra_before_anything_starts(verb, monkeypatch, capsys):
-    monkeypatch.setitem(sys.modules, "uvicorn", None)
-    monkeypatch.setattr(sys, "argv", ["bftkit", *verb, "--web"])
-    with pytest.raises(SystemExit, match="2"):
-        main()
-    assert "--web needs uvicorn, which is not installed: pip install 'bftkit[web]'" in capsys.readouterr().err

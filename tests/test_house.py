@@ -7,14 +7,15 @@ import importlib
 import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
 
-import grimp
 import pytest
 
 from tests.house.guarantees import replaces_a_guarantee
+from tests.house.imports import direct_imports, import_graph, layer_violations
 from tests.house.sets import SetWatch
 from tests.house.sources import (
     ROOT,
@@ -30,15 +31,19 @@ from tests.house.thresholds import is_threshold
 
 LONGEST_FILE = 800
 LONGEST_FUNCTION = 70
+MOST_FILES = 22
+MOST_CODE_LINES = 48_000
 FORBIDDEN_NAMES = {"base", "common", "helpers", "misc", "utils"}
 EVENT_LOOPS = {"anyio", "asyncio", "cryptography", "ssl", "trio"}
 """What importing a pure package may not load."""
+HOSTS = ("bftkit.chain.protocol", "bftkit.testing")
+"""The packages that may run an engine."""
 ABOVE = {"plugin"}
 """Modules of an engine that the rest of it never imports."""
 EXTRAS = {
     "click",
-    "opentelemetry",
     "pkcs11",
+    "psutil",
     "rich",
     "rich_click",
     "time_machine",
@@ -74,6 +79,18 @@ def test_functions_are_short():
     check(too_long(), f"A function has at most {LONGEST_FUNCTION} lines, not counting its docstring.")
 
 
+def test_directories_are_small():
+    files = Counter(source.package for source in product() if source.path.name != "__init__.py")
+    check(
+        (f"{package}: {count} files" for package, count in files.items() if count > MOST_FILES),
+        f"A package has at most {MOST_FILES} Python files besides `__init__.py`.",
+    )
+
+
+def test_the_product_is_small():
+    assert sum(source.code_lines for source in product()) <= MOST_CODE_LINES
+
+
 def test_comments_and_docstrings_are_not_code_lines():
     text = '"""A module."""\n\n# why\nA = (  # how\n\n    """two\nlines"""\n)\n"""What A is."""\n'
     assert Source(ROOT / "a.py", text).code_lines == 4
@@ -84,7 +101,7 @@ def test_execution_uses_datetime_without_its_clock():
         (
             f"{source.name}:{node.lineno}: {node.attr}"
             for source in product()
-            if source.package == "bftkit.app.execution"
+            if source.package == "bftkit.apps.replicated.execution"
             for node in source.nodes
             if isinstance(node, ast.Attribute) and node.attr in {"now", "utcnow", "today"}
         ),
@@ -105,77 +122,71 @@ def test_no_module_is_a_drawer():
 # --- What product code may not do --------------------------------------------------------------------------------
 
 
-def test_parts_of_a_replica_get_what_they_use():
-    """Only what builds or exports a replica may name it, and no part changes the fields of another."""
-
-    def offences() -> Iterator[str]:
-        directory = ROOT / "src/bftkit/replication/replica"
-        for source in product():
-            if directory not in source.path.parents:
-                continue
-            parts = source.path.name not in {"__init__.py", "recovery.py"}
-            for node in source.nodes:
-                if parts and isinstance(node, ast.ImportFrom) and node.module == "bftkit.replication.replica.replica":
-                    yield f"{source.at(node)} imports the replica"
-                is_set = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
-                if parts and is_set and isinstance(node.value, ast.Attribute):
-                    yield f"{source.at(node)} sets `{ast.unparse(node)}`"
-
-    check(offences(), "Give a part what it uses as arguments, and give the other part a method with a name.")
-
-
-def test_parts_of_the_simulator_get_what_they_use():
-    """Only what drives a whole simulated run may name its `World`, and no part of a node its `Replica`."""
-    directories = [ROOT / "src/bftkit/testing" / name for name in ("sim", "faults", "checks", "byzantine")]
-    check(
-        (
-            source.at(node)
-            for source in product()
-            if source.path.parent in directories
-            for node in source.nodes
-            if isinstance(node, ast.ImportFrom)
-            if node.module == "bftkit.testing.sim.world"
-            or (
-                node.module == "bftkit.replication.replica.replica"
-                and source.path.parent.name == "sim"
-                and source.path.stem != "node"
-            )
-        ),
-        "Give a part of the simulator what it uses as arguments.",
-    )
-
-
 def test_there_is_no_import_cycle():
-    """Imports in functions and for type checking count too."""
-    graph = grimp.build_graph("bftkit", "bftkit_abci", *engine_packages(), cache_dir=None)
+    """Imports in functions, for type checking and of lazily exported names count too."""
+    graph = import_graph()
     TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
 
 
-def test_the_abci_plugin_uses_only_the_public_api():
+def test_the_layers_hold_for_lazy_names_and_for_types():
+    check(layer_violations(import_graph()), "See the import contracts in pyproject.toml.")
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "is_allowed"),
+    [
+        ("chain/mempool.py", "from bftkit import Node", False),
+        ("apps/abci/client.py", "import bftkit\nbftkit.Replicated", False),
+        ("apps/replicated/state/rows.py", "from bftkit.apps.replicated import Table", False),
+        ("apps/abci/client.py", "from bftkit import Validator", True),
+    ],
+)
+def test_a_lazy_name_belongs_to_the_layer_that_defines_it(path, text, is_allowed):
+    graph = import_graph([Source(ROOT / "src/bftkit" / path, text)])
+    assert (not list(layer_violations(graph))) is is_allowed
+
+
+def test_applications_use_only_the_public_api():
+    """Unlike the contract `public-api`, this test includes imports for type checking and any module added later."""
+    public = re.compile(r"bftkit(\.(chain|errors|extras|signatures|(apps|core)\..+))?")
     imports = [
-        (source, node, getattr(node, "module", None) or node.names[0].name)
+        (source, module)
         for source in product()
-        if source.package.startswith("bftkit_abci")
-        for node in source.nodes
-        if isinstance(node, ast.Import | ast.ImportFrom)
+        if source.package.startswith("bftkit.apps")
+        for module in direct_imports(source)
+        if module.startswith("bftkit")
     ]
-    assert "bftkit.chain" in {module for _, _, module in imports}
+    assert "bftkit.chain" in {module for _, module in imports}
     check(
-        (
-            source.at(node)
-            for source, node, module in imports
-            if module.startswith("bftkit.") and module != "bftkit.chain"
-        ),
+        (f"{source.name}: {module}" for source, module in imports if not public.fullmatch(module)),
         "Import from `bftkit` or `bftkit.chain`. If a name is missing there, improve the public API.",
     )
 
 
-def test_the_checks_do_not_know_the_simulator():
-    """Not through other modules, and not for types only, which import-linter leaves out here."""
-    graph = grimp.build_graph("bftkit", cache_dir=None)
-    chains = graph.find_shortest_chains("bftkit.testing.checks", "bftkit.testing.sim")
-    check(map(" -> ".join, chains), "A check sees a member as a `WatchedMember`; the simulator imports the checks.")
-    assert graph.chain_exists("bftkit.testing.sim", "bftkit.testing.checks", as_packages=True)
+def test_only_the_chain_and_the_test_kit_host_an_engine():
+    """An engine comes from `EngineSpec.build` and takes inputs in `step`. Only the names are compared."""
+    uses = [
+        (source, node)
+        for source in product()
+        if source.package.partition(".")[0] == "bftkit"
+        for node in source.nodes
+        if isinstance(node, ast.Attribute) and node.attr in {"build", "step"}
+        if re.search(r"spec|engine", ast.unparse(node.value), re.IGNORECASE)
+    ]
+    assert {node.attr for source, node in uses if source.package == "bftkit.chain.protocol"} == {"build", "step"}
+    check(
+        (source.at(node) for source, node in uses if not source.package.startswith(HOSTS)),
+        "Write an application of `Validator` instead of a second host.",
+    )
+    check(
+        (
+            source.name
+            for source in product()
+            if source.package.partition(".")[0] == "bftkit" and not source.package.startswith((*HOSTS, "bftkit.core"))
+            if {"bftkit.core.inputs", "bftkit.core.outputs"} & set(direct_imports(source))
+        ),
+        "Only a host needs the inputs and outputs of an engine.",
+    )
 
 
 def test_a_handler_for_malformed_bytes_catches_all_errors_of_a_decoder():
@@ -184,7 +195,8 @@ def test_a_handler_for_malformed_bytes_catches_all_errors_of_a_decoder():
         (
             source.at(node)
             for source in product()
-            if source.module not in ("bftkit.core.ids", "bftkit.protocol.state.nodes", "bftkit.app.typed.transaction")
+            if source.module
+            not in ("bftkit.core.ids", "bftkit.apps.replicated.state.nodes", "bftkit.apps.replicated.model.transaction")
             for node in source.nodes
             if isinstance(node, ast.Attribute) and node.attr == "DecodeError"
         ),
@@ -193,13 +205,18 @@ def test_a_handler_for_malformed_bytes_catches_all_errors_of_a_decoder():
 
 
 def test_product_code_cannot_turn_off_syncs_or_signatures():
-    """That takes a substitute for a function or class that syncs, signs or verifies; those stand in `benchmarks`."""
+    """That takes a substitute for a function or class that syncs, signs or verifies."""
     check(
         (source.at(node) for source in product() for node in source.nodes if replaces_a_guarantee(node)),
-        "The wheel has no switch that turns off fsync or signatures: a measurement without them goes to `benchmarks`.",
+        "The wheel has no switch that turns off fsync or signatures.",
     )
-    (variants,) = (source for source in sources() if source.name == "benchmarks/variants.py")
-    assert sum(map(replaces_a_guarantee, ast.walk(variants.tree))) >= 3, "the rule must find the real switches"
+
+
+@pytest.mark.parametrize(
+    "text", ["os.fsync = skip", "class Key(SigningKey): ...", "setattr(key, 'sign', skip)", "import benchmarks.storage"]
+)
+def test_the_watch_for_substitutes_sees_what_it_should(text):
+    assert any(map(replaces_a_guarantee, ast.walk(ast.parse(text))))
 
 
 def test_only_the_runtime_and_what_stands_on_it_awaits():
@@ -207,11 +224,11 @@ def test_only_the_runtime_and_what_stands_on_it_awaits():
         (
             source.at(node)
             for source in product()
-            if source.is_pure or source.package.startswith(("bftkit.protocol.wire", "bftkit.host.storage"))
+            if source.is_pure or source.package.startswith("bftkit.chain.storage")
             for node in source.nodes
             if isinstance(node, ast.AsyncFunctionDef | ast.Await | ast.AsyncFor | ast.AsyncWith)
         ),
-        "Core, replica, engines, wire and storage are plain functions.",
+        "Pure code and storage are plain functions.",
     )
 
 
@@ -295,13 +312,6 @@ def test_importing_the_library_loads_no_extra():
     assert not loaded_by("import bftkit") & EXTRAS
 
 
-def test_a_member_does_not_load_the_observer():
-    modules = (
-        "[name for name in sys.modules if name.startswith(('bftkit.replication.observer', 'bftkit.node.observing'))]"
-    )
-    assert "bftkit" in loaded_by(f"import sys, bftkit.node.process\nassert not {modules}")
-
-
 def test_every_exported_name_exists():
     def missing() -> Iterator[str]:
         for source in product():
@@ -359,7 +369,24 @@ def test_the_architecture_names_files_that_exist():
 
 
 def test_the_architecture_is_short():
-    assert len((ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").splitlines()) <= 200
+    assert len((ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").splitlines()) <= 150
+
+
+def test_every_cited_decision_exists():
+    """The table of waiting features in CONTRIBUTING.md cites records that are only in the history."""
+    existing = {path.name[:4] for path in ROOT.glob("docs/**/decisions/*.md")}
+    citation = re.compile(r"\bdecision(?:s|\srecords?)?[\s#/]+((?:\d{4}\b(?:,|\s|and|or|to)*)+)", re.IGNORECASE)
+
+    def missing() -> Iterator[str]:
+        for path in text_files():
+            text = path.read_text(encoding="utf-8", errors="replace")
+            if path.name == "CONTRIBUTING.md":
+                text = re.sub(r"(?m)^\|.*", "", text)
+            cited = {number for numbers in citation.findall(text) for number in re.findall(r"\d{4}", numbers)}
+            yield from (f"{path.relative_to(ROOT)}: {number}" for number in sorted(cited - existing))
+
+    assert existing
+    check(missing(), "Cite a decision record that exists, or state the reason itself.")
 
 
 def test_a_package_names_files_that_exist():
@@ -393,7 +420,7 @@ def test_every_engine_is_known_to_every_tool():
         "coverage": tool["coverage"]["run"]["source_pkgs"],
         "importlinter's root packages": tool["importlinter"]["root_packages"],
         "contract pure": contracts["pure"]["source_modules"],
-        "contract engines-see-the-core": re.findall(r"\w+", " ".join(contracts["engines-see-the-core"]["layers"])),
+        "contract engines-see-the-core": contracts["engines-see-the-core"]["source_modules"],
         "contract engines-are-strangers": contracts["engines-are-strangers"]["modules"],
         "contract no-engine-by-name": contracts["no-engine-by-name"]["forbidden_modules"],
     }

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from bftkit.cli.main import FINE, run
 from bftkit.errors import EngineError
 from bftkit.plugins import _BUNDLED, load_engine, load_engines
 
@@ -43,10 +42,9 @@ def test_an_engine_that_was_installed_after_the_start_is_found(source: Path):
     assert load_engine("late").name == "late"
 
 
-def test_a_broken_engine_does_not_affect_clusters_of_other_engines(source: Path, tmp_path: Path):
+def test_a_broken_engine_does_not_affect_other_engines(source: Path):
     source.write_text("def half(\n")
-    assert run(["testnet", "new", str(tmp_path / "net"), "--base-port", "0"]) == FINE
-    assert run(["config", "check", str(tmp_path / "net")]) == FINE
+    assert load_engines()["pbft"].name == load_engine("pbft").name == "pbft"
     with pytest.raises(EngineError, match=r"'late' cannot be loaded: .*late_engine\.py, line 1"):
         load_engines()["late"]
 

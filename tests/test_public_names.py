@@ -5,15 +5,21 @@ import pkgutil
 import re
 import subprocess
 import sys
+from collections import defaultdict
+from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
+import bftkit
+import bftkit.core
+from tests.house.sources import check
+
 ROOT = Path(__file__).parent.parent
-PUBLIC = ("bftkit", "bftkit.admin", "bftkit.blocking", "bftkit.chain", "bftkit.testing", "bftkit.web")
-ALSO = re.compile(r"bftkit\.(batteries|core)\.")
-"""Ready state machines, and the vocabulary for authors of engines."""
+PUBLIC = ("bftkit", "bftkit.chain", "bftkit.apps.replicated", "bftkit.apps.replicated.batteries", "bftkit.testing")
+ALSO = re.compile(r"bftkit\.(errors$|apps\.abci$|core\.)")
+"""The exceptions, the ABCI application, and the vocabulary for authors of engines."""
 IMPORT = re.compile(r"^[\s\"]*(?:from (bftkit(?:\.\w+)*) import|import (bftkit\.[\w.]+))", re.MULTILINE)
 GUIDES = [path for name in ("start", "library", "operate", "engines") for path in (ROOT / "docs" / name).glob("*.md")]
 PATHS = [ROOT / "README.md", *GUIDES, *(ROOT / "examples").rglob("*.*")]
@@ -32,6 +38,34 @@ def test_every_public_name_exists_and_is_described(name):
     for exported in package.__all__:
         value = getattr(package, exported)
         assert value.__doc__ or (not inspect.isroutine(value) and not inspect.isclass(value)), exported
+
+
+def test_the_top_level_is_small_and_has_the_validator():
+    assert len(bftkit.__all__) <= 50
+    assert "Validator" in bftkit.__all__
+
+
+def public_names() -> Iterator[tuple[str, str]]:
+    """Yield each public name with its module: the exports of packages, and the classes and functions of modules."""
+    yield from ((name, package) for package in PUBLIC for name in import_module(package).__all__)
+    for module in (
+        "bftkit.errors",
+        *(each.name for each in pkgutil.walk_packages(bftkit.core.__path__, "bftkit.core.")),
+    ):
+        for name, value in vars(import_module(module)).items():
+            if callable(value) and getattr(value, "__module__", None) == module and not name.startswith("_"):
+                yield name, module
+
+
+def test_a_public_name_has_one_meaning():
+    meanings = defaultdict(dict)
+    for name, module in public_names():
+        meanings[name][id(getattr(import_module(module), name))] = module
+    assert {"Validator", "Rejected", "EngineSpec", "VoteTally"} <= meanings.keys()
+    check(
+        (f"{name}: {', '.join(modules.values())}" for name, modules in meanings.items() if len(modules) > 1),
+        "Rename one of them.",
+    )
 
 
 def printed_by(program: str) -> str:
@@ -54,6 +88,6 @@ def test_no_name_is_hidden_by_a_module_of_the_same_name(name):
 
 
 def test_importing_a_lazy_package_loads_none_of_its_parts():
-    loaded = printed_by("import bftkit, bftkit.admin, bftkit.testing, sys; print(*sys.modules)").split()
-    own = {name for name in loaded if name.startswith("bftkit.")}
-    assert own == {"bftkit.admin", "bftkit.testing"}
+    lazy = {"bftkit.apps", "bftkit.apps.replicated", "bftkit.chain", "bftkit.testing"}
+    loaded = printed_by(f"import {', '.join(lazy)}, sys; print(*sys.modules)").split()
+    assert {name for name in loaded if name.startswith("bftkit.")} == lazy

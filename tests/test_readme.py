@@ -8,9 +8,10 @@ import pytest
 
 from bftkit import Cluster, Rejected
 from tests.docs.pages import ROOT, Page, blocks_of, text_of
+from tests.ports import base_port
 
 _, EXAMPLE = blocks_of(text_of("README.md"), "python")
-SHORTER = {"sleep 1;": "sleep 1; ((++attempts < 30)) || break;", "--callers 60 --seconds 10": "--callers 4 --seconds 1"}
+SHORTER = {"--seconds 3": "--seconds 1 --outstanding 400"}
 
 
 @pytest.mark.fast
@@ -19,8 +20,9 @@ SHORTER = {"sleep 1;": "sleep 1; ((++attempts < 30)) || break;", "--callers 60 -
 def test_the_readme_runs(page: Page) -> None:
     page.replacements = {
         # This test runs under nox, in the environment that uv has made.
-        "pip install uv && uv run bftkit demo": "bftkit demo --seconds 8",
+        "pip install uv && uv run bftkit demo": "bftkit demo",
         "uv run nox": f"nox --list --noxfile {shlex.quote(str(ROOT / 'noxfile.py'))}",
+        "26650": base_port(),
         **SHORTER,
     }
     printed = page.run()
@@ -32,9 +34,10 @@ def test_the_readme_runs(page: Page) -> None:
 @pytest.mark.page("docs/index.md")
 def test_the_first_page_installs_and_then_shows_the_same_uses(page: Page) -> None:
     readme, first = (text_of(name).replace("](docs/", "](") for name in ("README.md", "docs/index.md"))
-    assert readme[readme.index("## Import it") : readme.index("## How it works")] in first
-    page.replacements = SHORTER | {"'.[cli]'": "'bftkit[cli]'"}  # the test does not run in the checkout
-    page.run()
+    assert readme[readme.index("## Import it") : readme.index("## Documentation")] in first
+    page.replacements = {"'.[cli]'": "'bftkit[cli]'"}  # the test does not run in the checkout
+    page.run(before="node.py")
+    page.skip()  # the README's test runs the rest
 
 
 def test_the_example_is_short() -> None:

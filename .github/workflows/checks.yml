@@ -12,7 +12,7 @@ jobs:
   check:
     name: ${{ matrix.os }}, Python ${{ matrix.python }}
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 90
+    timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
@@ -21,14 +21,13 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the upgrade test builds the last release from its tag
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
       - run: python -m pip install uv
       - name: Test the platform, the signature rules and the core
-        run: uv run --locked pytest tests/platforms tests/protocol/wire/test_auth.py tests/core
+        run: uv run --locked pytest tests/platforms tests/test_signatures.py tests/core
       - name: Run the quick checks
         if: runner.os == 'macOS'
         run: uv run nox

@@ -13,7 +13,7 @@ from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import MemberSignature, Statement, statement_bytes
-from bftkit.core.votes import Evidence, VoteTally
+from bftkit.core.votes import EquivocationProof, VoteTally
 from bftkit_hotstuff.certificates import CertificateScheme
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.engine import engine_with
@@ -55,7 +55,7 @@ class BlsVotes(VoteTally):
         super().__init__(quorum)
         self.shares: dict[ReplicaIndex, bytes] = {}
 
-    def take(self, signer: ReplicaIndex, vote: Vote) -> Evidence | None:
+    def take(self, signer: ReplicaIndex, vote: Vote) -> EquivocationProof | None:
         """Count a vote, and keep its share."""
         self.shares.setdefault(signer, vote.share)
         return super().take(signer, vote)
@@ -105,7 +105,7 @@ class BlsCertificates:
         return ()
 
 
-class BlsOptions(HotStuffOptions, frozen=True, forbid_unknown_fields=True):
+class BlsOptions(HotStuffOptions, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The options of HotStuff, and the members' public keys."""
 
     scheme: ClassVar[CertificateScheme] = BlsCertificates()

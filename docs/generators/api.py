@@ -61,8 +61,6 @@ def _directive(module: str, name: str) -> str:
         return f".. py:data:: {name}{number}\n\n{textwrap.indent(text, '   ')}"
     if not inspect.isclass(value):
         return f".. autofunction:: {name}"
-    if value.__name__ != name:
-        return _renamed_class(module, name, value)
     options = [":members:"]
     if issubclass(value, msgspec.Struct | Enum | tuple):
         options.append(":undoc-members:")
@@ -73,15 +71,6 @@ def _directive(module: str, name: str) -> str:
         options.append(f":inherited-members: {_FOREIGN_BASES}")
     kind = "exception" if issubclass(value, Exception) else "class"
     return "\n   ".join([f".. auto{kind}:: {name}", *options])
-
-
-def _renamed_class(module: str, name: str, value: type) -> str:
-    """Describe a class exported under a different name, which autodoc would list only as an alias."""
-    parts = [inspect.cleandoc(value.__doc__ or "")]
-    for member in dict.fromkeys(member for base in value.__mro__ for member in vars(base) if member[0] != "_"):
-        kind = "property" if isinstance(getattr(value, member), property) else "method"
-        parts.append(f".. auto{kind}:: {module}::{name}.{member}")
-    return f".. py:class:: {name}\n\n" + textwrap.indent("\n\n".join(parts), "   ")
 
 
 def readable_signature(signature: str) -> str:

@@ -12,20 +12,14 @@ from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
-from docs.generators import api, command_line, configuration, tables
+from docs.generators import api, command_line, configuration
 
 DOCS = Path(__file__).resolve().parents[1]
 GENERATORS: dict[str, Callable[..., str]] = {
-    "alerts": tables.alerts,
     "api": api.describe,
     "command-line": command_line.verbs,
     "configuration": configuration.file_keys,
     "engine-options": configuration.engine_options,
-    "failpoints": tables.failpoints,
-    "http-problems": tables.http_problems,
-    "metrics": tables.metrics,
-    "gateway-metrics": tables.gateway_metrics,
-    "permissions": tables.permissions,
 }
 GENERATE = re.compile(r"^<!-- generate (.+) -->$", re.MULTILINE)
 _INCLUDE = re.compile(r"^This page is \[.+\]\((.+)\)\.$", re.MULTILINE)
@@ -34,7 +28,7 @@ _CODE_OR_LINK = re.compile(
     re.MULTILINE,
 )
 """Code comes first, so that nothing in it is taken for a link. A link with a colon leads to another site."""
-_DOWNLOADS = {".ipynb", ".json", ".pml", ".png", ".py", ".txt"}
+_DOWNLOADS = {".ipynb", ".json", ".py"}
 
 
 def complete(page: Path, text: str, docs: Path = DOCS) -> str:

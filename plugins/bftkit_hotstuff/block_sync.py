@@ -9,7 +9,7 @@ TC, which can be verified regardless of who delivered them.
 
 from collections.abc import Iterable
 
-from bftkit.core.block import Block, block_of
+from bftkit.core.block import ChainedBlock, block_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
@@ -44,7 +44,7 @@ def want_block(state: State, certificate: QuorumCertificate, out: list[EngineOut
 
 def request_block(state: State, block: bytes, signers: Iterable[ReplicaIndex], out: list[EngineOutput]) -> None:
     """Request a block that at least f + 1 members voted for, unless it is already stored or requested."""
-    if block in state.wanted or state.tree.header(block) is not None or state.sealed is not None:
+    if block in state.wanted or state.tree.header(block) is not None:
         return
     voters = [voter for voter in signers if voter != state.own]
     # Each replica starts with a different voter to spread the load.
@@ -89,7 +89,7 @@ def on_fetch_blocks(state: State, event: Received) -> list[EngineOutput]:
         state.relays[newest.block.author, event.sender] = state.now + RELAYED_TIMEOUTS * state.options.view_timeout_ms
         if newest is state.proposal and newest.proposal is not None and newest.proposal.signature:
             return [Send(event.sender, RelayedProposal(newest.proposal))]
-    found: list[Block] = []
+    found: list[ChainedBlock] = []
     node = state.tree.get(message.block)
     while node is not None and node.height > message.above and len(found) < MAX_BLOCKS:
         found.append(node.block)
@@ -109,7 +109,7 @@ def on_blocks(state: State, event: Received) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     message: Blocks = event.message
-    if message.block not in state.wanted or state.sealed is not None:
+    if message.block not in state.wanted:
         return out
     if not message.blocks:
         if message.committed > state.committed:
@@ -119,14 +119,14 @@ def on_blocks(state: State, event: Received) -> list[EngineOutput]:
     return out
 
 
-def add_if_wanted(state: State, block: Block) -> None:
+def add_if_wanted(state: State, block: ChainedBlock) -> None:
     """Complete the outstanding fetch for a block, if any, when the block's proposal arrives late."""
     found = block.header().id
     if found in state.wanted:
         _take(state, found, (block,))
 
 
-def _take(state: State, wanted: bytes, blocks: tuple[Block, ...]) -> None:
+def _take(state: State, wanted: bytes, blocks: tuple[ChainedBlock, ...]) -> None:
     del state.wanted[wanted]
     for block in blocks:
         if not state.tree.is_orphan(block.header()):
@@ -134,7 +134,7 @@ def _take(state: State, wanted: bytes, blocks: tuple[Block, ...]) -> None:
     state.tree.shrink(block_of(state.high_qc))
 
 
-def is_in_reach(state: State, block: Block, out: list[EngineOutput]) -> bool:
+def is_in_reach(state: State, block: ChainedBlock, out: list[EngineOutput]) -> bool:
     """Return whether a block is close enough to the committed branch to fetch its missing ancestors.
 
     A block with a known parent is in reach at any height, because uncommitted empty blocks accumulate while rounds keep
@@ -152,7 +152,7 @@ def is_in_reach(state: State, block: Block, out: list[EngineOutput]) -> bool:
 
 
 def report_behind(state: State, position: int, sources: tuple[int, ...], out: list[EngineOutput]) -> None:
-    """Ask the host replica to catch up to a log position, at most once per retransmission delay."""
+    """Ask the host to catch up to a log position, at most once per retransmission delay."""
     if state.now - state.behind_reported_at >= state.options.retransmit_delay_ms:
         state.behind_reported_at = state.now
         out.append(StartCatchUp(position, sources))

@@ -1,10 +1,10 @@
-"""Handlers for stable checkpoints, catch-up and the end of the epoch.
+"""Handlers for stable checkpoints and catch-up.
 
-Checkpoints are created by the host replica, not by the engine.
+Checkpoints are created by the host, not by the engine.
 """
 
-from bftkit.core.block import Header, headers_of
-from bftkit.core.inputs import CaughtUp, CheckpointStable, EpochEnded
+from bftkit.core.block import ChainedHeader, headers_of
+from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.log import CommitProof
 from bftkit.core.outputs import EngineOutput, Persist
 from bftkit_hotstuff.commit import rebuild_history
@@ -23,8 +23,7 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
         state.history.clear()
     state.tree.forget_through(event.checkpoint.position)
     out: list[EngineOutput] = [Persist(snapshot(state), replaces_earlier=True)]
-    if state.sealed is None:
-        count_timeouts(state, out)  # a replica that was left behind has not timed out yet, and the TC may need it
+    count_timeouts(state, out)  # a replica that was left behind has not timed out yet, and the TC may need it
     return out
 
 
@@ -68,19 +67,10 @@ def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
     return out
 
 
-def proved_block(position: int, proof: CommitProof | None) -> Header | None:
+def proved_block(position: int, proof: CommitProof | None) -> ChainedHeader | None:
     """Return the header of the block that a commit proof covers.
 
     The result is None after a state transfer, because a transferred state has no commit proof.
     """
     chain = headers_of(proof.links) if proof is not None else None
     return chain[-1] if chain and chain[-1].height == position else None
-
-
-def on_sealed(state: State, event: EpochEnded) -> list[EngineOutput]:
-    """Stop all proposals, votes and timers when the epoch ends.
-
-    The host replica sends proof of the end to lagging members.
-    """
-    state.sealed = event.position
-    return []

@@ -6,7 +6,7 @@
 from collections.abc import Sequence
 from itertools import pairwise
 
-from bftkit.core.block import Header, block_of, chain_problem, follows
+from bftkit.core.block import ChainedHeader, block_of, chain_problem, follows
 from bftkit.core.block_tree import BlockNode
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
@@ -21,7 +21,7 @@ from bftkit_hotstuff.validation import block_refs_problem, certificate_problem, 
 # --- The commit rule --------------------------------------------------------------------------------------------------
 
 
-def commits_last(chain: Sequence[Header], length: int) -> bool:
+def commits_last(chain: Sequence[ChainedHeader], length: int) -> bool:
     """Return whether a certified chain, ordered newest first, commits its oldest block and that block's ancestors.
 
     `length` is 2 under Jolteon's rules and 3 under those of the first HotStuff paper.
@@ -92,21 +92,6 @@ def settled_height(state: State, branch: Sequence[BlockNode]) -> int:
     return max(filled - window_length(state.context), branch[0].height - state.longest_branch)
 
 
-def voted_position(state: State) -> int | None:
-    """Return the height of the last non-empty block on the newest QC's branch, or None if the QC's block is missing.
-
-    A block is committed only after a quorum has voted for a descendant. Each of these voters has kept the block's QC
-    or a newer one, and every newer QC is on a branch that contains the block (Jolteon, Lemma 2). Empty blocks do not
-    count: those at the top of an idle group stay undecided.
-    """
-    certified = block_of(state.high_qc)
-    branch = list(state.tree.branch(certified))
-    if not branch:
-        return None if state.tree.header(certified) is None else state.committed
-    # Blocks below the lowest one are committed, or missing and may have batches.
-    return next((node.height for node in branch if node.block.refs), branch[-1].height - 1)
-
-
 # --- Proofs of decisions ----------------------------------------------------------------------------------------------
 
 
@@ -117,7 +102,7 @@ def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
     """
     length = context.options.chain_length
 
-    def rule(certificate: QuorumCertificate, chain: Sequence[Header]) -> str | None:
+    def rule(certificate: QuorumCertificate, chain: Sequence[ChainedHeader]) -> str | None:
         if not commits_last(chain[:length], length):
             return "the certified chain does not satisfy the commit rule"
         return certificate_problem(context, certificate)
@@ -133,7 +118,7 @@ def history_length(state: State) -> int:
     return state.quorum.members
 
 
-def leader_record(header: Header) -> LeaderRecord:
+def leader_record(header: ChainedHeader) -> LeaderRecord:
     """Return the leader reputation record for a block."""
     return LeaderRecord(header.height, header.author, header.voters)
 
@@ -159,7 +144,7 @@ def voters_in(history: Sequence[LeaderRecord]) -> int:
     return voters
 
 
-def rebuild_history(state: State, tip: Header | None) -> None:
+def rebuild_history(state: State, tip: ChainedHeader | None) -> None:
     """Rebuild the leader reputation history from a committed block and its stored ancestors."""
     history: list[LeaderRecord] = []
     header = tip

@@ -9,20 +9,17 @@ from bftkit.core.block import VOTE_KIND, block_of, round_of
 from bftkit.core.block_tree import BlockNode
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec, EngineStatus, SigningRule
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import EpochStart
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import (
     BatchesAvailable,
     CaughtUp,
     CheckpointStable,
     EngineInput,
-    EpochEnded,
     MembersAway,
-    ReadIndexRequest,
     Received,
     SuspectLeader,
     TimerFired,
-    TransferLeadership,
 )
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import EngineOutput
@@ -30,8 +27,8 @@ from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import MemberSignature
 from bftkit.core.timers import Handler, dispatch_timer
 from bftkit_hotstuff.block_sync import on_blocks, on_fetch_blocks
-from bftkit_hotstuff.checkpointing import on_sealed, on_stable, on_synced
-from bftkit_hotstuff.commit import commit_problem, decide, voted_position
+from bftkit_hotstuff.checkpointing import on_stable, on_synced
+from bftkit_hotstuff.commit import commit_problem, decide
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.leader_reputation import leader, next_leader
 from bftkit_hotstuff.messages import (
@@ -96,7 +93,7 @@ def on_received(state: State, event: Received) -> list[EngineOutput]:
 
 
 def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
-    """Start skipping a leader that the host replica suspects of being faulty."""
+    """Start skipping a leader that the host suspects of being faulty."""
     state.slow_leaders.on_costly(event.member, state.now)
     return []
 
@@ -115,14 +112,9 @@ def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
     state.connected = connected
     before, state.away, node = state.away, event.away, state.proposal
     state.stopped = tuple(member for member in event.away if member in event.unreachable)
-    if node is not None and state.sealed is None and next_leader(state, node) in set(event.away) - set(before):
+    if node is not None and next_leader(state, node) in set(event.away) - set(before):
         repeat_vote(state, node, out)
     return out
-
-
-def on_nothing(state: State, event: ReadIndexRequest | TransferLeadership) -> list[EngineOutput]:
-    """Ignore read index requests and leadership transfers, which HotStuff does not support."""
-    return []
 
 
 INPUT_HANDLERS: dict[type, Handler] = {
@@ -131,9 +123,6 @@ INPUT_HANDLERS: dict[type, Handler] = {
     TimerFired: partial(dispatch_timer, TIMER_HANDLERS),
     CheckpointStable: on_stable,
     CaughtUp: on_synced,
-    EpochEnded: on_sealed,
-    ReadIndexRequest: on_nothing,
-    TransferLeadership: on_nothing,
     SuspectLeader: on_suspect_leader,
     MembersAway: on_members_away,
 }
@@ -176,13 +165,12 @@ class HotStuffEngine:
 
 def settle(state: State, out: list[EngineOutput]) -> None:
     """Finish a step by committing, voting and proposing where possible, and by updating the timers."""
-    if state.sealed is None:
-        decide(state, out)
-        recheck_proposal(state, out)
-        try_vote(state, out)
-        propose(state, out)
-        if state.away:
-            skip_round(state, out)
+    decide(state, out)
+    recheck_proposal(state, out)
+    try_vote(state, out)
+    propose(state, out)
+    if state.away:
+        skip_round(state, out)
     # Computing the leader is expensive, so do it only if a slow one may be skipped, or to start the round's clock.
     may_skip = state.now < state.slow_leaders.until
     is_needed = may_skip or (state.tracked and state.waiting_since is None)
@@ -217,7 +205,7 @@ def is_redundant(engine: HotStuffEngine, sender: ReplicaIndex, message: HotStuff
 
 
 def build(
-    context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[HotStuffRecord]
+    context: EngineContext, genesis: EpochStart, checkpoint: CheckpointCertificate, records: Sequence[HotStuffRecord]
 ) -> HotStuffEngine:
     """Restore an engine from the latest stable checkpoint and the records persisted after it."""
     return HotStuffEngine(restore(context, checkpoint, records))
@@ -228,10 +216,6 @@ def consecutive_leaders_needed(options: HotStuffOptions) -> int:
     # The leader after the chain collects the last votes. It may be down if votes are broadcast before the timeout.
     waits_for_the_collector = options.retransmit_delay_ms >= options.longest_timeout_ms
     return options.chain_length + waits_for_the_collector
-
-
-def _voted_position(engine: HotStuffEngine) -> int | None:
-    return voted_position(engine.state)
 
 
 def protocol_name(options: HotStuffOptions) -> str:
@@ -255,7 +239,6 @@ SPEC = EngineSpec(
     commit_problem=commit_problem,
     is_redundant=is_redundant,
     suspects_leaders=True,
-    voted_position=_voted_position,
     skips_away_members=True,
     signing={
         PROPOSAL_KIND: SigningRule(guarded=True),
@@ -266,7 +249,7 @@ SPEC = EngineSpec(
     view_for_each_position=True,
     consecutive_leaders_needed=consecutive_leaders_needed,
 )
-"""The specification that a replica uses to host the HotStuff engine."""
+"""The specification that a host uses to run the HotStuff engine."""
 
 
 def engine_with(name: str, options_type: type[HotStuffOptions]) -> EngineSpec:
@@ -293,7 +276,7 @@ def engine_with(name: str, options_type: type[HotStuffOptions]) -> EngineSpec:
 
 def status(state: State) -> EngineStatus:
     """Return the round, the leader, and what this replica is waiting for."""
-    mode = "sealed" if state.sealed is not None else "timed out" if state.has_timed_out else "normal"
+    mode = "timed out" if state.has_timed_out else "normal"
     waiting_for, waiting_on = what_is_missing(state)
     return EngineStatus(state.round, leader(state), state.committed, mode, waiting_for, waiting_on, _has_voted(state))
 
@@ -306,7 +289,7 @@ def _has_voted(state: State) -> bool:
 
 def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
     """Describe the event that the engine is waiting for, and list the members that can cause that event."""
-    if state.sealed is not None or not has_work(state):
+    if not has_work(state):
         return "", ()
     if state.has_timed_out:
         return f"a quorum of timeouts of round {state.round}", missing_timeouts(state)

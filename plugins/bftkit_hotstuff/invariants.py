@@ -1,4 +1,4 @@
-"""HotStuff's safety invariants, which the simulator checks after each step.
+"""HotStuff's safety invariants, which the test kit checks after each step.
 
 Most of them restrict what honest members sign, across crashes, rounds and Byzantine behaviour of others.
 """
@@ -68,17 +68,9 @@ class HotStuffInvariants:
         first = self._certified.setdefault(number, block)
         return None if first == block else f"two blocks are certified in round {number}"
 
-    def landmarks(self, engine: Any) -> Any:
-        """Return a value that changes whenever a round number, a certificate or the committed branch changes."""
-        state: State = engine.state
-        certificates = id(state.high_qc), id(state.tc), id(state.lock)
-        return state.round, state.voted_round, certificates, state.tree.committed, state.tree.low
-
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
         """Describe any pending work that has no running timer, or return None."""
         state: State = engine.state
-        if state.sealed is not None:
-            return None
         if RETRANSMIT not in running and (state.wanted or _has_work(state)):
             return "messages to be sent again"
         if state.has_timed_out:

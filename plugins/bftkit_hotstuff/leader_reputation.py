@@ -8,7 +8,7 @@ After a TC, or while nothing is being committed, election falls back to round-ro
 QCs, and a replica that has just caught up may lack the history. Safety never depends on the choice of leader.
 """
 
-from bftkit.core.block import Block, block_of, round_of
+from bftkit.core.block import ChainedBlock, block_of, round_of
 from bftkit.core.block_tree import BlockNode
 from bftkit.core.ids import ReplicaIndex, digest_of
 from bftkit.core.leader_schedule import RoundRobin, rotation_by_power
@@ -32,7 +32,7 @@ def next_leader(state: State, node: BlockNode) -> ReplicaIndex | None:
     return _leader_after(state, node.id, node.round, node.round + 1)
 
 
-def may_lead(state: State, block: Block) -> bool:
+def may_lead(state: State, block: ChainedBlock) -> bool:
     """Return whether a block's author may be the leader of the block's round.
 
     If the local history is too incomplete to elect the leader, any author is accepted.

@@ -10,7 +10,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from bftkit.core.block import VOTE_KIND, Block, Header, first_block, first_certificate, round_of
+from bftkit.core.block import VOTE_KIND, ChainedBlock, ChainedHeader, first_block, first_certificate, round_of
 from bftkit.core.bounds import Digest, Number, Positive, Signature, WireStruct
 from bftkit.core.certificate import QuorumCertificate, SchemeSignature
 from bftkit.core.ids import MAX_MEMBERS, ReplicaIndex, digest_of
@@ -73,7 +73,7 @@ class Proposal(SignedMessage, tag="proposal", frozen=True):
     The block contains batch references rather than batch bodies.
     """
 
-    block: Block
+    block: ChainedBlock
     tc: TimeoutCertificate | None
     """The previous round's TC, or None if the block's parent is from the previous round."""
     signature: Signature = b""
@@ -155,7 +155,7 @@ class Blocks(WireStruct, tag="blocks", frozen=True):
     """Id of the requested block."""
     committed: Number
     """Height of the sender's last committed block."""
-    blocks: Annotated[tuple[Block, ...], Meta(max_length=MAX_BLOCKS)]
+    blocks: Annotated[tuple[ChainedBlock, ...], Meta(max_length=MAX_BLOCKS)]
 
 
 HotStuffMessage = Proposal | RelayedProposal | Vote | Timeout | Certificates | FetchBlocks | Blocks
@@ -168,7 +168,7 @@ HotStuffMessage = Proposal | RelayedProposal | Vote | Timeout | Certificates | F
 class Voted(WireStruct, tag="voted", frozen=True):
     """Record of a vote, persisted before the vote or this replica's own proposal is sent."""
 
-    block: Block
+    block: ChainedBlock
     tc: TimeoutCertificate | None
     """The TC in the block's proposal."""
     high_qc: QuorumCertificate | None
@@ -208,9 +208,9 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     high_qc: QuorumCertificate
     tc: TimeoutCertificate | None
     lock: QuorumCertificate | None
-    anchor: Header | None
+    anchor: ChainedHeader | None
     """The header of the block at the checkpoint, if it is known."""
-    blocks: tuple[Block, ...]
+    blocks: tuple[ChainedBlock, ...]
     """The blocks above the checkpoint, parents first."""
     history: tuple[LeaderRecord, ...]
     """Leader reputation records for the latest committed blocks up to the checkpoint."""

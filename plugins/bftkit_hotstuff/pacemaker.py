@@ -9,7 +9,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, FetchBatches, Persist, Send
-from bftkit.core.votes import Evidence
+from bftkit.core.votes import EquivocationProof
 from bftkit_hotstuff.block_sync import relay, retry_fetches, want_block
 from bftkit_hotstuff.leader_reputation import leader
 from bftkit_hotstuff.messages import (
@@ -96,14 +96,13 @@ def on_certificates(state: State, event: Received) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     message: Certificates = event.message
-    if state.sealed is None:
-        if message.round > state.round and message.tc is None:
-            # No proposal follows this QC. A member that misses it would wait for one, and find the leader slow.
-            relay(state, event.sender, message, out)
-        take_qc(state, message.high_qc, out)
-        take_tc(state, message.tc, out)
-        if message.round < state.round:
-            send_certificates(state, event.sender, out)
+    if message.round > state.round and message.tc is None:
+        # No proposal follows this QC. A member that misses it would wait for one, and find the leader slow.
+        relay(state, event.sender, message, out)
+    take_qc(state, message.high_qc, out)
+    take_tc(state, message.tc, out)
+    if message.round < state.round:
+        send_certificates(state, event.sender, out)
     return out
 
 
@@ -178,7 +177,7 @@ def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 def time_out(state: State, out: list[EngineOutput]) -> None:
     """Persist and broadcast this replica's TIMEOUT for the current round."""
-    if state.has_timed_out or state.sealed is not None or state.is_left_behind:
+    if state.has_timed_out or state.is_left_behind:
         return
     # Jolteon Fig. 2, Timeout: "stop voting for round r". The record makes that hold after a restart.
     state.voted_round = state.round
@@ -205,8 +204,6 @@ def on_timeout(state: State, event: Received) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     message: Timeout = event.message
-    if state.sealed is not None:
-        return out
     take_qc(state, message.high_qc, out)
     take_tc(state, message.tc, out)
     if message.round < state.round:
@@ -231,7 +228,7 @@ def _repeated(state: State, sender: ReplicaIndex, known: Timeout, message: Timeo
     """
     first, second = known.statement(), message.statement()
     if first != second:
-        state.report_equivocation(Evidence(sender, first, known.signature, second, message.signature), out)
+        state.report_equivocation(EquivocationProof(sender, first, known.signature, second, message.signature), out)
     elif state.own_timeout is not None and state.own_timeout.round == message.round and may_resend(state, sender):
         out.append(Send(sender, state.own_timeout))
 
@@ -290,7 +287,7 @@ def repeat_round(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> N
     The member missed these messages while disconnected, which stalls the group if the member is the leader or the vote
     collector.
     """
-    if peer in state.repeated_to or state.sealed is not None:
+    if peer in state.repeated_to:
         return
     messages: list[HotStuffMessage] = []
     if state.round > 1:

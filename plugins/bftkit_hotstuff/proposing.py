@@ -1,11 +1,11 @@
 """Creating and receiving proposals (Jolteon Fig. 2, Propose; HotStuff Algorithm 5)."""
 
-from bftkit.core.block import Block, block_of
+from bftkit.core.block import ChainedBlock, block_of
 from bftkit.core.block_tree import BlockNode
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Broadcast, EngineOutput, FetchBatches, Reject
-from bftkit.core.votes import Evidence
+from bftkit.core.votes import EquivocationProof
 from bftkit_hotstuff.block_sync import add_if_wanted, is_in_reach, relay, want_block
 from bftkit_hotstuff.leader_reputation import leader, may_lead
 from bftkit_hotstuff.messages import Certificates, Proposal, RelayedProposal
@@ -34,7 +34,7 @@ def propose(state: State, out: list[EngineOutput]) -> None:
         return
     # Jolteon Fig. 2, Propose: extend qc_high, with the TC of the previous round if that round has no QC. Entering the
     # round took the QC inside that TC, so no correct member has a newer one that would forbid its vote.
-    block = Block(state.round, height, state.own, refs, state.high_qc)
+    block = ChainedBlock(state.round, height, state.own, refs, state.high_qc)
     node = state.tree.add(block)
     node.proposal = Proposal(block, state.entry_tc)
     state.proposal = node
@@ -46,8 +46,7 @@ def propose(state: State, out: list[EngineOutput]) -> None:
 def may_propose(state: State) -> bool:
     """Return whether this replica leads the round, has not proposed yet, and has stored the certified branch."""
     return (
-        state.sealed is None
-        and state.voted_round < state.round
+        state.voted_round < state.round
         and state.proposal is None
         and leader(state) == state.own
         and is_joined(state)
@@ -83,8 +82,6 @@ def on_proposal(state: State, event: Received) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     message: Proposal = event.message
-    if state.sealed is not None:
-        return out
     take_qc(state, message.block.justify, out)
     take_tc(state, message.tc, out)
     if message.round != state.round:
@@ -134,7 +131,7 @@ def accept(state: State, message: Proposal, out: list[EngineOutput], sender: Rep
     return True
 
 
-def repeats_a_batch(state: State, block: Block) -> bool:
+def repeats_a_batch(state: State, block: ChainedBlock) -> bool:
     """Return whether a block repeats a batch from one of its uncommitted ancestors."""
     taken = state.tree.batches_in_branch(block_of(block.justify))
     return any(ref.digest in taken for ref in block.refs)
@@ -148,7 +145,7 @@ def _note_complete(state: State, node: BlockNode) -> None:
     state.slow_leaders.on_proposal(node.block.author, state.now, previous)
 
 
-def is_valid_here(state: State, block: Block, out: list[EngineOutput]) -> bool:
+def is_valid_here(state: State, block: ChainedBlock, out: list[EngineOutput]) -> bool:
     """Return whether a block comes from its round's leader and has the correct height.
 
     Checks that depend on a missing parent pass for now, and `recheck_proposal` repeats them later.
@@ -194,7 +191,9 @@ def _on_second_proposal(state: State, node: BlockNode, message: Proposal, out: l
             repeat_vote(state, node, out)  # a leader repeats its proposal only while it lacks a QC
     elif first is not None and first.signature:
         author = message.block.author
-        state.report_equivocation(Evidence(author, first.statement(), first.signature, second, message.signature), out)
+        state.report_equivocation(
+            EquivocationProof(author, first.statement(), first.signature, second, message.signature), out
+        )
 
 
 def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:

@@ -7,7 +7,7 @@ members' votes, batch bodies and timers are not restored.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from bftkit.core.block import Block, round_of
+from bftkit.core.block import ChainedBlock, round_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext
@@ -51,7 +51,7 @@ def _learn(state: State, qc: QuorumCertificate | None, tc: TimeoutCertificate | 
             state.tc = tc
 
 
-def _add(state: State, block: Block) -> None:
+def _add(state: State, block: ChainedBlock) -> None:
     if block.height > state.tree.low:
         state.tree.add(block)
 

@@ -172,10 +172,6 @@ def may_lack_votes(state: State) -> bool:
 
 def arm_timers(state: State, out: list[EngineOutput], leader: ReplicaIndex | None) -> None:
     """Start the timers that are needed after a step, and cancel all other timers."""
-    if state.sealed is not None:
-        for timer in (ROUND, RELAY, RETRANSMIT):
-            cancel_timer(state, out, timer)
-        return
     unfinished = is_unfinished(state)
     work = bool(state.tracked) or unfinished
     if work and not unfinished and leader is not None:

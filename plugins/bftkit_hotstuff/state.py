@@ -25,7 +25,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import EngineOutput, ReportEquivocation
 from bftkit.core.quorum import Quorum
 from bftkit.core.timers import TimerState
-from bftkit.core.votes import CertificateCollector, Evidence
+from bftkit.core.votes import CertificateCollector, EquivocationProof
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import (
     GENESIS_QC,
@@ -146,7 +146,7 @@ class State(TimerState):
     elected_for: tuple[bytes, int, int] = (b"", 0, 0)
     """Cache key for `elected`: the certified block, the round and the committed height."""
     away: tuple[ReplicaIndex, ...] = ()
-    """Members that have announced a shutdown and have not returned."""
+    """Members that the host reports as away."""
     stopped: tuple[ReplicaIndex, ...] = ()
     """The members in `away` that are also disconnected."""
     connected: tuple[ReplicaIndex, ...] = ()
@@ -166,7 +166,7 @@ class State(TimerState):
     behind_reported_at: int = -LONG_AGO_MS
     """Time of this replica's last catch-up request."""
 
-    def report_equivocation(self, evidence: Evidence, out: list[EngineOutput]) -> None:
+    def report_equivocation(self, evidence: EquivocationProof, out: list[EngineOutput]) -> None:
         """Report an equivocating member, at most once per statement kind and round."""
         key = (evidence.signer, evidence.first.kind, evidence.first.view)
         if key in self.accused:
@@ -198,7 +198,7 @@ class State(TimerState):
         """Return whether the group has committed blocks beyond this replica's voting window.
 
         Such a replica does not commit, vote for other members' blocks, or time out. Each of those actions adds records
-        that only a stable checkpoint can discard, and there are no checkpoints while the application hangs.
+        that only a stable checkpoint can discard, and it may not get one for a long time.
         """
         return self.settled > self.vote_limit
 

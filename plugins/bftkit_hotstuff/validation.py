@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from bftkit.core.batch import BatchRef, refs_problem
-from bftkit.core.block import VOTE_KIND, Block, block_problem, qc_problem, round_of
+from bftkit.core.block import VOTE_KIND, ChainedBlock, block_problem, qc_problem, round_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
@@ -89,7 +89,7 @@ def _entry_problem(context: EngineContext, round_number: int, qc: QuorumCertific
     return timeout_certificate_problem(context, tc)
 
 
-def _block_problem(context: EngineContext, block: Block) -> str | None:
+def _block_problem(context: EngineContext, block: ChainedBlock) -> str | None:
     if problem := block_problem(context, block, context.options.batches_per_block):
         return problem
     if context.options.leaders == "round_robin" and block.author != context.leaders.leader(block.round):

@@ -3,12 +3,12 @@
 Jolteon Fig. 2, Vote; HotStuff Algorithm 4 and 5 for `three_chain`.
 """
 
-from bftkit.core.block import VOTE_KIND, Block, round_of
+from bftkit.core.block import VOTE_KIND, ChainedBlock, round_of
 from bftkit.core.block_tree import BlockNode
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
-from bftkit.core.votes import Evidence
+from bftkit.core.votes import EquivocationProof
 from bftkit_hotstuff.block_sync import request_block
 from bftkit_hotstuff.leader_reputation import next_leader
 from bftkit_hotstuff.messages import TimeoutCertificate, Vote, Voted
@@ -38,7 +38,7 @@ def may_vote(state: State, node: BlockNode) -> bool:
     return three_chain_allows(block, tc, state.lock)
 
 
-def jolteon_allows(block: Block, tc: TimeoutCertificate | None) -> bool:
+def jolteon_allows(block: ChainedBlock, tc: TimeoutCertificate | None) -> bool:
     """Return whether Jolteon's rule allows a vote for a block of the current round (FC'22, Fig. 2, Vote)."""
     qc_round = round_of(block.justify)
     # (1) "r = qc.r + 1"
@@ -48,7 +48,7 @@ def jolteon_allows(block: Block, tc: TimeoutCertificate | None) -> bool:
     return tc is not None and block.round == tc.round + 1 and qc_round >= tc.high_qc_round
 
 
-def three_chain_allows(block: Block, tc: TimeoutCertificate | None, lock: QuorumCertificate | None) -> bool:
+def three_chain_allows(block: ChainedBlock, tc: TimeoutCertificate | None, lock: QuorumCertificate | None) -> bool:
     """Return whether HotStuff's rule allows a vote for a block of the current round (PODC'19, Alg. 1, safeNode)."""
     qc_round = round_of(block.justify)
     if block.round != qc_round + 1 and (tc is None or block.round != tc.round + 1):
@@ -125,13 +125,13 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     message: Vote = event.message
-    if state.sealed is not None or is_certified(state, message.round):
+    if is_certified(state, message.round):
         return out
     if not state.round - 1 <= message.round <= state.round + ROUNDS_AHEAD:
         return out
     result = state.votes.add(event.sender, message)
     tally = state.votes.tallies[VOTE_KIND, message.round]
-    if isinstance(result, Evidence):
+    if isinstance(result, EquivocationProof):
         state.report_equivocation(result, out)
     elif result is not None:
         take_qc(state, result, out)

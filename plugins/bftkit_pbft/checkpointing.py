@@ -1,11 +1,11 @@
-"""Handlers for stable checkpoints (PBFT §4.3), catch-up and the end of the epoch.
+"""Handlers for stable checkpoints (PBFT §4.3) and catch-up.
 
-Checkpoints are created by the host replica, not by the engine.
+Checkpoints are created by the host, not by the engine.
 """
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.inputs import CaughtUp, CheckpointStable, EpochEnded
+from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist
 from bftkit_pbft.messages import Accepted, CompactedState, FetchNewView
 from bftkit_pbft.normal_case import decide, deliver, vote
@@ -19,7 +19,7 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
     if event.checkpoint.position < state.own_stable:
         return out
     was_left_behind, state.own_stable = state.is_left_behind, event.checkpoint.position
-    if was_left_behind and not state.is_left_behind and state.sealed is None:
+    if was_left_behind and not state.is_left_behind:
         # An idle group sends nothing that would reveal the views that this replica has missed.
         out.append(Broadcast(FetchNewView(state.view + 1 if state.active else state.view)))
     state.committed = max(state.committed, event.checkpoint.position)
@@ -101,12 +101,3 @@ def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
             decide(state, slot, out)
     deliver(state, out)
     return out
-
-
-def on_sealed(state: State, event: EpochEnded) -> list[EngineOutput]:
-    """Stop all proposals, votes and timers when the epoch ends.
-
-    The host replica sends proof of the end to lagging members.
-    """
-    state.sealed = event.position
-    return []

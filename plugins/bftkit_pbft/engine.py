@@ -5,25 +5,22 @@ from functools import partial
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec, EngineStatus, SigningRule
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import EpochStart
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import (
     BatchesAvailable,
     CaughtUp,
     CheckpointStable,
     EngineInput,
-    EpochEnded,
     MembersAway,
-    ReadIndexRequest,
     Received,
     SuspectLeader,
     TimerFired,
-    TransferLeadership,
 )
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
 from bftkit.core.timers import Handler, dispatch_timer
-from bftkit_pbft.checkpointing import on_sealed, on_stable
+from bftkit_pbft.checkpointing import on_stable
 from bftkit_pbft.config import PbftOptions
 from bftkit_pbft.messages import (
     COMMIT_KIND,
@@ -123,20 +120,12 @@ def on_received(state: State, event: Received) -> list[EngineOutput]:
     return MESSAGE_HANDLERS[type(event.message)](state, event)
 
 
-def on_nothing(state: State, event: ReadIndexRequest | TransferLeadership) -> list[EngineOutput]:
-    """Ignore read index requests and leadership transfers, which PBFT does not support."""
-    return []
-
-
 INPUT_HANDLERS: dict[type, Handler] = {
     Received: on_received,
     BatchesAvailable: on_available,
     TimerFired: partial(dispatch_timer, TIMER_HANDLERS),
     CheckpointStable: on_stable,
     CaughtUp: on_caught_up,
-    EpochEnded: on_sealed,
-    ReadIndexRequest: on_nothing,
-    TransferLeadership: on_nothing,
     SuspectLeader: on_suspect_leader,
     MembersAway: on_members_away,
 }
@@ -184,17 +173,8 @@ def is_redundant(engine: PbftEngine, sender: ReplicaIndex, message: PbftMessage)
     return isinstance(message, Prepare | CommitVote) and is_redundant_vote(engine.state, sender, message)
 
 
-def voted_position(engine: PbftEngine) -> int:
-    """Return the highest position that this replica has committed or sent a COMMIT for."""
-    # PBFT §4.2: a replica sends COMMIT only with a prepared certificate. It keeps that through view changes and
-    # restarts, until a stable checkpoint covers the position.
-    state = engine.state
-    prepared = [slot.position for slot in state.slots.values() if slot.prepared is not None]
-    return max(state.committed, state.low, *prepared)
-
-
 def build(
-    context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[PbftRecord]
+    context: EngineContext, genesis: EpochStart, checkpoint: CheckpointCertificate, records: Sequence[PbftRecord]
 ) -> PbftEngine:
     """Restore an engine from the latest stable checkpoint and the records persisted after it."""
     return PbftEngine(restore(context, checkpoint, records))
@@ -221,7 +201,6 @@ SPEC = EngineSpec(
     commit_problem=commit_problem,
     is_redundant=is_redundant,
     suspects_leaders=True,
-    voted_position=voted_position,
     skips_away_members=True,
     signing={
         PREPARE_KIND: SigningRule(guarded=True, raises_floor=0),
@@ -231,12 +210,12 @@ SPEC = EngineSpec(
     },
     window=window_length,
 )
-"""The specification that a replica uses to host the PBFT engine."""
+"""The specification that a host uses to run the PBFT engine."""
 
 
 def status(state: State) -> EngineStatus:
     """Return the view, the primary, and what this replica is waiting for."""
-    mode = "sealed" if state.sealed is not None else "normal" if state.active else "view change"
+    mode = "normal" if state.active else "view change"
     waiting_for, waiting_on = what_is_missing(state)
     return EngineStatus(state.view, state.primary, state.committed, mode, waiting_for, waiting_on, _has_voted(state))
 
@@ -250,14 +229,12 @@ def _has_voted(state: State) -> bool:
 
 def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
     """Describe the event that the engine is waiting for, and list the members that can cause that event."""
-    if state.sealed is not None:
-        return "", ()
     if state.is_left_behind:
-        return f"the state of checkpoint {state.low}, by execution or state transfer", (state.own,)
+        return f"the state of checkpoint {state.low}, by execution or catch-up", (state.own,)
     if not state.active:
         return missing_in_view_change(state)
     if state.committed < state.low:
-        return f"the state of checkpoint {state.low}, by state transfer", state.others
+        return f"the state of checkpoint {state.low}, by catch-up", state.others
     if has_undecided(state):
         position = state.committed + 1
         while (slot := state.slots.get(position)) is not None and slot.decision is not None and not slot.missing:

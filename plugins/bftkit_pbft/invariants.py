@@ -1,4 +1,4 @@
-"""PBFT's safety invariants, which the simulator checks after each step.
+"""PBFT's safety invariants, which the test kit checks after each step.
 
 Most of them restrict what honest members sign, across crashes, views and Byzantine behaviour of others.
 """
@@ -76,17 +76,9 @@ class PbftInvariants:
                 return f"members voted in view {view} against what view {statement.view} decided at position {position}"
         return None
 
-    def landmarks(self, engine: Any) -> Any:
-        """Return a value that changes whenever a view, a water mark or a stored VIEW-CHANGE changes."""
-        state: State = engine.state
-        kept = sum(map(len, state.view_changes))
-        return state.view, state.active, state.stable, state.committed, kept, len(state.candidates)
-
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
         """Describe any pending work that has no running timer, or return None (PBFT §4.4, §4.5.2)."""
         state: State = engine.state
-        if state.sealed is not None:
-            return None
         undecided = state.top > state.committed or state.committed < state.low
         offered = any(watched.since is not None for queue in state.tracked for watched in queue.values())
         if (undecided or offered or not state.active or state.candidates) and RETRANSMIT not in running:

@@ -7,7 +7,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Reject, ReportEquivocation, Send, StartCatchUp
 from bftkit.core.timers import cancel_timer
-from bftkit.core.votes import Evidence
+from bftkit.core.votes import EquivocationProof
 from bftkit_pbft.checkpointing import advance_window, take_back
 from bftkit_pbft.messages import (
     FetchViewChange,
@@ -52,7 +52,7 @@ def starting_point(votes: Sequence[ViewChange]) -> tuple[CheckpointCertificate, 
 
 def make_new_view(state: State, out: list[EngineOutput]) -> None:
     """Start the new view if this replica is its primary and has a quorum of VIEW-CHANGEs (PBFT §4.4)."""
-    if state.active or state.primary != state.own or state.sealed is not None:
+    if state.active or state.primary != state.own:
         return
     votes = {signer: kept[state.view] for signer, kept in enumerate(state.view_changes) if state.view in kept}
     if state.own not in votes or not state.quorum.is_quorum(votes):
@@ -86,7 +86,7 @@ def consider_new_view(
     Duplicates are harmless.
     """
     out: list[EngineOutput] = []
-    if state.sealed is not None or new_view.view < state.view:
+    if new_view.view < state.view:
         return out
     if state.new_view is not None and state.new_view.view == new_view.view and state.active:
         report_two_new_views(signer, state.new_view, new_view, out)
@@ -113,7 +113,7 @@ def report_two_new_views(signer: ReplicaIndex, first: NewView, second: NewView, 
     if first.statement() != second.statement():
         out.append(
             ReportEquivocation(
-                Evidence(signer, first.statement(), first.signature, second.statement(), second.signature)
+                EquivocationProof(signer, first.statement(), first.signature, second.statement(), second.signature)
             )
         )
 

@@ -17,7 +17,7 @@ from bftkit.core.outputs import (
     Send,
     StartCatchUp,
 )
-from bftkit.core.votes import Evidence
+from bftkit.core.votes import EquivocationProof
 from bftkit_pbft.messages import (
     Accepted,
     CommitVote,
@@ -127,7 +127,7 @@ def consider_proposal(
             if sender != state.own:
                 repeat_votes(state, slot, sender, out)  # the primary retransmits only while it lacks votes
         # Any member can turn the primary's PREPARE for a NEW-VIEW proposal into a PRE-PREPARE. Storing that message
-        # would make the proposal count as new, and subject its batches to rate limits.
+        # would make the proposal count as new, and subject its batches to the host's limits.
         elif not reproposed(state, slot.position):
             slot.pre_prepare = message  # our own message, now signed, or a retransmission after a restart
         vote(state, slot, out)
@@ -173,7 +173,7 @@ def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, 
 def request_bodies(state: State, slot: Slot) -> FetchBatches:
     """Return a request for a slot's missing bodies.
 
-    Fetches for a new proposal are subject to rate limits.
+    A request for a new proposal names the proposer, so that the host can limit it.
     """
     # Only a quorum's certificate lifts the limits. That the position is committed says nothing about this proposal.
     is_new = slot.pre_prepare is not None and slot.decision is None
@@ -187,7 +187,7 @@ def request_bodies(state: State, slot: Slot) -> FetchBatches:
 
 def may_vote(state: State, position: int) -> bool:
     """Return whether the view is active and `position` lies between the water marks, as voting requires (PBFT §4.3)."""
-    return state.active and state.sealed is None and state.low < position <= state.vote_limit
+    return state.active and state.low < position <= state.vote_limit
 
 
 def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
@@ -270,7 +270,7 @@ def is_redundant_vote(state: State, sender: ReplicaIndex, message: Prepare | Com
     """Return whether a vote is unnecessary because its proposal already has a quorum of such votes."""
     # Not redundant: a PREPARE for a decided position, since its sender may lack this replica's COMMIT; and a vote for
     # another digest or a second vote of a member, since it may be evidence of equivocation.
-    if message.view != state.view or not state.active or state.sealed is not None:
+    if message.view != state.view or not state.active:
         return False
     slot = state.slots.get(message.position)
     if slot is None or slot.digest != message.digest:
@@ -287,7 +287,7 @@ def notice_proposal(state: State, slot: Slot) -> None:
     state.top = max(state.top, slot.position)
 
 
-def report_double_vote(slot: Slot, evidence: Evidence, out: list[EngineOutput]) -> None:
+def report_double_vote(slot: Slot, evidence: EquivocationProof, out: list[EngineOutput]) -> None:
     """Report an equivocating member, at most once per slot."""
     if not slot.accused >> evidence.signer & 1:
         slot.accused |= 1 << evidence.signer
@@ -338,8 +338,6 @@ def deliver(state: State, out: list[EngineOutput]) -> None:
 
 def admit(state: State, sender: ReplicaIndex, message: Vote, out: list[EngineOutput]) -> Slot | None:
     """Return the slot for a message, or None if the message is for another view or outside the window."""
-    if state.sealed is not None:
-        return None
     if message.view != state.view or not state.active:
         if message.view < state.view:
             send_newer_view(state, sender, message.view, out)

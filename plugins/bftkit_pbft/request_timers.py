@@ -165,10 +165,6 @@ def arm_timers(state: State, out: list[EngineOutput]) -> None:
     Timers are not reset for every batch. Instead, each handler checks whether any work is overdue when its timer fires.
     """
     armed, active, undecided = state.armed, state.active, state.top > state.committed
-    if state.sealed is not None:
-        for timer in (RETRANSMIT, WATCH, RELAY, VIEW_CHANGE):
-            cancel_timer(state, out, timer)
-        return
     offered = state.tracked_count > len(state.unforwarded)
     if undecided or offered or not active or state.candidates or state.committed < state.low:
         if state.unsettled_since is None:

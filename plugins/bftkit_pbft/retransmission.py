@@ -136,7 +136,7 @@ def on_fetch_proposal(state: State, event: Received) -> list[EngineOutput]:
     """Reply with an accepted proposal and this replica's votes for it."""
     out: list[EngineOutput] = []
     message: FetchProposal = event.message
-    if not state.active or state.sealed is not None or message.view != state.view or event.sender == state.own:
+    if not state.active or message.view != state.view or event.sender == state.own:
         return out
     slot = state.slots.get(message.position)
     if slot is None or slot.refs is None:
@@ -153,7 +153,7 @@ def on_fetch_new_view(state: State, event: Received) -> list[EngineOutput]:
     """Reply with the last NEW-VIEW, if it is for the requested view or a later one."""
     out: list[EngineOutput] = []
     message: FetchNewView = event.message
-    if state.new_view is not None and state.new_view.view >= message.view and state.sealed is None:
+    if state.new_view is not None and state.new_view.view >= message.view:
         send_new_view(state, event.sender, out)
     return out
 

@@ -203,7 +203,7 @@ class State(TimerState):
     candidates: dict[ReplicaIndex, PendingNewView] = field(default_factory=dict)
     """The latest NEW-VIEW from each sender that cannot be verified yet."""
     away: tuple[ReplicaIndex, ...] = ()
-    """Members that have announced that they are shutting down or cannot lead."""
+    """Members that the host reports as away."""
     unreachable: tuple[ReplicaIndex, ...] = ()
     """Members that are not connected to this replica."""
     repeats_from: dict[ReplicaIndex, tuple[int, bool, int]] = field(default_factory=dict)
@@ -244,7 +244,7 @@ class State(TimerState):
     def is_left_behind(self) -> bool:
         """Return whether the low water mark is more than a window above this replica's own stable checkpoint.
 
-        Such a replica stops following view changes. Otherwise, while its application hangs, every new view would add
+        Such a replica stops following view changes. Otherwise, while it gets no checkpoint, every new view would add
         another window to its memory and log.
         """
         return self.stable.checkpoint.position > self.own_stable + self.window
@@ -257,7 +257,7 @@ class State(TimerState):
     @property
     def leads(self) -> bool:
         """Return whether this replica is the primary and may propose."""
-        return self.active and self.sealed is None and self.primary == self.own
+        return self.active and self.primary == self.own
 
     @property
     def others(self) -> tuple[ReplicaIndex, ...]:

@@ -4,7 +4,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import CaughtUp, MembersAway, Received, SuspectLeader, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, ReportEquivocation, Send
 from bftkit.core.timers import cancel_timer
-from bftkit.core.votes import Evidence
+from bftkit.core.votes import EquivocationProof
 from bftkit_pbft.checkpointing import on_synced
 from bftkit_pbft.messages import Suspect, ViewChange, ViewChangeCopy, ViewLeft
 from bftkit_pbft.new_view import keep_named, make_new_view, retry_pending
@@ -55,8 +55,8 @@ def on_watch_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
-    """Broadcast a suspicion when the host replica reports the current primary as slow or faulty."""
-    is_primary = state.active and state.sealed is None and event.member == state.primary
+    """Broadcast a suspicion when the host reports the current primary as slow or faulty."""
+    is_primary = state.active and event.member == state.primary
     return suspect_costly_primary(state) if is_primary else []
 
 
@@ -64,7 +64,7 @@ def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
     """Record which members are unavailable, and resend missed messages to members that have reconnected."""
     out: list[EngineOutput] = []
     for member in state.unreachable:
-        if member in event.unreachable or state.sealed is not None:
+        if member in event.unreachable:
             continue
         if member in event.away:
             send_new_view(state, member, out)
@@ -82,7 +82,7 @@ def skip_view(state: State, out: list[EngineOutput]) -> None:
     yet: a Byzantine primary could announce its absence to a single backup, which would then wait alone in the next
     view.
     """
-    if state.skipped_view == state.view or state.sealed is not None or state.own in state.away:
+    if state.skipped_view == state.view or state.own in state.away:
         return
     quorum = state.quorum
     present = quorum.others((*state.away, *state.unreachable))
@@ -112,8 +112,6 @@ def on_suspect(state: State, event: Received) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     message: Suspect = event.message
-    if state.sealed is not None:
-        return out
     if message.view < state.view:
         send_newer_view(state, event.sender, message.view, out)
     elif message.view > state.view:
@@ -176,8 +174,6 @@ def on_view_change_timeout(state: State, event: TimerFired) -> list[EngineOutput
 
 def leave_view(state: State, view: int, out: list[EngineOutput]) -> None:
     """Permanently leave all views below `view` and broadcast a VIEW-CHANGE (PBFT §4.4)."""
-    if state.sealed is not None:
-        return
     # An absent primary is not a sign of network delay, so it does not increase the timeout.
     if not state.committed_in_view and state.skipped_view != state.view and state.primary not in state.away:
         state.view_timer.failed()
@@ -205,8 +201,6 @@ def on_view_change(state: State, event: Received) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     message: ViewChange = event.message
-    if state.sealed is not None:
-        return out
     if message.view < state.view or (message.view == state.view and state.active):
         if state.new_view is not None and state.new_view.view >= message.view and not just_entered(state):
             send_new_view(state, event.sender, out)
@@ -221,7 +215,7 @@ def on_view_change_copy(state: State, event: Received) -> list[EngineOutput]:
     out: list[EngineOutput] = []
     copy: ViewChangeCopy = event.message
     view = copy.view_change.view
-    if state.sealed is None and (view > state.view or (view == state.view and not state.active)):
+    if view > state.view or (view == state.view and not state.active):
         store_view_change(state, copy.signer, copy.view_change, out)
         keep_named(state, copy.signer, copy.view_change)
         retry_pending(state, out)  # it was fetched to verify a NEW-VIEW, not to leave a view
@@ -238,7 +232,7 @@ def store_view_change(state: State, signer: ReplicaIndex, message: ViewChange, o
     if known is not None:
         first, second = known.statement(), message.statement()
         if first != second:
-            out.append(ReportEquivocation(Evidence(signer, first, known.signature, second, message.signature)))
+            out.append(ReportEquivocation(EquivocationProof(signer, first, known.signature, second, message.signature)))
         return
     kept[message.view] = message
     reply_view_change(state, signer, message.view, out)

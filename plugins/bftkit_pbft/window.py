@@ -10,8 +10,6 @@ SIGNATURE_BYTES = 66
 PROOF_BYTES = 80
 """Maximum size of a prepared certificate, excluding its signatures, bitmap and batch references."""
 
-TRACK_BYTES = 12
-"""Maximum encoded size of one used (origin, batch number) pair in a checkpoint."""
 
 HEAD_BYTES = 512
 """Maximum size of the fixed fields of a VIEW-CHANGE or its forwarded copy."""
@@ -27,6 +25,5 @@ def window_length(context: EngineContext) -> int:
     bitmap = (members + 7) // 8
     votes = bitmap + SIGNATURE_BYTES * context.membership.quorum.max_signers
     proof = PROOF_BYTES + votes + REF_BYTES * options.batches_per_proposal
-    tracks = TRACK_BYTES * context.limits.open_batches
-    fitting = (MESSAGE_BYTES - HEAD_BYTES - bitmap - (SIGNATURE_BYTES + tracks) * members) // proof
+    fitting = (MESSAGE_BYTES - HEAD_BYTES - bitmap - SIGNATURE_BYTES * members) // proof
     return min(options.window_factor * context.limits.checkpoint_interval, fitting)

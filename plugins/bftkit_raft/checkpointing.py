@@ -1,11 +1,10 @@
-"""Handlers for stable checkpoints (Raft §5), catch-up and the end of the epoch."""
+"""Handlers for stable checkpoints (Raft §5) and catch-up."""
 
-from bftkit.core.inputs import CaughtUp, CheckpointStable, EpochEnded
+from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.outputs import EngineOutput, Persist
 from bftkit_raft.election import adopt_term, become_follower
 from bftkit_raft.follower import acknowledge, depose_stale_leader, drop_deferred_through
 from bftkit_raft.messages import CompactedState
-from bftkit_raft.replication import send_last_commit
 from bftkit_raft.state import Role, State
 from bftkit_raft.validation import term_of_proof, window_length
 
@@ -38,7 +37,6 @@ def snapshot(state: State) -> CompactedState:
         begin,
         log.term_at(begin),
         log.highest_term,
-        state.reads.incarnation,
         log.entries_after(begin, len(log.entries)),
     )
 
@@ -53,7 +51,7 @@ def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
         elif leader_is_stale(state, event.position, term):
             depose_stale_leader(state, out)
         skip_to(state, event.position, term)
-        if state.sealed is None and state.role is Role.FOLLOWER:
+        if state.role is Role.FOLLOWER:
             acknowledge(state, out)
     for ref in event.refs:
         state.discard(ref.digest)
@@ -94,17 +92,3 @@ def leader_is_stale(state: State, position: int, term: int) -> bool:
         return state.log.term_at(position) != term
     waiting = state.deferred[position - state.matched - 1 : position - state.matched]
     return bool(waiting) and waiting[0].term != term
-
-
-def on_sealed(state: State, event: EpochEnded) -> list[EngineOutput]:
-    """Stop participating when the epoch ends.
-
-    The host replica sends proof of the end to lagging members.
-    """
-    out: list[EngineOutput] = []
-    if state.leads:
-        send_last_commit(state, out)
-    become_follower(state, None)
-    state.sealed = event.position
-    state.reads.tokens.clear()
-    return out

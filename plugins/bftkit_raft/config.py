@@ -16,7 +16,7 @@ ENTRY_BYTES = 8
 """Maximum encoded size of an entry, excluding its batch references."""
 
 MESSAGE_BYTES = 524_288
-"""Maximum total size of the entries in one AppendEntries message, set to half the frame limit."""
+"""Maximum total size of the entries in one AppendEntries message, about half the limit for an engine message."""
 
 
 class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -41,14 +41,6 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     The effective delay is at least one heartbeat interval.
     """
-    lease_reads: bool = False
-    """Whether the leader serves reads under a time-based lease instead of confirming them with a quorum.
-
-    Leases are safe only if no member's clock jumps or drifts by more than `clock_drift_percent` (Raft §6.4.1). The
-    clock of a suspended machine stops, so a leader may briefly serve stale reads when it resumes.
-    """
-    clock_drift_percent: int = 10
-    """Maximum clock drift that lease reads tolerate."""
     window_factor: int = 4
     """How far the log may grow past the stable checkpoint, in checkpoint intervals."""
 
@@ -60,7 +52,6 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "batches_per_entry": (self.batches_per_entry, 1, 64),
             "uncommitted_bytes": (self.uncommitted_bytes, 1, 1 << 34),
             "relay_delay_ms": (self.relay_delay_ms or 0, 0, MAX_TIMEOUT_MS),
-            "clock_drift_percent": (self.clock_drift_percent, 0, 50),
             "window_factor": (self.window_factor, 2, MAX_WINDOW_CHECKPOINTS),
         }
         for name, (value, lowest, highest) in ranges.items():
@@ -78,21 +69,3 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the number of entries that are guaranteed to fit in one message."""
         longest = ENTRY_BYTES + REF_BYTES * self.batches_per_entry
         return min(MAX_ENTRIES, MESSAGE_BYTES // longest)
-
-    @property
-    def lease_ms(self) -> int:
-        """Return the lease duration on the leader's clock, measured from when the heartbeat round was sent.
-
-        The lease is shorter than the election timeout because a follower's clock may be fast and the leader's slow.
-        """
-        drift = self.clock_drift_percent
-        return self.election_timeout_ms * (100 - drift) // (100 + drift)
-
-    @property
-    def silence_ms(self) -> int:
-        """Return how long a restarted member must not grant or request votes when leases are enabled.
-
-        The member may have extended a lease just before it stopped, so it waits for the longest election timeout plus
-        clock drift.
-        """
-        return 2 * self.election_timeout_ms * (100 + self.clock_drift_percent) // 100

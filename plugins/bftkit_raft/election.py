@@ -1,8 +1,8 @@
 """Elections and role changes (Raft §3.4), with pre-vote (§9.6) and leader stickiness (§4.2.3).
 
 Before starting an election, a member asks whether it could win. This pre-vote changes no state on other members.
-Members that have a live leader refuse to vote. Only a leadership transfer (§3.10) bypasses both rules. Conversely, a
-leader steps down when it loses contact with a quorum (check-quorum, §6.2).
+Members that have a live leader refuse to vote. Conversely, a leader steps down when it loses contact with a quorum
+(check-quorum, §6.2).
 """
 
 from bftkit.core.ids import ReplicaIndex
@@ -10,7 +10,7 @@ from bftkit.core.inputs import Received, SuspectLeader, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
 from bftkit_raft.messages import HardState, LogEntry, RequestVote, RequestVoteReply
 from bftkit_raft.progress import Progress
-from bftkit_raft.replication import next_round, record
+from bftkit_raft.replication import record
 from bftkit_raft.state import Role, State
 
 SUSPICION_TIMEOUTS = 4
@@ -44,8 +44,7 @@ def election_delay_ms(state: State) -> int:
     # scheduled leader compete first, and the others wait one timeout longer. With equal powers, no member waits.
     powers = state.quorum.powers
     timeouts = 1 if powers[state.own] == powers[state.context.leaders.leader(state.term)] else 2
-    remaining = state.quiet_since + timeouts * state.options.election_timeout_ms - state.now
-    return max(remaining, state.no_vote_until - state.now)
+    return state.quiet_since + timeouts * state.options.election_timeout_ms - state.now
 
 
 def start_pre_vote(state: State) -> list[EngineOutput]:
@@ -58,7 +57,7 @@ def start_pre_vote(state: State) -> list[EngineOutput]:
     return [Broadcast(RequestVote(state.term + 1, log.last, log.last_term, pre=True))]
 
 
-def start_election(state: State, *, transfer: bool) -> list[EngineOutput]:
+def start_election(state: State) -> list[EngineOutput]:
     """Become a candidate in the next term and request votes."""
     become_follower(state, None)
     state.term += 1
@@ -66,7 +65,7 @@ def start_election(state: State, *, transfer: bool) -> list[EngineOutput]:
     state.role = Role.CANDIDATE
     state.quiet_since = state.now
     log = state.log
-    request = RequestVote(state.term, log.last, log.last_term, transfer=transfer)
+    request = RequestVote(state.term, log.last, log.last_term)
     # The broadcast is also delivered locally, so this member counts its own vote only once the record is durable.
     return [Persist(HardState(state.term, state.own)), Broadcast(request)]
 
@@ -83,7 +82,7 @@ def on_request_vote(state: State, event: Received) -> list[EngineOutput]:
     message: RequestVote = event.message
     # Raft §4.2.3: a member with a live leader refuses, and neither its term nor a timer changes. If the leader itself
     # requests a vote, it has restarted and lost its role, so it may be elected again.
-    if event.sender not in (state.own, state.leader) and not message.transfer and has_live_leader(state):
+    if event.sender not in (state.own, state.leader) and has_live_leader(state):
         return [Send(event.sender, RequestVoteReply(state.term, message.term, granted=False, pre=message.pre))]
     # Raft §9.6: granting a pre-vote changes nothing here, so several candidates may get one.
     if message.pre:
@@ -107,9 +106,6 @@ def on_request_vote(state: State, event: Received) -> list[EngineOutput]:
 
 def may_vote(state: State, message: RequestVote) -> bool:
     """Return whether a candidate's log is at least as up-to-date as this member's (Raft §3.6.1)."""
-    # Raft §6.4.1: this member may have promised its leader a lease.
-    if state.now < state.no_vote_until and not message.transfer:
-        return False
     log = state.log
     return (message.last_term, message.last_position) >= (log.last_term, log.last)
 
@@ -127,7 +123,7 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
     state.votes |= 1 << event.sender
     if not state.quorum.is_quorum(member for member in range(state.quorum.members) if state.votes >> member & 1):
         return []
-    return start_election(state, transfer=False) if message.pre else become_leader(state)
+    return start_election(state) if message.pre else become_leader(state)
 
 
 # --- Role changes -----------------------------------------------------------------------------------------------------
@@ -149,13 +145,10 @@ def become_leader(state: State) -> list[EngineOutput]:
     state.uncommitted_bytes = sum(
         ref.size for entry in log.entries_after(state.commit, len(log.entries)) for ref in entry.refs
     )
-    state.round = 0
-    state.lease_is_over = False
-    state.term_begin = log.last + 1
     entry = LogEntry(state.term, ())
     state.append(entry)
-    record(state, state.term_begin, (entry,), out)
-    next_round(state)
+    record(state, log.last, (entry,), out)
+    state.round = 1
     return out
 
 
@@ -171,7 +164,6 @@ def become_follower(state: State, leader: ReplicaIndex | None) -> None:
 
     `leader` is None if unknown.
     """
-    honour_lease(state)
     if state.leads:
         state.quiet_since = state.now
         for ref in state.pending:
@@ -182,18 +174,6 @@ def become_follower(state: State, leader: ReplicaIndex | None) -> None:
     state.leader_commit = state.leader_round = 0
     state.deferred = []
     state.progress = []
-    state.round_sent_at.clear()
-    state.lease_from = None
-    # Abort any leadership transfer, regardless of why the leader steps down (hashicorp/raft#696).
-    state.transfer = None
-    state.reads.requeue()
-
-
-def honour_lease(state: State) -> None:
-    """If leases are enabled, withhold votes until the current leader's lease has expired (Raft §6.4.1)."""
-    # The leader may still serve reads by its lease, since it does not know of the later term.
-    if state.options.lease_reads and state.leader is not None and not state.leads:
-        state.no_vote_until = max(state.no_vote_until, state.heard_at + state.options.election_timeout_ms)
 
 
 def has_live_leader(state: State) -> bool:

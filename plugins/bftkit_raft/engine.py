@@ -5,65 +5,47 @@ from functools import partial
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec, EngineStatus
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import EpochStart
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import (
     BatchesAvailable,
     CaughtUp,
     CheckpointStable,
     EngineInput,
-    EpochEnded,
-    ReadIndexRequest,
     Received,
     SuspectLeader,
     TimerFired,
-    TransferLeadership,
 )
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
 from bftkit.core.timers import Handler, dispatch_timer
-from bftkit_raft.checkpointing import on_sealed, on_stable, on_synced
+from bftkit_raft.checkpointing import on_stable, on_synced
 from bftkit_raft.config import RaftOptions
 from bftkit_raft.election import adopt_term, on_election_timeout, on_request_vote, on_suspect_leader, on_vote
 from bftkit_raft.follower import on_append_entries, on_available, on_snapshot_needed
-from bftkit_raft.leadership_transfer import on_timeout_now, on_transfer
 from bftkit_raft.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
     RaftMessage,
     RaftRecord,
-    ReadIndex,
-    ReadIndexReply,
     RequestVote,
     RequestVoteReply,
     SnapshotNeeded,
-    TimeoutNow,
-)
-from bftkit_raft.reads import (
-    on_read,
-    on_read_index,
-    on_read_index_reply,
-    on_read_timeout,
-    request_read_index,
-    serve_reads,
 )
 from bftkit_raft.recovery import restore, start_again
 from bftkit_raft.replication import on_append_accepted, on_append_rejected, propose, send_appends
 from bftkit_raft.state import Role, State
-from bftkit_raft.timers import ELECTION, HEARTBEAT, READ, RELAY, arm_timers, on_heartbeat_timeout, on_relay_timeout
+from bftkit_raft.timers import ELECTION, HEARTBEAT, RELAY, arm_timers, on_heartbeat_timeout, on_relay_timeout
 from bftkit_raft.validation import check, claims, commit_problem, references, routing_key, window_length
 
 MESSAGE_HANDLERS: dict[type, Handler] = {
     RequestVote: on_request_vote,
     RequestVoteReply: on_vote,
-    TimeoutNow: on_timeout_now,
     AppendEntries: on_append_entries,
     AppendAccepted: on_append_accepted,
     AppendRejected: on_append_rejected,
     SnapshotNeeded: on_snapshot_needed,
-    ReadIndex: on_read_index,
-    ReadIndexReply: on_read_index_reply,
 }
 
 _CLAIMS_TO_LEAD = frozenset((RequestVote, AppendEntries, SnapshotNeeded))
@@ -73,15 +55,12 @@ TIMER_HANDLERS: dict[str, Handler] = {
     ELECTION: on_election_timeout,
     HEARTBEAT: on_heartbeat_timeout,
     RELAY: on_relay_timeout,
-    READ: on_read_timeout,
 }
 
 
 def on_received(state: State, event: Received) -> list[EngineOutput]:
     """Dispatch a message to its handler, first adopting the sender's term if that term is later (Raft §3.3)."""
     message = event.message
-    if state.sealed is not None:
-        return []
     ignored = state.ignored_until
     if event.sender in ignored and state.now < ignored[event.sender] and type(message) in _CLAIMS_TO_LEAD:
         return []
@@ -99,9 +78,6 @@ INPUT_HANDLERS: dict[type, Handler] = {
     TimerFired: partial(dispatch_timer, TIMER_HANDLERS),
     CheckpointStable: on_stable,
     CaughtUp: on_synced,
-    EpochEnded: on_sealed,
-    ReadIndexRequest: on_read,
-    TransferLeadership: on_transfer,
     SuspectLeader: on_suspect_leader,
 }
 
@@ -130,12 +106,7 @@ class RaftEngine:
         out = INPUT_HANDLERS[type(event)](state, event)
         if state.leads:
             propose(state, out)
-            reads = state.reads
-            if reads.tokens or reads.requests or reads.confirming:
-                serve_reads(state, out)
             send_appends(state, out)
-        elif state.reads.tokens:
-            request_read_index(state, out)
         arm_timers(state, out)
         return out
 
@@ -150,7 +121,7 @@ class RaftEngine:
 
 
 def build(
-    context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[RaftRecord]
+    context: EngineContext, genesis: EpochStart, checkpoint: CheckpointCertificate, records: Sequence[RaftRecord]
 ) -> RaftEngine:
     """Restore an engine from the latest stable checkpoint and the records persisted after it."""
     return RaftEngine(restore(context, checkpoint, records))
@@ -178,17 +149,15 @@ SPEC = EngineSpec(
     commit_problem=commit_problem,
     signing={},
     window=window_length,
-    answers_reads=True,
-    transfers_lead=True,
     suspects_leaders=True,
 )
-"""The specification that a replica uses to host the Raft engine."""
+"""The specification that a host uses to run the Raft engine."""
 
 
 def status(state: State) -> EngineStatus:
     """Return the term, the leader, and what this member is waiting for."""
-    mode = "sealed" if state.sealed is not None else state.role.value
     waiting_for, waiting_on = what_is_missing(state)
+    mode = state.role.value
     return EngineStatus(state.term, state.leader, state.commit, mode, waiting_for, waiting_on, _has_voted(state))
 
 
@@ -200,13 +169,11 @@ def _has_voted(state: State) -> bool:
 
 def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
     """Describe the event that the engine is waiting for, and list the members that can cause that event."""
-    if state.sealed is not None:
-        return "", ()
     if state.leads:
         return missing_for_leader(state)
     if state.role is Role.FOLLOWER and state.leader is not None:
         return missing_for_follower(state, state.leader)
-    if not (len(state.pending) or state.reads.count or state.log.last > state.commit):
+    if not (len(state.pending) or state.log.last > state.commit):
         return "", ()
     if state.role is Role.FOLLOWER:
         return "a leader", state.others
@@ -220,13 +187,7 @@ def missing_for_leader(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
         position = state.commit + 1
         behind = (member for member, one in enumerate(state.progress) if one.match < position)
         return f"acknowledgements of position {position}", tuple(behind)
-    if state.reads.confirming:
-        confirming = state.reads.confirming[0].round
-        silent = (peer for peer in state.others if state.progress[peer].round < confirming)
-        return f"replies to round {confirming}, to serve reads", tuple(silent)
     if len(state.pending):
-        if state.transfer is not None:
-            return "the end of a leadership transfer", (state.transfer.target,)
         return f"a stable checkpoint above {state.low}: the window is full", ()
     return "", ()
 
@@ -240,6 +201,4 @@ def missing_for_follower(state: State, leader: ReplicaIndex) -> tuple[str, tuple
         return f"the commit of position {state.commit + 1}", (leader,)
     if len(state.pending):
         return f"entries for {len(state.pending)} waiting batches", (leader,)
-    if state.reads.count:
-        return f"the read index for {state.reads.count} reads", (leader,)
     return "", ()

@@ -40,7 +40,7 @@ def accept_leader(state: State, sender: ReplicaIndex, term: int, out: list[Engin
     A sender with a stale term receives a rejection, and a second leader in the same term is reported.
     """
     if term < state.term:
-        out.append(Send(sender, AppendRejected(state.term, 0, 0, 0, 0)))  # makes the stale leader step down (Raft §3.3)
+        out.append(Send(sender, AppendRejected(state.term, 0, 0, 0)))  # makes the stale leader step down (Raft §3.3)
         return False
     if state.leads or (state.leader is not None and state.leader != sender):
         out.append(Reject(sender, f"a second leader in term {term}"))
@@ -60,7 +60,7 @@ def on_append_entries(state: State, event: Received) -> list[EngineOutput]:
     if contradicts_decision(state, message):
         depose_stale_leader(state, out)
         # makes the stale leader step down (Raft §3.3)
-        out.append(Send(event.sender, AppendRejected(state.term, 0, 0, 0, 0)))
+        out.append(Send(event.sender, AppendRejected(state.term, 0, 0, 0)))
         return out
     # An acknowledgement is due for entries and for a new round, not for a mere update of the commit index.
     is_due = bool(message.entries) or message.round > state.leader_round
@@ -122,10 +122,10 @@ def rejection(state: State, message: AppendEntries) -> AppendRejected:
     previous, log = message.previous_position, state.log
     if previous > log.last:
         end = max(log.last, state.matched + len(state.deferred))
-        return AppendRejected(state.term, previous, 0, end + 1, message.round)
+        return AppendRejected(state.term, previous, 0, end + 1)
     conflict = log.term_at(previous)
     first = max(log.first_of_term(conflict), state.commit + 1)
-    return AppendRejected(state.term, previous, conflict, first, message.round)
+    return AppendRejected(state.term, previous, conflict, first)
 
 
 def append_from_leader(state: State, message: AppendEntries, out: list[EngineOutput]) -> None:
@@ -208,7 +208,7 @@ def append_complete(state: State, out: list[EngineOutput]) -> None:
 def acknowledge(state: State, out: list[EngineOutput]) -> None:
     """Send the match position to the leader and advance the commit index."""
     if state.leader is not None:
-        out.append(Send(state.leader, AppendAccepted(state.term, state.matched, state.leader_round)))
+        out.append(Send(state.leader, AppendAccepted(state.term, state.matched)))
     learn_commit(state, out)
 
 

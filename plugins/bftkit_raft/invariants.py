@@ -1,4 +1,4 @@
-"""Raft's safety invariants (Fig. 3.2), which the simulator checks after each step."""
+"""Raft's safety invariants (Fig. 3.2), which the test kit checks after each step."""
 
 from collections.abc import Container
 from typing import Any, NamedTuple
@@ -8,7 +8,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import Statement
 from bftkit_raft.state import Role, State
-from bftkit_raft.timers import ELECTION, HEARTBEAT, READ, RELAY
+from bftkit_raft.timers import ELECTION, HEARTBEAT, RELAY
 from bftkit_raft.validation import window_length
 
 COMPARED = 16
@@ -79,30 +79,17 @@ class RaftInvariants:
             )
         if len(state.deferred) > state.window_end - state.low + len(log.entries) + COMPARED:
             return "the member defers more entries than the window holds"
-        rounds = state.round_sent_at
-        if rounds and rounds[-1][1] - rounds[0][1] >= state.options.lease_ms:
-            return "the member keeps a round that can no longer extend the lease"
         return self._doubled or self._elected(member, state) or self._counted(state) or self._logged(member, state)
-
-    def landmarks(self, engine: Any) -> Any:
-        """Return a value that changes with the term, role, votes, commit index, checkpoint or last entry."""
-        state: State = engine.state
-        log = state.log
-        return state.term, state.role, state.votes, state.commit, state.low, log.last, log.last_term
 
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
         """Describe any pending work that has no running timer, or return None (Raft §3.4)."""
         state: State = engine.state
-        if state.sealed is not None:
-            return None
         if state.leads:
             return "followers" if state.others and HEARTBEAT not in running else None
         if ELECTION not in running:
             return "elections"
         if state.leader is not None and len(state.pending) and RELAY not in running:
             return "batches for the leader"
-        if state.leader is not None and state.reads.sent is not None and READ not in running:
-            return "reads"
         return None
 
     def _elected(self, member: ReplicaIndex, state: State) -> str | None:

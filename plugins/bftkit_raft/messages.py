@@ -40,11 +40,6 @@ class RequestVote(WireStruct, tag="request-vote", frozen=True):
     last_position: Number
     last_term: Number
     pre: bool = False
-    transfer: bool = False
-    """Whether the leader requested this election.
-
-    If so, members vote despite a live leader (Raft §4.2.3).
-    """
 
 
 class RequestVoteReply(WireStruct, tag="vote", frozen=True):
@@ -59,12 +54,6 @@ class RequestVoteReply(WireStruct, tag="vote", frozen=True):
     """The term of the `RequestVote` that this message answers."""
     granted: bool
     pre: bool = False
-
-
-class TimeoutNow(WireStruct, tag="timeout-now", frozen=True):
-    """The leader's instruction to the target of a leadership transfer to start an election (Raft §3.10)."""
-
-    term: Positive
 
 
 # --- Replication, Raft §3.5 -------------------------------------------------------------------------------------------
@@ -86,7 +75,7 @@ class AppendEntries(WireStruct, tag="append-entries", frozen=True):
     round: Number
     """Heartbeat round number.
 
-    A reply confirms that the sender was still the leader in this round (Raft §6.4).
+    A follower acknowledges the first message of each round, even if the message has no entries.
     """
 
 
@@ -95,8 +84,6 @@ class AppendAccepted(WireStruct, tag="append-accepted", frozen=True):
 
     term: Positive
     position: Number
-    round: Number
-    """Latest heartbeat round that the sender has received."""
 
 
 class AppendRejected(WireStruct, tag="append-rejected", frozen=True):
@@ -109,7 +96,6 @@ class AppendRejected(WireStruct, tag="append-rejected", frozen=True):
     """Term of the sender's entry at the rejected position, or 0 if there is none (Raft §3.5, end)."""
     conflict_position: Number
     """First position of `conflict_term` in the sender's log, or its next free position if the log is too short."""
-    round: Number
 
 
 class SnapshotNeeded(WireStruct, tag="snapshot-needed", frozen=True):
@@ -121,38 +107,7 @@ class SnapshotNeeded(WireStruct, tag="snapshot-needed", frozen=True):
     round: Number
 
 
-# --- Reads, Raft §6.4 -------------------------------------------------------------------------------------------------
-
-
-class ReadIndex(WireStruct, tag="read-index", frozen=True):
-    """A follower's request for the log position that must be executed before its pending reads are served."""
-
-    term: Positive
-    incarnation: Number
-    """The sender's incarnation number, which lets it ignore replies to requests sent before a restart."""
-    number: Number
-
-
-class ReadIndexReply(WireStruct, tag="read-index-reply", frozen=True):
-    """The reply to `ReadIndex`, sent after the leader has confirmed its leadership."""
-
-    term: Positive
-    incarnation: Number
-    number: Number
-    position: Number
-
-
-RaftMessage = (
-    RequestVote
-    | RequestVoteReply
-    | TimeoutNow
-    | AppendEntries
-    | AppendAccepted
-    | AppendRejected
-    | SnapshotNeeded
-    | ReadIndex
-    | ReadIndexReply
-)
+RaftMessage = RequestVote | RequestVoteReply | AppendEntries | AppendAccepted | AppendRejected | SnapshotNeeded
 """Union of all Raft message types."""
 
 
@@ -182,12 +137,6 @@ class Appended(WireStruct, tag="appended", frozen=True):
     entries: tuple[LogEntry, ...]
 
 
-class ReadIndexSession(WireStruct, tag="reader", frozen=True):
-    """Record of the incarnation number that this process uses in read index requests."""
-
-    incarnation: int
-
-
 class CompactedState(WireStruct, tag="snapshot", frozen=True):
     """Snapshot of the engine's persistent state, which replaces all earlier records at a stable checkpoint."""
 
@@ -199,10 +148,9 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     """Term of the entry at `position`, or 0 if unknown."""
     highest_term: int
     """Highest term of any entry that the log ever held."""
-    incarnation: int
     entries: tuple[LogEntry, ...]
     """All entries after `position`."""
 
 
-RaftRecord = HardState | Appended | ReadIndexSession | CompactedState
+RaftRecord = HardState | Appended | CompactedState
 """Union of all persisted record types."""

@@ -39,7 +39,6 @@ class Progress:
         "mode",
         "next",
         "probe_sent",
-        "round",
         "round_sent",
         "ticks",
     )
@@ -53,8 +52,6 @@ class Progress:
         self.probe_sent: bool = False
         """Whether a probe is awaiting a reply."""
         self.heard_at: int = now
-        self.round: int = 0
-        """Latest heartbeat round that the follower has replied to."""
         self.round_sent: int = 0
         self.commit_sent: int = 0
         self.commit_due: int = 0

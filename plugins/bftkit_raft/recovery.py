@@ -1,6 +1,6 @@
 """Rebuilding a member's state from its records after a restart.
 
-The records restore the term, the vote and the log. The commit index comes from the host replica (`CaughtUp`) or from
+The records restore the term, the vote and the log. The commit index comes from the host (`CaughtUp`) or from
 the next leader. A member always restarts as a follower.
 """
 
@@ -11,7 +11,7 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.outputs import EngineOutput
 from bftkit_raft.election import start_election, start_pre_vote
-from bftkit_raft.messages import Appended, CompactedState, HardState, RaftRecord, ReadIndexSession
+from bftkit_raft.messages import Appended, CompactedState, HardState, RaftRecord
 from bftkit_raft.state import State, initial_state
 
 
@@ -43,10 +43,7 @@ def start_again(state: State) -> list[EngineOutput]:
     if state.quorum.members == 1:
         return start_pre_vote(state)
     if _is_first_leader(state):
-        return start_election(state, transfer=False)  # a candidate of term 1 can depose no leader
-    if options.lease_reads and state.term > 0:
-        # Before the restart, this member may have replied to a heartbeat and so promised its leader a lease.
-        state.no_vote_until = state.now + options.silence_ms
+        return start_election(state)  # a candidate of term 1 can depose no leader
     return []
 
 
@@ -74,10 +71,6 @@ def _replay_appended(state: State, record: Appended) -> None:
         log.append(entry)
 
 
-def _replay_reader(state: State, record: ReadIndexSession) -> None:
-    state.reads.incarnation = record.incarnation
-
-
 def _replay_snapshot(state: State, record: CompactedState) -> None:
     state.term, state.vote = record.term, record.vote
     state.log.entries.clear()
@@ -85,12 +78,10 @@ def _replay_snapshot(state: State, record: CompactedState) -> None:
     for entry in record.entries:
         state.log.append(entry)
     state.log.highest_term = record.highest_term
-    state.reads.incarnation = record.incarnation
 
 
 _REPLAYS: dict[type, Callable[[State, Any], None]] = {
     HardState: _replay_hard_state,
     Appended: _replay_appended,
-    ReadIndexSession: _replay_reader,
     CompactedState: _replay_snapshot,
 }

@@ -31,8 +31,7 @@ MAX_INFLIGHT_BYTES = 1_048_576
 
 def propose(state: State, out: list[EngineOutput]) -> None:
     """Append pending batches to the log, as far as the pipeline, the window and `uncommitted_bytes` allow."""
-    # Raft §3.10: during a leadership transfer the leader accepts nothing new, so that the target can catch up.
-    if not len(state.pending) or state.sealed is not None or state.transfer is not None:
+    if not len(state.pending):
         return
     log, options = state.log, state.options
     first, entries = log.last + 1, []
@@ -56,23 +55,10 @@ def propose(state: State, out: list[EngineOutput]) -> None:
 def record(state: State, first: int, entries: tuple[LogEntry, ...], out: list[EngineOutput]) -> None:
     """Persist the leader's newly appended entries, then send the leader its own acknowledgement."""
     out.append(Persist(Appended(first, state.log.term_at(first - 1), entries)))
-    out.append(Send(state.own, AppendAccepted(state.term, first + len(entries) - 1, 0)))
+    out.append(Send(state.own, AppendAccepted(state.term, first + len(entries) - 1)))
 
 
 # --- Sending ----------------------------------------------------------------------------------------------------------
-
-
-def next_round(state: State) -> None:
-    """Start a heartbeat round.
-
-    A quorum of replies confirms that this member was still the leader when the round started (Raft §6.4).
-    """
-    state.round += 1
-    if state.options.lease_reads:
-        sent = state.round_sent_at
-        while sent and sent[0][1] + state.options.lease_ms <= state.now:
-            sent.popleft()  # a lease from this round would have expired
-        sent.append((state.round, state.now))
 
 
 def send_appends(state: State, out: list[EngineOutput]) -> None:
@@ -94,10 +80,9 @@ def message_for(state: State, progress: Progress) -> AppendEntries | SnapshotNee
     if progress.mode is Mode.SNAPSHOT:
         return SnapshotNeeded(state.term, log.base, state.round) if is_due(state, progress) else None
     if progress.mode is Mode.PROBE:
-        if progress.probe_sent and not is_due(state, progress):
+        if progress.probe_sent:
             return None
-        # If a new round begins before the reply, the probe is repeated without entries.
-        entries = () if progress.probe_sent else log.entries_after(progress.next - 1, options.entries_per_message)
+        entries = log.entries_after(progress.next - 1, options.entries_per_message)
         progress.probe_sent = True
         return entries_for(state, progress, progress.next - 1, entries)
     last = log.last
@@ -113,14 +98,6 @@ def message_for(state: State, progress: Progress) -> AppendEntries | SnapshotNee
     return None
 
 
-def send_last_commit(state: State, out: list[EngineOutput]) -> None:
-    """Send the commit index to all followers that lack it, because no heartbeat will follow."""
-    for peer in state.others:
-        progress = state.progress[peer]
-        if progress.mode is Mode.REPLICATE and progress.commit_sent < state.commit:
-            out.append(Send(peer, entries_for(state, progress, progress.match, ()), early=True))
-
-
 def is_due(state: State, progress: Progress) -> bool:
     """Return whether the latest heartbeat round has yet to be sent to a follower."""
     return progress.round_sent < state.round
@@ -128,7 +105,7 @@ def is_due(state: State, progress: Progress) -> bool:
 
 def entries_for(state: State, progress: Progress, previous: int, entries: tuple[LogEntry, ...]) -> AppendEntries:
     """Build an AppendEntries message for the entries that follow position `previous`."""
-    if not entries or is_due(state, progress) or progress.commit_sent < max(progress.commit_due, state.group_end):
+    if not entries or is_due(state, progress) or progress.commit_sent < progress.commit_due:
         progress.commit_sent = state.commit
     return AppendEntries(state.term, previous, state.log.term_at(previous), entries, progress.commit_sent, state.round)
 
@@ -136,7 +113,7 @@ def entries_for(state: State, progress: Progress, previous: int, entries: tuple[
 # --- Replies ----------------------------------------------------------------------------------------------------------
 
 
-def note_reply(state: State, sender: ReplicaIndex, term: int, round_: int) -> Progress | None:
+def note_reply(state: State, sender: ReplicaIndex, term: int) -> Progress | None:
     """Record the arrival of a follower's reply.
 
     Returns:
@@ -146,7 +123,6 @@ def note_reply(state: State, sender: ReplicaIndex, term: int, round_: int) -> Pr
         return None
     progress = state.progress[sender]
     progress.heard_at = state.now
-    progress.round = max(progress.round, min(round_, state.round))
     return progress
 
 
@@ -154,7 +130,7 @@ def on_append_accepted(state: State, event: Received) -> list[EngineOutput]:
     """Record a follower's acknowledgement, and commit the entries that are replicated on a quorum (Raft §3.6.2)."""
     out: list[EngineOutput] = []
     message: AppendAccepted = event.message
-    progress = note_reply(state, event.sender, message.term, message.round)
+    progress = note_reply(state, event.sender, message.term)
     if progress is None:
         return out
     if message.position > state.log.last:
@@ -168,7 +144,7 @@ def on_append_accepted(state: State, event: Received) -> list[EngineOutput]:
 def on_append_rejected(state: State, event: Received) -> list[EngineOutput]:
     """Find the position from which a follower needs entries, using the hint in its rejection (Raft §3.5, end)."""
     message: AppendRejected = event.message
-    progress = note_reply(state, event.sender, message.term, message.round)
+    progress = note_reply(state, event.sender, message.term)
     if progress is None or event.sender == state.own or not progress.match < message.position <= state.log.last:
         return []
     if progress.mode is not Mode.REPLICATE and message.position != progress.next - 1:

@@ -11,7 +11,6 @@
 * `held` and `ordered` ignore entries up to `low`. The log keeps some of those for followers that lag.
 """
 
-from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -35,72 +34,6 @@ class Role(Enum):
     PRE_CANDIDATE = "pre-candidate"
     CANDIDATE = "candidate"
     LEADER = "leader"
-
-
-@dataclass(slots=True)
-class RequestedReadIndex:
-    """Local reads that are waiting for a `ReadIndexReply`."""
-
-    number: int
-    to: ReplicaIndex
-    tokens: list[int]
-
-
-@dataclass(slots=True)
-class Confirmation:
-    """Reads that the leader may serve once a quorum has replied to a heartbeat round (Raft §6.4)."""
-
-    round: int
-    position: int
-    """The read index, which is the commit index at the start of the heartbeat round."""
-    tokens: list[int]
-    """The leader's own reads."""
-    requests: list[tuple[ReplicaIndex, int, int]]
-    """Read index requests from followers, as (sender, incarnation, request number)."""
-
-
-@dataclass(slots=True)
-class Reads:
-    """Reads that have not been served yet."""
-
-    tokens: list[int] = field(default_factory=list)
-    """Tokens of local reads for which no read index has been requested yet."""
-    requests: list[tuple[ReplicaIndex, int, int]] = field(default_factory=list)
-    """Follower requests waiting for the next heartbeat round (leader only)."""
-    confirming: list[Confirmation] = field(default_factory=list)
-    """Reads whose heartbeat rounds are in progress, oldest first (leader only)."""
-    sent: RequestedReadIndex | None = None
-    """Reads whose request has been sent to the leader (follower only)."""
-    number: int = 0
-    incarnation: int = 0
-    """Counter that is incremented before the first read index request after each restart."""
-    incarnation_is_recorded: bool = False
-
-    def requeue(self) -> None:
-        """Requeue all local reads for the next leader.
-
-        Follower requests are dropped, since followers retry.
-        """
-        self.tokens = [token for each in self.confirming for token in each.tokens] + self.tokens
-        self.confirming.clear()
-        if self.sent is not None:
-            self.tokens = self.sent.tokens + self.tokens
-            self.sent = None
-        self.requests.clear()
-
-    @property
-    def count(self) -> int:
-        """Return the number of waiting local reads."""
-        confirming = sum(len(each.tokens) for each in self.confirming)
-        return len(self.tokens) + confirming + (len(self.sent.tokens) if self.sent is not None else 0)
-
-
-@dataclass(slots=True)
-class LeadershipTransfer:
-    """A leadership transfer in progress (Raft §3.10)."""
-
-    target: ReplicaIndex
-    since: int
 
 
 @dataclass(slots=True)
@@ -131,8 +64,6 @@ class State(TimerState):
     """Time at which the last message from the current leader arrived."""
     quiet_since: int = 0
     """When the election timer was last reset by a leader's message, a granted vote or a new election."""
-    no_vote_until: int = 0
-    """Time until which this member neither grants nor requests votes, because a lease may still be valid."""
     ignored_until: dict[ReplicaIndex, int] = field(default_factory=dict)
     """For each suspected leader, the time until which this member neither follows nor elects it."""
     votes: int = 0
@@ -158,19 +89,7 @@ class State(TimerState):
     """Replication progress of every member, including this one (leader only)."""
     round: int = 0
     """Latest heartbeat round in this term (leader only)."""
-    group_end: int = 0
-    """Position that ends the last complete group of committed batches (leader only; see `note_committed`)."""
-    round_sent_at: deque[tuple[int, int]] = field(default_factory=deque)
-    """Heartbeat rounds that may still extend the lease, each with its send time."""
-    lease_from: int | None = None
-    """Send time of the latest confirmed heartbeat round, or None if the leader has no lease."""
-    lease_is_over: bool = False
-    """Whether TimeoutNow was sent in this term, which disables leases for the rest of the term."""
-    term_begin: int = 0
-    """Position of the no-op entry that starts the leader's term."""
     uncommitted_bytes: int = 0
-    transfer: LeadershipTransfer | None = None
-    reads: Reads = field(default_factory=Reads)
 
     @property
     def own(self) -> ReplicaIndex:

@@ -1,4 +1,4 @@
-"""Raft's election, heartbeat, batch forwarding and read timers.
+"""Raft's election, heartbeat and batch forwarding timers.
 
 Timers are not reset for every message. Instead, each handler checks whether it still has work when its timer fires.
 """
@@ -7,8 +7,6 @@ from bftkit.core.inputs import TimerFired
 from bftkit.core.outputs import EngineOutput, ForwardBatches
 from bftkit.core.timers import cancel_timer, set_timer
 from bftkit_raft.election import become_follower, election_delay_ms, has_lost_quorum
-from bftkit_raft.leadership_transfer import abort_transfer, send_timeout_now
-from bftkit_raft.replication import next_round
 from bftkit_raft.state import State
 
 ELECTION = "election"
@@ -17,8 +15,6 @@ HEARTBEAT = "heartbeat"
 """Timer that makes the leader send heartbeats."""
 RELAY = "relay"
 """Timer that forwards pending batches to the leader."""
-READ = "read"
-"""Timer that resends an unanswered read index request."""
 
 MAX_FORWARDED = 64
 """Maximum number of batches forwarded in one message."""
@@ -26,29 +22,23 @@ MAX_FORWARDED = 64
 FORWARD_RETRY_FACTOR = 4
 """Interval before a batch is forwarded again, as a multiple of the relay delay."""
 
-READ_AGAIN_HEARTBEATS = 4
-"""Number of heartbeat intervals before an unanswered read index request is resent."""
-
 
 def arm_timers(state: State, out: list[EngineOutput]) -> None:
     """Start the timers that are needed after a step, and cancel all other timers."""
-    alive, leads, armed, options = state.sealed is None, state.leads, state.armed, state.options
-    if alive and leads and state.quorum.members > 1:
+    leads, armed, options = state.leads, state.armed, state.options
+    if leads and state.quorum.members > 1:
         if HEARTBEAT not in armed:
             set_timer(state, out, HEARTBEAT, options.heartbeat_ms)
     elif HEARTBEAT in armed:
         cancel_timer(state, out, HEARTBEAT)
-    if alive and not leads:
+    if not leads:
         if ELECTION not in armed:
             set_timer(state, out, ELECTION, election_delay_ms(state), options.election_timeout_ms)
     elif ELECTION in armed:
         cancel_timer(state, out, ELECTION)
-    if alive and not leads and state.leader is not None:
-        # These two conditions change with almost every message, so let the timers expire instead of cancelling them.
-        if RELAY not in armed and len(state.pending):
-            set_timer(state, out, RELAY, options.relay_after_ms)
-        if READ not in armed and state.reads.sent is not None:
-            set_timer(state, out, READ, READ_AGAIN_HEARTBEATS * options.heartbeat_ms)
+    # Batches come and go with almost every message, so let this timer expire instead of cancelling it.
+    if not leads and state.leader is not None and RELAY not in armed and len(state.pending):
+        set_timer(state, out, RELAY, options.relay_after_ms)
 
 
 def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
@@ -72,13 +62,12 @@ def on_heartbeat_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
     """Begin the next round of heartbeats, or step down if the leader has lost its quorum."""
     if not state.leads:
         return []
-    # Raft §6.2: a leader steps down after an election timeout without replies from a majority. Otherwise, its clients
+    # Raft §6.2: a leader steps down after an election timeout without replies from a majority. Otherwise, its batches
     # would wait for it although the others may have a new leader.
     if has_lost_quorum(state):
         become_follower(state, None)
         return []
     for progress in state.progress:
         progress.tick()
-    next_round(state)  # the engine sends the messages at the end of the step
-    abort_transfer(state)
-    return send_timeout_now(state)
+    state.round += 1  # the engine sends the messages at the end of the step
+    return []

@@ -45,8 +45,6 @@ def _refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str | Non
 
 
 def _check_request_vote(context: EngineContext, message: RequestVote) -> str | None:
-    if message.pre and message.transfer:
-        return "a vote request cannot be both a pre-vote and a leadership transfer"
     if message.last_term >= message.term:
         return f"the candidate's last entry has term {message.last_term}, which is not below {message.term}"
     return None

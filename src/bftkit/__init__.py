@@ -1,7 +1,8 @@
-"""Consensus for Python node software: replicate a state machine with Raft, PBFT, HotStuff or another engine.
+"""Byzantine fault tolerant consensus for Python node software, with Raft, PBFT, HotStuff or another engine.
 
-Start with `node/node.py` to embed a node, or `core/engine.py` to write an engine. `__init__.pyi` lists the public
-names, which are imported on first use.
+Start with `Validator` to attach node software, `Replicated` to replicate a class, or `ConsensusEngine` to write an
+engine. This package has the names that most programs need, and imports each on first use. `bftkit.chain`,
+`bftkit.apps.replicated`, `bftkit.errors` and `bftkit.testing` have the others.
 """
 
 import lazy_loader

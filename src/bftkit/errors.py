@@ -3,44 +3,37 @@
 ::
 
     BftkitError
-    ├── ConfigurationError        a setting, file or membership is invalid (.problems)
-    │   ├── KeyUnavailable        an HSM key cannot sign at the moment
-    │   └── TemporaryProblem      a configured resource is temporarily unavailable
-    ├── EngineError               an engine is not installed or cannot be loaded
+    ├── ConfigurationError        a setting, file or argument is invalid
+    │   └── KeyUnavailable        the validator's key cannot sign
+    ├── EngineError               an engine is not installed, cannot run, or has failed
     ├── StorageError              the disk failed, or its content is not valid (.path)
     │   ├── CorruptLog
-    │   ├── StateDamaged          the state database is damaged: the next start repairs it
+    │   ├── StateDamaged          a database is damaged
     │   ├── StorageFull
     │   ├── StorageLocked
-    │   ├── UnsupportedFormat
-    │   └── DiskRolledBack        the disk was emptied or restored: the node is frozen
+    │   └── UnsupportedFormat
     ├── WireError                 a peer sent invalid data: the connection closes
     │   ├── FrameTooLarge
     │   ├── MalformedMessage
     │   └── HandshakeRefused      (.reason, .key)
-    ├── ApplicationError          the state machine has failed in a way that stops its node
-    │   └── StateDiverged         the state differs from the one that a quorum certified: the node is frozen
-    ├── InvalidHeader             a chain's header is not proven final
+    ├── ApplicationError          the application has failed in a way that stops its node
+    │   └── StateDiverged         the state differs from the one that a quorum certified
+    ├── InvalidHeader             a header is not proven final
     │   └── TrustExpired
-    ├── BlockPruned               a chain's node no longer keeps the block
-    ├── TransactionRejected       a chain's mempool has refused or dropped a transaction
-    └── ClientError               raised by `submit` and `query`
-        ├── NotReady              before start, after stop, or while the node catches up (.activity, .is_final)
-        ├── Overloaded            try again (.retry_after, seconds)
-        ├── Rejected              the command is refused (.code, .reason)
-        ├── CommandFailed         the state machine raised an unexpected exception (.kind)
-        └── OutcomeUnknown        no result (.reason): `resubmit(.command_id)` waits again, unless .is_final
+    ├── BlockPruned               the node no longer keeps the block
+    ├── TransactionRejected       the mempool has refused or dropped a transaction
+    └── ClientError               a call has no result
+        ├── NotReady              the node is not running, or could not send the call (.is_final)
+        ├── Rejected              the command or query is refused (.code, .reason)
+        ├── CommandFailed         the replicated class raised an unexpected exception (.kind)
+        └── OutcomeUnknown        the command was sent, but no result has arrived
 
 Misbehaviour of a peer is not an exception: engines report it as a value (`Reject`, `ReportEquivocation`).
 """
 
-from collections.abc import Mapping, Sequence
-from enum import StrEnum
-from types import MappingProxyType
-from typing import Annotated, Any
-
-import msgspec
-from msgspec import Meta
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 LIBRARY_CODES = "bftkit."
 """The prefix of the library's own error codes."""
@@ -56,32 +49,15 @@ class BftkitError(Exception):
 
 
 class ConfigurationError(BftkitError):
-    """A setting, file or membership is invalid.
-
-    Args:
-        message: The error message.
-        problems: The individual problems, if there are several.
-    """
-
-    def __init__(self, message: str, problems: Sequence[Any] = ()) -> None:
-        super().__init__(message)
-        self.problems: tuple[Any, ...] = tuple(problems)
-        """The individual problems, if there are several."""
+    """A setting, file or argument is invalid."""
 
 
 class KeyUnavailable(ConfigurationError):
-    """An HSM key cannot sign because the token, the key or the PIN is unavailable.
-
-    The next call retries.
-    """
-
-
-class TemporaryProblem(ConfigurationError):
-    """A configured resource is temporarily unavailable, such as a port in use or an unmounted volume."""
+    """A key cannot sign, for example because its HSM or the PIN is unavailable."""
 
 
 class EngineError(BftkitError):
-    """An engine is not installed or cannot be loaded."""
+    """An engine is not installed, cannot run with the given validators or options, or has failed."""
 
 
 class StorageError(BftkitError):
@@ -103,10 +79,7 @@ class CorruptLog(StorageError):
 
 
 class StateDamaged(StorageError):
-    """The application's state does not match its root hash.
-
-    After a restart, the node fetches the state from its peers.
-    """
+    """A database is damaged, or an application's stored state does not match its root hash."""
 
 
 class StorageFull(StorageError):
@@ -121,16 +94,12 @@ class UnsupportedFormat(StorageError):
     """The data has a format that this version cannot read."""
 
 
-class DiskRolledBack(StorageError):
-    """The disk was emptied or restored from a backup, so it lacks votes that this node has cast."""
-
-
 class WireError(BftkitError):
     """A peer sent invalid data."""
 
 
 class FrameTooLarge(WireError):
-    """A frame's declared length exceeds the limit for its type."""
+    """A message exceeds the transport's limit."""
 
 
 class MalformedMessage(WireError):
@@ -138,22 +107,23 @@ class MalformedMessage(WireError):
 
 
 class HandshakeRefused(WireError):
-    """The handshake was rejected by the local or the remote end."""
+    """The handshake was rejected by the local or the remote end.
+
+    Args:
+        reason: The explanation for the operator.
+        key: A code for the kind of refusal.
+    """
 
     def __init__(self, reason: str, key: str = "") -> None:
         super().__init__(f"{reason} ({key})" if key else reason)
         self.reason = reason
         """Human-readable reason for the refusal."""
         self.key = key
-        """An optional machine-readable refusal code, or a description of the settings that differ."""
+        """A code for the kind of refusal, or an empty string."""
 
 
 class ApplicationError(BftkitError):
-    """The state machine failed in a way that stops the node.
-
-    The process ran out of memory or is exiting, the disk failed, or a method of a validator's application raised.
-    Under `Validator`, a method of the application raised an exception or returned an invalid result.
-    """
+    """A method of the application raised an exception or returned an invalid result, which stops the node."""
 
 
 class StateDiverged(ApplicationError):
@@ -177,177 +147,35 @@ class TrustExpired(InvalidHeader):
 
 
 class ClientError(BftkitError):
-    """Base class for the exceptions raised by `submit` and `query`."""
-
-    failures: "Mapping[int, ClientError]" = MappingProxyType({})
-    """For `submit_many`, the error of each failed command, by index.
-
-    All other commands were executed.
-
-    Empty if the call failed as a whole.
-    """
-
-
-class ActivityCode(StrEnum):
-    """Why a node is not ready."""
-
-    STOPPED = "stopped"
-    """The node has not started, is stopping, has failed, or is frozen."""
-    STALLED = "stalled"
-    """A disk sync or a command has been running for several seconds."""
-    DISK_FULL = "disk_full"
-    STATES_DIFFER = "states_differ"
-    """The members' states have diverged, and no state has a quorum."""
-    REPLAYING = "replaying"
-    """The node is replaying its log after a restart.
-
-    Progress is measured in positions.
-    """
-    FETCHING_SNAPSHOT = "fetching_snapshot"
-    """The node is downloading a snapshot.
-
-    Progress is measured in chunks.
-    """
-    NO_QUORUM = "no_quorum"
-    """The node is in contact with too few members."""
-    CATCHING_UP = "catching_up"
-    """The node lags behind.
-
-    Progress compares its log position with the group's.
-    """
-    IN_DOUBT = "in_doubt"
-    """Other members have yet to confirm the node's epoch, state or log."""
-    LEARNING = "learning"
-    """The node is a learner and serves only stale reads."""
-    CHANGING_EPOCH = "changing_epoch"
-    NO_LEADER = "no_leader"
-    SLOW_APPLICATION = "slow_application"
-    """The call was waiting for slow commands or queries, or was itself interrupted as a slow query.
-
-    Only errors carry this code; the node remains ready.
-    """
-
-
-_Progress = Annotated[int, Meta(gt=-(2**53), lt=2**53)]  # `bftkit.core.bounds.Integer`, from a layer above this one
-
-
-class Activity(msgspec.Struct, frozen=True, gc=False):
-    """What a node is doing while it is not ready.
-
-    Branch on `code`, and display `text`.
-    """
-
-    code: ActivityCode
-    text: Annotated[str, Meta(max_length=1 << 20)]
-    done: _Progress | None = None
-    """Units completed out of `total`, or None if unknown."""
-    total: _Progress | None = None
+    """Base class for the reasons why a call to a node has no result."""
 
 
 class NotReady(ClientError):
-    """The node has not started, is stopping, or is still catching up.
+    """The node is not running, or could not send a call in time. The call has had no effect.
 
     Args:
         message: The error message.
-        activity: What the node is doing, if known.
         is_final: Whether retrying is pointless.
     """
 
-    def __init__(self, message: str = "", activity: Activity | None = None, *, is_final: bool = False) -> None:
+    def __init__(self, message: str = "", *, is_final: bool = False) -> None:
         super().__init__(message)
-        self.activity: Activity | None = activity
-        """What the node is doing, if known. A `Client` reports only `SLOW_APPLICATION`."""
-        self.is_final: bool = is_final or (activity is not None and activity.code is ActivityCode.STOPPED)
-        """Whether retrying is pointless because the client or node is closed, has failed, or cannot be used here."""
-
-
-class HistoryTrimmed(ClientError):
-    """Too few members still store the requested block.
-
-    Args:
-        height: Height of the requested block.
-        oldest: The next available height.
-    """
-
-    def __init__(self, height: int, oldest: int) -> None:
-        super().__init__(height, oldest)
-        self.height: int = height
-        """Height of the requested block."""
-        self.oldest: int = oldest
-        """The next height that is or will be available.
-
-        Pass ``after=oldest - 1`` to resume there.
-        """
-
-    def __str__(self) -> str:
-        return (
-            f"the block at height {self.height} is no longer kept, and the next available height is "
-            f"{self.oldest}: `max_bytes` in [history] sets how much history a member or an observer keeps"
-        )
-
-
-class HistoryLost(HistoryTrimmed):
-    """The requested block does not belong to the cluster's current generation.
-
-    Restoring a backup may have undone blocks that the reader already processed. If the reader's generation is newer
-    than the cluster's, `oldest` is the cluster's first height, and is therefore below `height`.
-
-    Args:
-        height: Height of the requested block.
-        oldest: The next available height.
-        backup_blocks: Number of blocks that the restored backup covers.
-    """
-
-    def __init__(self, height: int, oldest: int, backup_blocks: int) -> None:
-        super().__init__(height, oldest)
-        self.args: tuple[int, ...] = (height, oldest, backup_blocks)
-        self.backup_blocks: int = backup_blocks
-        """Number of blocks that the restored backup covers, or 0 if the cluster was not restored.
-
-        The number equals the backup's height modulo 10**12.
-        """
-
-    def __str__(self) -> str:
-        cause = "is unavailable because the cluster was restored from a backup"
-        if self.oldest < self.height:
-            cause = "belongs to a later generation than the cluster"
-        if self.oldest > 1:
-            cause += (
-                f"; the restored state reflects the blocks up to height {self.backup_blocks}, not counting generations"
-            )
-        advice = f"read the state again and continue after height {self.oldest - 1}"
-        return f"the history at height {self.height} {cause}: {advice}"
-
-
-class Overloaded(ClientError):
-    """The cluster is overloaded.
-
-    The command was not accepted and can safely be resubmitted.
-
-    Args:
-        message: The error message.
-        retry_after: Seconds to wait before retrying.
-    """
-
-    def __init__(self, message: str, retry_after: float = 0.1) -> None:
-        super().__init__(message)
-        self.retry_after = retry_after
-        """Seconds to wait before the next attempt."""
+        self.is_final: bool = is_final
+        """Whether retrying is pointless, because the node has stopped or failed."""
 
 
 class Rejected(ClientError):
     """The command or query was rejected.
 
-    A state machine raises this exception to send the client a reason of up to 1,000 characters. The reason must be
-    identical on every replica. When a command raises, its changes are rolled back.
+    A replicated class raises this exception to give the caller a reason of up to 1,000 characters. The reason must be
+    identical on every node. When a command raises, its changes are rolled back.
 
     A subclass reaches the caller as itself, with its `code` and `reason` but no other attributes.
 
-    Replicas also raise it for commands that they refuse to execute. Such a command never runs, unless `is_final` is
-    false.
+    Nodes also raise it for commands that they refuse to execute.
 
     Args:
-        reason: The explanation that the client receives.
+        reason: The explanation that the caller receives.
     """
 
     code: str = "Rejected"
@@ -357,8 +185,6 @@ class Rejected(ClientError):
     """
     parameters: tuple[str, ...] = ()
     """The names and numbers in the message of an `ErrorCode`."""
-    is_final: bool = True
-    """False for a signed transaction that may still be executed: any relay can submit it until it expires."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -377,7 +203,7 @@ class Rejected(ClientError):
 
 
 class CommandFailed(ClientError):
-    """The state machine raised an exception for this command or query on every replica.
+    """The replicated class raised an exception for this command or query on every node.
 
     The command's changes are rolled back. Each node logs the traceback.
 
@@ -389,44 +215,30 @@ class CommandFailed(ClientError):
     def __init__(self, kind: str, reason: str = "") -> None:
         super().__init__(reason or f"the state machine raised {kind}; see the node logs for the traceback")
         self.kind = kind
-        """Name of the exception type.
-
-        It is `ErrorCode.SKIPPED` if the operators excluded the command, and `ErrorCode.RESULT_DROPPED` if the command
-        was executed, but its result was too large to return.
-        """
+        """Name of the exception type."""
 
 
 class OutcomeUnknown(ClientError):
-    """No result was received.
+    """A command has been sent, but no result has arrived.
 
-    The command may or may not have been executed.
-
-    Args:
-        command_id: The id to pass to `resubmit`.
-        reason: Why there is no result.
-        is_final: Whether the result is permanently unavailable.
-        activity: What delayed the command, if known.
+    The command may have been executed, or may still be, at most once. Check its effect before you submit it again.
     """
 
-    def __init__(
-        self,
-        command_id: tuple[tuple[int, int], int],
-        reason: str = "no answer in time",
-        *,
-        is_final: bool = False,
-        activity: Activity | None = None,
-    ) -> None:
-        advice = (
-            "check its effect before you submit it again"
-            if is_final
-            else "call `resubmit` with this id to keep waiting without executing it twice"
-        )
-        super().__init__(f"command {command_id} has no result: {reason}; {advice}")
-        self.command_id = command_id
-        """The id to pass to `resubmit` to keep waiting without executing the command twice."""
-        self.reason = reason
-        """Human-readable reason for the missing result."""
-        self.activity: Activity | None = activity
-        """What delayed the command, if known (see `NotReady.activity`)."""
-        self.is_final = is_final
-        """Whether `resubmit` is pointless, because the replicas or this client no longer store the result."""
+
+def _flattened(error: BaseException) -> list[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        return [each for inner in error.exceptions for each in _flattened(inner)]
+    return [error]
+
+
+@contextmanager
+def single_error() -> Iterator[None]:
+    """Raise a task group's first exception instead of the group, so that users can catch it with `except`."""
+    try:
+        yield
+    except BaseExceptionGroup as group:
+        # `NotReady` only says that a validator has stopped, and another exception says why.
+        first, *others = sorted(_flattened(group), key=lambda error: isinstance(error, NotReady))
+        for other in others:
+            first.add_note(f"At the same time: {other!r}")
+        raise first from first.__cause__

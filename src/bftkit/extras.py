@@ -7,16 +7,16 @@ EXTRAS = {
     "distributed": "dask",
     "google": "abci",
     "matplotlib": "plots",
-    "opentelemetry": "otel",
     "pkcs11": "hsm",
+    "psutil": "cli",
     "py_arkworks_bls12381": "bls",
     "rich": "cli",
     "rich_click": "cli",
-    "starlette": "web",
+    "starlette": "abci",
     "time_machine": "cli",
-    "uvicorn": "web",
+    "uvicorn": "abci",
     "uvloop": "fast",
-    "websockets": "web",
+    "websockets": "abci",
 }
 """Maps each optional module to the extra that installs it."""
 

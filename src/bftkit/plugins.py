@@ -54,12 +54,6 @@ def installed_engines() -> list[str]:
     return sorted({point.name for point in _entry_points()})
 
 
-def installed_packages() -> tuple[str, ...]:
-    """Return the packages that contain the installed engines, without importing them."""
-    modules = sorted({point.module for point in _entry_points()})
-    return tuple(module.rpartition(".")[0] or module for module in modules)
-
-
 def load_engine(name: str) -> EngineSpec:
     """Import an engine plugin.
 
@@ -134,7 +128,7 @@ def _import(point: "EntryPoint") -> Any:
 _FOUND: dict[tuple[str, ...], "EntryPoint"] = {}
 """Cache of entry points, keyed by engine name and `sys.path`.
 
-Entry points are cached because a lookup would otherwise dominate the time needed to open a client.
+Entry points are cached because a lookup reads the metadata of every installed package.
 """
 
 

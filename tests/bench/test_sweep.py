@@ -5,10 +5,9 @@ import pytest
 from bftkit.bench.plan import RunPlan
 from bftkit.bench.sweep import Measurement, expect_equal
 from bftkit.errors import ConfigurationError
-from tests.chain.test_size import code_lines
-from tests.house.sources import ROOT
+from tests.house.sources import ROOT, Source
 
-PLAN = RunPlan(engine="raft", replicas=3, payload_bytes=128, submit="batch", outstanding=200, rate=None, seconds=1.0)
+PLAN = RunPlan(engine="raft", validators=3, payload_bytes=128, outstanding=200, rate=None, seconds=1.0)
 
 
 def test_figures_of_different_machines_share_no_table():
@@ -24,5 +23,6 @@ def test_a_worker_on_another_machine_that_came_later_measures_nothing():
         measurement.on_worker({**measurement.environment(), "cores": 1000}, PLAN, 0)
 
 
-def test_the_package_is_at_most_500_code_lines_larger_than_in_0_3_0():
-    assert code_lines((ROOT / "src/bftkit/bench").rglob("*.py")) <= 5_005 + 500
+def test_the_package_has_at_most_4_200_code_lines():
+    paths = (ROOT / "src/bftkit/bench").rglob("*.py")
+    assert 0 < sum(Source(path, path.read_text(encoding="utf-8")).code_lines for path in paths) <= 4_200

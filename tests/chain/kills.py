@@ -38,8 +38,7 @@ from bftkit.chain import (
     verify_headers,
     write_genesis,
 )
-from bftkit.host.log_lines import JsonLines, log_to_stderr
-from bftkit.host.platform import die_with_parent
+from bftkit.platform import die_with_parent
 
 ENGINES = ("raft", "pbft", "hotstuff")
 KEYS = [SigningKey(bytes([number + 1]) * 32) for number in range(5)]
@@ -149,8 +148,10 @@ def serve(directory: str, number: int, parent: int) -> None:
         async with validator:
             await anyio.sleep_forever()
 
-    with log_to_stderr(JsonLines()):
-        anyio.run(run)
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s event=%(event)s %(message)s", defaults={"event": "log"}))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
+    anyio.run(run)
 
 
 # --- The driver ------------------------------------------------------------------------------------------------------
@@ -161,7 +162,7 @@ class Node:
 
     def __init__(self, directory: Path, genesis: Genesis, number: int, port: int, seed_port: int) -> None:
         self.number, self.home = number, directory / f"node{number}"
-        self.log = self.home / "log.jsonl"
+        self.log = self.home / "node.log"
         self.process: subprocess.Popen | None = None
         self._addresses = f'listen = "127.0.0.1:{port}"\nseeds = ["127.0.0.1:{seed_port}"]\n'
         self.home.mkdir()
@@ -189,17 +190,17 @@ class Node:
             return int(database.execute("SELECT coalesce(max(height), 0) FROM blocks").fetchone()[0])
 
     def events(self) -> list[str]:
-        """Return the logged events of all runs. A kill may have truncated a line, so lines are not parsed as JSON."""
-        return re.findall(r'"event": "([^"]+)"', self.log.read_text())
+        """Return the logged events of all runs."""
+        return re.findall(r" event=(\S+) ", self.log.read_text())
 
 
 class Cluster:
     """Five nodes, and the chain as the driver has read it from them."""
 
     def __init__(self, directory: Path, genesis: Genesis) -> None:
-        from bftkit.admin.testnet import choose_ports  # a node does not need it, and starts sooner without it
+        from tests.ports import choose_ports  # a node does not need it, and starts sooner without it
 
-        ports = [*choose_ports(0, GUEST), 0]
+        ports = [*choose_ports(GUEST), 0]
         self.genesis = genesis
         self.nodes = [
             Node(directory, genesis, number, port, ports[(number + 1) % GUEST]) for number, port in enumerate(ports)

@@ -14,17 +14,17 @@ from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import CODEC, Blocks, EngineMessage, Proposal, Status, Vote
 from bftkit.chain.protocol.ordering import reference
-from bftkit.chain.store import ChainStore
+from bftkit.chain.storage.store import ChainStore
 from bftkit.core import EngineSpec, EngineStatus, FaultModel, Refs, SigningRule, inputs, outputs, statement_bytes
 from bftkit.core.bounds import Digest, Signature
 from bftkit.core.ids import canonical
 from bftkit.core.log import CommitProof
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement
 from bftkit.errors import ApplicationError
-from bftkit.testing.chain.ledger import Ledger
 from bftkit.testing.engine_specs import spec_of
 from bftkit.testing.faults.disk import SimulatedDisk
-from bftkit.testing.sim.signing import SignatureRegistry
+from bftkit.testing.simulator.ledger import Ledger
+from bftkit.testing.simulator.signing import SignatureRegistry
 
 TIMEOUT = 500
 LARGE_PAYLOAD_BYTES = 64

@@ -21,7 +21,7 @@ from bftkit.chain.protocol.block import (
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import ValidatorSet
-from bftkit.protocol.wire.auth import SigningKey
+from bftkit.signatures import SigningKey
 
 START_MS = 1_893_456_000_000
 """Time of the genesis. Each block is one second later than its parent."""

@@ -13,6 +13,7 @@ import random
 import sys
 import time
 from collections import defaultdict
+from collections.abc import Collection
 from dataclasses import replace
 from itertools import cycle, pairwise
 from statistics import median_low, quantiles
@@ -20,12 +21,33 @@ from statistics import median_low, quantiles
 import psutil
 
 from tests.chain.kills import GENESIS, Cluster, Node, Record, check, finish, new_cluster, read_records, summary
-from tests.integration.soak_plan import LEVEL_MINUTES, Samples, growth
 from tests.platforms.support import memory_mib
 
 BLOCK_INTERVAL_MS = 200
 SAMPLE_S = 1.0
 LONGEST_GAPS = 10
+LEVEL_MINUTES = 30
+SLACK_SHARE, SLACK = 0.05, 8
+"""What a level figure may gain: a share, and so many MiB or files."""
+
+Samples = dict[tuple[str, str], list[list[float]]]
+"""By node and figure, the samples of each third of the run."""
+
+
+def growth(samples: Samples, victims: Collection[str]) -> list[str]:
+    """Name the figures whose median in the last third exceeds that in the second. The first is for warming up.
+
+    A victim starts with empty caches, so its measure is the peak of the second third.
+    """
+    found = []
+    for (name, kind), (_, second, third) in samples.items():
+        if not (second and third):
+            found.append(f"{name}: {kind} was not sampled in each third")
+            continue
+        before, after = max(second) if name in victims else median_low(second), median_low(third)
+        if after > before * (1 + SLACK_SHARE) + SLACK:
+            found.append(f"{name}: {kind} grew from {before} to {after}")
+    return found
 
 
 class Soak:

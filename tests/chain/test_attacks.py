@@ -17,17 +17,17 @@ from bftkit.chain.protocol.block import FinalBlock
 from bftkit.chain.protocol.context import MempoolRules
 from bftkit.chain.protocol.engines import _leaders, check_usable
 from bftkit.chain.protocol.ingress import Ingress
-from bftkit.chain.protocol.intake import run_check
+from bftkit.chain.protocol.mempool.intake import run_check
+from bftkit.chain.protocol.mempool.pool import Admission, _sequence_problem
 from bftkit.chain.protocol.messages import CODEC, Blocks, EngineMessage, FetchBlocks, Status, Transactions, has_type
 from bftkit.chain.protocol.peers import SERVING_TIMEOUTS
-from bftkit.chain.protocol.pool import Admission, _sequence_problem
 from bftkit.chain.protocol.state import MAX_DEPARTED, ChainState, Epoch
 from bftkit.chain.protocol.turns import MAX_WAITS, Turns
 from bftkit.errors import ApplicationError, EngineError
-from bftkit.testing.chain.byzantine import signed
-from bftkit.testing.chain.node import ChainNode
-from bftkit.testing.chain.world import ChainWorld
 from bftkit.testing.engine_specs import spec_of
+from bftkit.testing.simulator.byzantine import signed
+from bftkit.testing.simulator.node import ChainNode
+from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import Lone
 from tests.chain.parts import public_key
 from tests.chain.test_costs import EXACT

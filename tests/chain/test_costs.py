@@ -6,9 +6,9 @@ from itertools import pairwise
 import pytest
 
 from bftkit.chain import EngineChoice
-from bftkit.testing.chain.world import ChainWorld
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.wall_clock import BEGINNING_MS
+from bftkit.testing.simulator.clock import BEGINNING_MS
+from bftkit.testing.simulator.world import ChainWorld
 
 DELAY_MS = 10
 EXACT = Profile(link_us=(1_000 * DELAY_MS, 0), sync_us=(0, 0), apply_us=(0, 0))

@@ -7,14 +7,15 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.chain import EngineChoice
-from bftkit.chain.protocol.diagnosis import status_of
 from bftkit.chain.protocol.messages import Proposal, Status, Vote
+from bftkit.chain.protocol.status import status_of
 from bftkit.core import EngineSpec
-from bftkit.testing.chain.byzantine import BEHAVIOURS, mutate_engine
-from bftkit.testing.chain.schedule import ChainSchedule, chain_profile
-from bftkit.testing.chain.world import ChainWorld
 from bftkit.testing.faults.disk_files import CrashMode
+from bftkit.testing.faults.profile import profile_of
 from bftkit.testing.faults.random_choices import Choices
+from bftkit.testing.simulator.byzantine import BEHAVIOURS, mutate_engine
+from bftkit.testing.simulator.schedule import ChainSchedule
+from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.test_costs import EXACT, engines, steady
 from tests.portions import one_in
 from tests.testing.conformance.broken_engines import BROKEN
@@ -156,7 +157,7 @@ def test_a_foreign_engine_runs_a_chain_and_is_swapped_out_and_in(name):
 
 def outcome_of(engine, seed, **keywords):
     size = (4, 4, 1, 5, 4, 7, 3)[seed % 7]
-    return ChainSchedule(Choices(seed), chain_profile("chain", seed), engine, size, **keywords).finish()
+    return ChainSchedule(Choices(seed), profile_of("all", seed), engine, size, **keywords).finish()
 
 
 @pytest.mark.full
@@ -209,7 +210,7 @@ def test_when_the_engine_forks_and_no_side_has_enough_power_the_chain_halts():
     assert status_of(world.nodes[1].machine).waiting_for == "votes for block 1"
 
 
-CANNOT_START = ("calm", "declared", "options", "reads", "surplus")
+CANNOT_START = ("calm", "declared", "options", "surplus")
 
 BROKEN_ENGINES: dict[str, Callable[[], EngineSpec]] = {
     "simplex finalizes after nullify": lambda: simplex_spec(FINALIZE_AFTER_NULLIFY),
@@ -221,7 +222,7 @@ BROKEN_ENGINES: dict[str, Callable[[], EngineSpec]] = {
 
 def broken_outcome(name: str, seed: int):
     # The adversary observes an engine's traits in a run that a broken engine may fail.
-    profile = chain_profile("chain", seed)
+    profile = profile_of("all", seed)
     profile = replace(profile, byzantine=1, adversarial=profile.adversarial and name not in BROKEN)
     return ChainSchedule(Choices(seed), profile, BROKEN_ENGINES[name](), 4, is_sound=False).finish()
 

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 from benchmarks.bank import Bank, check, transfer, verifications
 from bftkit import ApplicationError, ConfigurationError, NotReady, SigningKey, TransactionRejected
 from bftkit.chain import Finalized, Mempool, StateSync, Validator, ValidatorConfig, read_config, write_genesis
-from bftkit.host.storage.memory import MemoryStorage
+from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.testing import LocalChain
 from tests.chain.joining import join
 from tests.chain.test_operation import add, until

@@ -12,7 +12,7 @@ import anyio
 import pytest
 from prometheus_client import CollectorRegistry
 
-from bftkit import ApplicationError, BlockPruned, ConfigurationError, KeyUnavailable, SigningKey, StorageError
+from bftkit import ApplicationError, ConfigurationError, SigningKey, StorageError
 from bftkit.chain import (
     Genesis,
     Validator,
@@ -27,8 +27,8 @@ from bftkit.chain import (
 from bftkit.chain.protocol.block import MAX_PAYLOAD_BYTES, signed_bytes
 from bftkit.chain.protocol.events import Write
 from bftkit.chain.protocol.messages import CODEC, EngineMessage, Vote
-from bftkit.chain.store import ChainStore, directory_of
-from bftkit.errors import CorruptLog, StorageFull
+from bftkit.chain.storage.store import ChainStore, directory_of
+from bftkit.errors import BlockPruned, CorruptLog, KeyUnavailable, StorageFull
 from bftkit.testing import LocalChain
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit_raft.engine import RaftEngine
@@ -69,6 +69,20 @@ def test_a_genesis_survives_its_file(tmp_path):
         assert read_genesis(tmp_path / f"{number}.toml").hash == genesis.hash
     with pytest.raises(ConfigurationError, match="exists"):
         write_genesis(full, tmp_path / "0.toml")
+
+
+@pytest.mark.parametrize(("name", "value"), [("listen", 1), ("advertise", 1), ("seeds", [1]), ("seeds", 1)])
+def test_an_address_is_a_string(name, value):
+    with pytest.raises(ConfigurationError, match=f"{name} must be a .*string"):
+        ValidatorConfig(GENESIS, "data", **{name: value})
+
+
+def test_a_class_is_not_an_application():
+    class Empty:
+        tip = propose = validate = finalize = print
+
+    with pytest.raises(ConfigurationError, match="an instance of Empty, not the class"):
+        Validator(ValidatorConfig(GENESIS, "data"), SigningKey.generate(), Empty)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,23 @@ import pytest
 
 from tests.house.sources import ROOT, Source
 
-OPTIONAL = ("mempool", "pool", "intake", "gossip", "snapshots", "state_sync")
+OPTIONAL = ("mempool", "pool", "intake", "gossip", "snapshot_files", "state_sync")
 """The modules of the mempool and of state sync."""
+
+INFRASTRUCTURE = (
+    *("keys/", "storage/", "runtime/", "event_loop.py", "forks.py"),
+    *("network/hosts.py", "network/memory.py", "network/socket_stream.py", "network/tls_stream.py"),
+)
+"""Disks, processes, key files and streams, which know nothing of the chain."""
+
+OF_THE_CHAIN = (
+    "storage/store.py",
+    "storage/payload_files.py",
+    "storage/snapshot_files.py",
+    "runtime/driver.py",
+    "runtime/work.py",
+)
+"""The modules in those directories that do."""
 
 PROGRAM = """
 import sys, anyio
@@ -37,10 +52,16 @@ def code_lines(paths) -> int:
     return sum(Source(path, path.read_text(encoding="utf-8")).code_lines for path in paths)
 
 
-def test_the_package_has_at_most_5_000_code_lines_besides_its_optional_parts():
-    paths = list((ROOT / "src/bftkit/chain").rglob("*.py"))
-    assert 0 < code_lines(path for path in paths if path.stem not in OPTIONAL) <= 5_000
-    assert 0 < code_lines(path for path in paths if path.stem in OPTIONAL) <= 1_200
+def part_of(path: Path) -> str:
+    name = path.relative_to(ROOT / "src/bftkit/chain").as_posix()
+    if name.startswith(INFRASTRUCTURE) and name not in OF_THE_CHAIN:
+        return "infrastructure"
+    return "optional" if path.stem in OPTIONAL else "required"
+
+
+@pytest.mark.parametrize(("part", "bound"), [("required", 5_000), ("optional", 1_200), ("infrastructure", 2_200)])
+def test_each_part_of_the_package_has_a_bounded_number_of_code_lines(part, bound):
+    assert 0 < code_lines(path for path in (ROOT / "src/bftkit/chain").rglob("*.py") if part_of(path) == part) <= bound
 
 
 @pytest.mark.full

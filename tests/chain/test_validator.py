@@ -10,10 +10,10 @@ import pytest
 
 from bftkit import ApplicationError, ConfigurationError, NotReady, SigningKey, StateDiverged, StorageError
 from bftkit.chain import Finalized, Genesis, Validator, ValidatorConfig, verify_headers
-from bftkit.chain.driver import MAX_TURN_MESSAGES
-from bftkit.chain.outboxes import MAX_QUEUED_MESSAGES, SERVED_BYTES
+from bftkit.chain.network.outboxes import MAX_QUEUED_MESSAGES, SERVED_BYTES
 from bftkit.chain.protocol.messages import CODEC, FetchBlocks
-from bftkit.host.storage.memory import MemoryStorage
+from bftkit.chain.runtime.driver import MAX_TURN_MESSAGES
+from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.testing import LocalChain
 
 pytestmark = pytest.mark.anyio

@@ -17,7 +17,7 @@ from bftkit.chain.protocol.block import FinalBlock, request_bytes, signed_bytes
 from bftkit.chain.protocol.encoding import encode
 from bftkit.chain.protocol.state import ChainState, block_problem
 from bftkit.errors import InvalidHeader
-from bftkit.protocol.wire.auth import verify
+from bftkit.signatures import verify
 from tests.chain.parts import SignedChain, certify, public_key, seed_of, signing_key
 from tests.docs.pages import ROOT, blocks_of, text_of
 

@@ -3,11 +3,8 @@
 import click
 import pytest
 
-from bftkit.cli.main import FINE, USAGE, run
-from bftkit.cli.options import WordsCommand
+from bftkit.cli.main import USAGE, run
 from tests.cli.test_hostile_arguments import VERBS
-
-WITH_WORDS = [verb for verb, command in VERBS.items() if isinstance(command, WordsCommand)]
 
 
 @pytest.fixture
@@ -22,24 +19,6 @@ def refusal(capsys, tmp_path, monkeypatch):
     # Drawing the usage line would take most of the time.
     monkeypatch.setattr(click.UsageError, "show", lambda error: click.echo(error.format_message(), err=True))
     return message
-
-
-@pytest.mark.parametrize("verb", WITH_WORDS)
-def test_words_arrive_unchanged(verb, monkeypatch):
-    received = {}
-    monkeypatch.setattr(VERBS[verb], "callback", lambda **values: received.update(values))
-    plain, literal = ("-xh7Q", "-hh", "-5", "-", "", " a  b\n", "-a=b"), ("-h", "--help", "--json", "--")
-    assert run([verb, "1", *plain, "--cluster", "two", "--", *literal]) == FINE
-    (words,) = (value for value in received.values() if isinstance(value, tuple))
-    assert words[-len(plain + literal) :] == plain + literal
-    assert (received["cluster"].directory.name, received["as_json"]) == ("two", False)
-
-
-@pytest.mark.parametrize("verb", WITH_WORDS)
-@pytest.mark.parametrize("option", ["-h", "--help"])
-def test_help_does_not_replace_a_call(verb, option, refusal):
-    assert "Write --" in refusal(verb, "1", "token", option)
-    assert run([verb, option]) == FINE
 
 
 @pytest.mark.parametrize("verb", [verb for verb, command in VERBS.items() if command.no_args_is_help])
@@ -66,24 +45,17 @@ def test_a_hyphen_is_not_a_file(verb, refusal):
 
 
 def test_an_empty_path_is_not_the_current_directory(refusal):
-    assert "the path is empty" in refusal("testnet new", "")
+    assert "the path is empty" in refusal("bench report", "")
 
 
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
         ("engine list -- --json", "extra argument"),
-        ("engine swap raft --dry-run --out file", "combined with --out"),
-        ("engine swap raft --option a=1 --option a=2", "only once"),
-        ("cluster raise-limits a=1 a=2", "only once"),
-        ("testnet new net --failure-domain n0", "NAME=VALUE"),
-        ("audit show . --action epoch.began", "epoch.begun"),
+        ("sim run --option a=1 --option a=2", "only once"),
+        ("sim run --option a", "NAME=VALUE"),
         ("sim twins --trace", "needs --scenario"),
         ("sim twins --scenario /dev/null --restarts", "--restarts does not apply"),
-        ("snapshot save file --from-dir . --wait 1", "--wait does not apply"),
-        ("snapshot save file --from-dir . --timeout 1", "--timeout does not apply"),
-        ("cluster kubernetes . --offline --timeout 1", "--timeout does not apply"),
-        ("gateway --cluster net token add ann", "the last subcommand"),
     ],
 )
 def test_arguments_without_an_effect_are_refused(line, reason, refusal):

@@ -17,11 +17,8 @@ import click
 import pytest
 
 import bftkit
-from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.cli.main import USAGE, CommandGroup, cli, run
-from bftkit.client.client import Client
-from bftkit.errors import NotReady
-from bftkit.testing.sim.world import World
+from bftkit.cli.main import FINE, USAGE, CommandGroup, cli, run
+from bftkit.testing.simulator.world import ChainWorld
 from tests.platforms.support import patch_sync
 
 HUGE = str(10**30)
@@ -35,32 +32,12 @@ MODULES = {
     "syntax": "def",
     "odd": "class Exits:\n    def __init__(self): raise SystemExit(7)",
 }
-VALID = {
-    "directory": "net",
-    "paths": "net",
-    "engine": "raft",
-    "name": "n3",
-    "old": "n3",
-    "new": "n4",
-    "seed": "1",
-    "height": "1",
-    "share": "1",
-    "version": "2",
-    "words": "put a b",
-    "command": "put a b",
-    "request": "get a",
-    "keys": "net/operator/operator.pub",
-    "application": "bftkit.batteries.counter:Counter",
-}
+VALID = {"directory": "new", "name": "raft", "application": "bftkit.apps.replicated.batteries.counter:Counter"}
 """For required arguments, by name; the others get an existing file."""
 VALID_FOR = {
-    **{verb: {"directory": "net/n0"} for verb in ("doctor", "keys new", "node run", "signer run", "wal inspect")},
-    "testnet new": {"directory": "new", "base_port": "0"},
-    "cluster new": {"directory": "new", "members": "n0=127.0.0.1", "engine": "raft"},
+    **{f"abci {verb}": {"home": "net/node0"} for verb in ("start", "rollback", "unsafe-reset-all")},
+    "abci init": {"home": "new"},
     "engine new": {"name": "fresh"},
-    "engine test": {"name": "raft"},
-    "snapshot save": {"file": "new"},
-    "snapshot restore": {"directory": "net"},
 }
 
 
@@ -87,8 +64,8 @@ def files(tmp_path_factory):
             import_module(module.name)
     directory = tmp_path_factory.mktemp("hostile")
     garbage = bytes(range(255, 0, -1))
-    write_testnet(directory / "net", NewCluster(base_port=0))
-    for file in shutil.copytree(directory / "net", directory / "broken").rglob("*.*"):
+    assert run(["abci", "testnet", str(directory / "net")]) == FINE
+    for file in shutil.copytree(directory / "net" / "node0", directory / "broken").rglob("*.*"):
         file.write_bytes(garbage)
     (directory / "directory").mkdir()
     for name, content in {"empty": b"", "garbage": garbage, "list.json": b"[1]"}.items():
@@ -103,15 +80,10 @@ def nothing_starts(files, tmp_path, monkeypatch):
     def start(*_, **__):
         raise Started
 
-    async def unreachable(_):
-        raise NotReady("cannot reach the cluster")
-
     monkeypatch.chdir(shutil.copytree(files, tmp_path / "work"))
     monkeypatch.syspath_prepend(files)
-    for variable in ("BFTKIT_CLUSTER", "BFTKIT_CLIENT"):
-        monkeypatch.delenv(variable, raising=False)
-    monkeypatch.setattr(Client, "__aenter__", unreachable)
-    for owner, name in [(os, "fork"), (subprocess.Popen, "__init__"), (socket, "getaddrinfo"), (World, "start")]:
+    monkeypatch.delenv("BFTKIT_HOME", raising=False)
+    for owner, name in [(os, "fork"), (subprocess.Popen, "__init__"), (socket, "getaddrinfo"), (ChainWorld, "start")]:
         monkeypatch.setattr(owner, name, start)
     monkeypatch.setattr(socket.socket, "connect", start)
     for name in STARTS:
@@ -124,16 +96,14 @@ def nothing_starts(files, tmp_path, monkeypatch):
 
 
 STARTS = (
-    "admin.processes.cluster.write_testnet",
-    "bench.run.write_testnet",
-    "bench.simulated.run.SimulatedRun.warm_up",
-    "node.process.run_node",
+    "apps.abci.node.connected",
+    "bench.experiment.runner.Runner.warm_up",
+    "bench.real.testnet.Testnet.__init__",
     "testing.campaign.dask_executor.dask_executor",
     "testing.conformance.report.run_cases",
     "testing.campaign.campaign.worker_pool",
     "testing.campaign.process_pool.worker_pool",
     "testing.engines.twins.run_twins",
-    "admin.doctor.examination.examine",
 )
 
 
@@ -142,8 +112,6 @@ def hostile_values(parameter: click.Parameter) -> tuple[str, ...]:
         return (*NUMBERS, "0")
     if isinstance(parameter.type, click.Path):
         return FILES
-    if parameter.name in ("cluster", "client"):
-        return (*FILES, "[:1", "127.0.0.1:1")
     return (*TEXTS, *APPLICATIONS) if parameter.name == "application" else (*TEXTS, "garbage", "directory")
 
 
@@ -196,19 +164,16 @@ def test_every_group_suggests_verbs():
 @pytest.mark.parametrize(
     ("line", "meant"),
     [
-        ("clusteer status", "'bftkit cluster'"),
-        ("cluster statuz", "'bftkit cluster status'"),
-        ("wal inspcet", "'bftkit wal inspect'"),
-        ("status", "'bftkit cluster status'"),
-        ("swap raft", "'bftkit engine swap'"),
-        ("cluster up", "'bftkit up'"),
+        ("engnie list", "'bftkit engine'"),
+        ("abci stqrt", "'bftkit abci start'"),
+        ("twins", "'bftkit sim twins'"),
+        ("sim demo", "'bftkit demo'"),
         ("bench run --secnds 1", "--seconds"),
-        ("call put a --jsno", "'--json'"),
+        ("engine list --jsno", "'--json'"),
         ("bench run --engine raft,pbtf", "'pbft'"),
         ("sim run --engine HotStuff", "'hotstuff'"),
         ("engine test rafft", "'raft'"),
-        ("engine swap hotstuf", "'hotstuff'"),
-        ("testnet new new --engine rfat", "raft"),
+        ("abci testnet new --engine rfat", "raft"),
         ("bench run --fault engine:rfat@1", "raft"),
         ("demo --swap hotstuf", "'hotstuff'"),
     ],

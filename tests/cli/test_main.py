@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,9 +12,8 @@ from typing import Any
 import click
 import pytest
 
-from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, UNSAFE, USAGE, Bftkit, cli, run, run_command
-from bftkit.errors import ConfigurationError, NotReady, OutcomeUnknown, Rejected, StateDiverged
+from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE, USAGE, Bftkit, cli, run, run_command
+from bftkit.errors import ConfigurationError, EngineError, Rejected, StateDiverged
 
 
 def test_version_and_help(capsys):
@@ -23,14 +23,13 @@ def test_version_and_help(capsys):
     text = capsys.readouterr().out
     assert all(verb in text for verb in Bftkit.verbs)
     assert all(word in text for word in ("consensus", "Raft", "PBFT", "HotStuff"))
-    assert text.index("Try it") < text.index("demo") < text.index("Find a problem") < text.index("doctor")
+    assert text.index("See it run") < text.index("demo") < text.index("Test and measure") < text.index("sim ")
+    assert set(Bftkit.verbs) == {"abci", "bench", "check-app", "demo", "engine", "sim"}
 
 
-def test_calls_name_the_module_that_is_missing(tmp_path, capsys):
-    write_testnet(tmp_path / "net", NewCluster(base_port=0, application="no_such_module:Thing"))
-    for verb in ("call", "watch"):
-        assert run([verb, "--cluster", str(tmp_path / "net"), "show"]) == USAGE
-        assert f"no module named no_such_module in the directory {Path.cwd()}" in capsys.readouterr().err
+def test_a_missing_module_is_named(capsys):
+    assert run(["check-app", "no_such_module:Thing"]) == USAGE
+    assert f"no module named no_such_module in the directory {Path.cwd()}" in capsys.readouterr().err
 
 
 def test_every_verb_can_be_loaded_and_explains_itself():
@@ -52,10 +51,10 @@ def test_wrong_usage_is_2(arguments, capsys):
 @pytest.mark.parametrize(
     ("arguments", "error", "kind"),
     [
-        (["wal", "inspect", "typo"], "'typo' does not exist", "BadParameter"),
-        (["engine", "swap"], "Missing argument 'ENGINE'", "MissingParameter"),
+        (["bench", "report", "typo"], "'typo' does not exist", "BadParameter"),
+        (["engine", "new"], "Missing argument 'NAME'", "MissingParameter"),
         (["engine", "list", "--nonsense"], "No such option", "NoSuchOption"),
-        (["watch", "size"], "--json needs --seconds or --events", "UsageError"),
+        (["sim", "twins", "--trace"], "needs --scenario", "UsageError"),
     ],
 )
 def test_wrong_usage_prints_one_json_document(arguments, error, kind, capsys):
@@ -69,8 +68,7 @@ def test_wrong_usage_prints_one_json_document(arguments, error, kind, capsys):
     [
         (StateDiverged("x"), UNSAFE),
         (ConfigurationError("x"), USAGE),
-        (NotReady("x"), UNREACHABLE),
-        (OutcomeUnknown(("s", 1)), UNREACHABLE),
+        (EngineError("x"), USAGE),
         (Rejected("x"), CHECK_FAILED),
     ],
 )
@@ -82,16 +80,15 @@ def test_errors_become_exit_codes(error, code, monkeypatch, capsys):
     assert run(["engine", "list"]) == code
     assert str(error) in capsys.readouterr().err
     assert run(["engine", "list", "--json"]) == code
-    own = {"code": "Rejected"} if isinstance(error, Rejected) else {}
-    assert json.loads(capsys.readouterr().out) == {"error": str(error), "kind": type(error).__name__} | own
+    assert json.loads(capsys.readouterr().out) == {"error": str(error), "kind": type(error).__name__}
 
 
 def test_an_inaccessible_file_is_named(tmp_path, capsys):
     (tmp_path / "file").touch()
     for options in ([], ["--json"]):
-        assert run(["testnet", "new", str(tmp_path / "file" / "net"), *options]) == USAGE
+        assert run(["abci", "testnet", str(tmp_path / "file" / "net"), *options]) == USAGE
         told = capsys.readouterr()
-        assert "file/net: Not a directory" in told.err
+        assert re.search(r"file/net\S*: Not a directory", told.err)
     assert json.loads(told.out)["kind"] == "ConfigurationError"
 
 
@@ -100,7 +97,7 @@ def test_a_full_disk_is_reported_without_a_traceback(monkeypatch, capsys):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(cli, "main", fail)
-    assert run(["testnet", "new", "net", "--json"]) == USAGE
+    assert run(["engine", "new", "fresh", "--json"]) == USAGE
     assert json.loads(capsys.readouterr().out) == {"error": "No space left on device", "kind": "ConfigurationError"}
 
 
@@ -135,12 +132,6 @@ def test_engines_are_listed(capsys):
     assert {"hotstuff": "byzantine", "pbft": "byzantine"}.items() <= listed.items()
     assert run(["engine", "list"]) == FINE
     assert "pbft" in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("verb", [["call"], ["cluster", "status"]])
-def test_help_explains_that_a_cluster_is_a_directory_or_an_address(capsys, verb):
-    assert run([*verb, "--help"]) == 0
-    assert "DIR|ADDRESS" in " ".join(capsys.readouterr().out.replace("│", " ").split())
 
 
 @pytest.mark.full

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, strategies as st
 from rich.cells import cell_len
 
-from bftkit import encode_call
-from bftkit.app.typed.machine import TypedMachine
-from bftkit.batteries.store import Store
+from bftkit.apps.replicated import encode_call
+from bftkit.apps.replicated.batteries.store import Store
+from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.cli.options import encode_lines, table, to_command, wrapped
 from bftkit.errors import ConfigurationError, Rejected
 

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from bftkit.core import Block, QuorumCertificate, Statement
-from bftkit.core.batch import make_batch
+from bftkit.core import ChainedBlock, QuorumCertificate, Statement
+from bftkit.core.batch import BatchRef
 from bftkit.core.block import block_problem, chain_problem, first_certificate, links_of, qc_problem
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.plugins import load_engine
@@ -18,8 +18,8 @@ def certify(block, kind="vote", signers=3):
     return QuorumCertificate.of(statement, dict.fromkeys(range(signers), bytes(64)), 4)
 
 
-PARENT = Block(1, 1, 1, (make_batch(0, 1, [], 0).ref,), first_certificate(0))
-CHILD = Block(3, 2, 3, (), certify(PARENT))
+PARENT = ChainedBlock(1, 1, 1, (BatchRef(bytes(32), 1, 0, 1),), first_certificate(0))
+CHILD = ChainedBlock(3, 2, 3, (), certify(PARENT))
 
 
 def entry(certificate, *chain):

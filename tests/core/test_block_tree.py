@@ -4,14 +4,14 @@ import random
 
 import pytest
 
-from bftkit.core.block import Block, chain_problem, headers_of
+from bftkit.core.block import ChainedBlock, chain_problem, headers_of
 from bftkit.core.block_tree import MAX_SIDE_BLOCKS, BlockTree
 from bftkit.core.log import CommitEntry
 from bftkit_hotstuff.messages import GENESIS
 from tests.plugins.hotstuff.parts import block_on, chain_of
 
 
-def planted(blocks: list[Block]) -> BlockTree:
+def planted(blocks: list[ChainedBlock]) -> BlockTree:
     tree = BlockTree(0)
     for block in blocks:
         tree.add(block)

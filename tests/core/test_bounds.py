@@ -1,4 +1,4 @@
-"""Which types count as bounded, and the check of values that were constructed."""
+"""Which types count as bounded."""
 
 from typing import Annotated, Any
 
@@ -15,14 +15,13 @@ from bftkit.core.bounds import (
     Number,
     Power,
     Text,
-    bounds_problem,
     clipped,
     unbounded_fields,
 )
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.plugins import load_engine
-from bftkit.protocol.reconfig.governance import RequestedChange
+from tests.decoding import decoding_problem
 
 SHORT = Meta(max_length=2)
 
@@ -64,27 +63,10 @@ def test_bounded_types_pass(annotation):
     assert unbounded_fields(message_with(annotation)) == []
 
 
-@pytest.mark.parametrize(
-    ("changes", "problem"),
-    [
-        ({"lasts": -1}, "lasts must be between 0 and 9,007,199,254,740,991"),
-        ({"add": (Member("n4", bytes(32), 9),)}, "leader_share must be between 1 and 8"),
-        ({"add": (Member("n4", bytes(31)),)}, "public_key has length 31, but the minimum is 32"),
-        ({"remove": ("n",) * 513}, "remove has length 513, but the maximum is 512"),
-    ],
-)
-def test_a_constructed_value_is_judged_as_the_decoder_would(changes, problem):
-    valid = RequestedChange(0, 2**53 - 1, (Member("n4", bytes(32), 8),), ("n",) * 512)
-    assert bounds_problem(valid) is None
-    assert bounds_problem(replace(valid, **changes)) == problem
-    with pytest.raises(msgspec.ValidationError):
-        msgspec.msgpack.decode(canonical(replace(valid, **changes)), type=RequestedChange)
-
-
 def test_any_string_can_be_clipped_to_a_text():
     assert msgspec.msgpack.decode(canonical(clipped("é\ud800" * 5_000)), type=Text).startswith("é?é")
 
 
 @pytest.mark.parametrize(("power", "is_valid"), [(0, False), (1, True), (2**60, True), (2**60 + 1, False)])
 def test_a_power_is_between_one_and_the_maximum_total(power, is_valid):
-    assert (bounds_problem(Member("n0", bytes(32), power=power)) is None) is is_valid
+    assert (decoding_problem(Member("n0", bytes(32), power=power)) is None) is is_valid

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
-from bftkit.core.certificate import QuorumCertificate, certificate_problem, signers_problem, threshold_problem
+from bftkit.core.certificate import QuorumCertificate, certificate_problem, signers_problem
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel, Quorum
@@ -39,8 +39,6 @@ def test_signers_come_back_with_their_own_signatures(case):
     assert made.signers == tuple(sorted(signers))
     assert [(claim.signer, claim.signature) for claim in made.claims()] == [(one, tag(one)) for one in sorted(signers)]
     assert msgspec.msgpack.decode(canonical(made), type=QuorumCertificate) == made
-    assert threshold_problem(made, group(members), len(signers)) is None
-    assert threshold_problem(made, group(members), len(signers) + 1) is not None
 
 
 @given(st.permutations(range(7)))
@@ -67,7 +65,6 @@ GOOD = certificate((0, 1, 2))
 def test_a_wrong_form_is_told_in_words(fields, words):
     wrong = msgspec.structs.replace(GOOD, **fields)
     problem = certificate_problem(wrong, group(4).quorum)
-    assert problem == threshold_problem(wrong, group(4), 3)
     assert problem is not None
     assert words in problem
 

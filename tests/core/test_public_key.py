@@ -3,7 +3,7 @@
 import pytest
 
 from bftkit.core.public_key import _FIELD_PRIME, _SMALL_ORDER_YS, public_key_problem
-from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.signatures import SigningKey, verify
 
 ENCODINGS = [
     (y | sign << 255).to_bytes(32, "little")

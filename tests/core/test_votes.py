@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from bftkit.core import CertificateCollector, Evidence, QuorumCertificate, certificate_problem
+from bftkit.core import CertificateCollector, EquivocationProof, QuorumCertificate, certificate_problem
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement
 from bftkit.core.votes import VoteTally
@@ -85,7 +85,7 @@ def test_a_collector_certifies_only_equal_votes_of_one_kind_and_view():
     collector = CertificateCollector(Quorum.of(FaultModel.BYZANTINE, (2, 1, 1, 3)))
     for signer, vote in [(0, Prepare(1, 1, A)), (0, Prepare(1, 1, A)), (1, Prepare(2, 1, A)), (1, CommitVote(1, 1, A))]:
         assert collector.add(signer, vote) is None
-    assert isinstance(collector.add(0, Prepare(1, 1, B)), Evidence)
+    assert isinstance(collector.add(0, Prepare(1, 1, B)), EquivocationProof)
     assert collector.add(0, Prepare(1, 1, B)) is None
     assert collector.add(3, Prepare(1, 1, A)) == QuorumCertificate.of(Prepare(1, 1, A).statement(), {0: b"", 3: b""}, 4)
     collector.discard_before(2)
@@ -108,8 +108,6 @@ def test_a_tally_decides_by_power(model, powers, cast):
             assert certificate_problem(certificate, quorum) is None
             assert set(certificate.signers) <= set(signers)
             assert len(certificate.signers) <= quorum.max_signers
-    best = max(quorum.power_of([*signers, *quorum.others(first)]) for signers in voters.values())
-    assert tally.can_reach(best) and not tally.can_reach(best + 1)
 
 
 def test_many_light_votes_are_not_a_quorum_and_one_heavy_vote_is():

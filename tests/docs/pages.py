@@ -29,10 +29,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from bftkit.admin.processes.cluster import stop_recorded
-from bftkit.errors import ConfigurationError
-from tests.ports import base_port
-
 ROOT = Path(__file__).resolve().parents[2]
 BLOCK = re.compile(r"^( *)```(.*)\n((?s:.*?))^\1```$", re.MULTILINE)
 FILE_NAME = re.compile(r"# ([\w./-]+\.\w+)\n")
@@ -134,7 +130,7 @@ class Page:
         self.directory = temporary / "reader"
         """Where the reader begins."""
         self.replacements: dict[str, str] = {}
-        """What to replace in later commands: a shorter measurement, or a value that only the run knows."""
+        """What to replace in later commands and files: a shorter measurement, or a value that only the run knows."""
         self.steps = deque(steps_of(self.text))
         self._temporary, self._commands = temporary, 0
         self._written: set[Path] = set()
@@ -184,18 +180,7 @@ class Page:
 
     def shell(self, line: str) -> str:
         """Run a command in the reader's shell, check its exit code, and return its output."""
-        for old, new in self.replacements.items():
-            line = line.replace(old, new)
-        if "bftkit testnet new " in line and "--base-port" not in line:  # pages run side by side
-            line = line.replace("bftkit testnet new ", f"bftkit testnet new --base-port {base_port()} ")
-        if "bftkit observer new " in line and "--address" not in line:
-            line = line.replace("bftkit observer new ", f"bftkit observer new --address 127.0.0.1:{base_port()} ")
-        if "bftkit org new " in line:
-            line = re.sub(r"(?<==127\.0\.0\.1:)271\d\d", lambda _: base_port(), line)
-        if line.startswith("unshare "):
-            # It opens the reader's next shell. If that fails, no shell is left to run commands outside the namespaces.
-            self._shell.stdin.write(f"exec {line} -o pipefail\n")
-            line = f"true  # after {line}"
+        line = self._replaced(line)
         self._commands += 1
         file = self._temporary / f"output-{self._commands}.txt"
         self._shell.stdin.write(f"{{ {line}\n}} </dev/null >{shlex.quote(str(file))} 2>&1; echo $?\n")
@@ -206,18 +191,20 @@ class Page:
         assert code == (expected[1] if expected else "0"), f"{line}\nexit code {code}:\n{output}"
         return output
 
+    def _replaced(self, text: str) -> str:
+        for old, new in self.replacements.items():
+            text = text.replace(old, new)
+        return text
+
     def _write(self, file: File) -> None:
         path = Path(self.shell("pwd").strip()) / file.name
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("a" if path in self._written else "w", encoding="utf-8") as opened:
-            opened.write(f"{file.text}\n\n")
+            opened.write(f"{self._replaced(file.text)}\n\n")
         self._written.add(path)
 
     def close(self) -> None:
-        """End the shell, its jobs, and the nodes that the page has left running."""
-        for record in list(self.directory.rglob("node.pid")):
-            with suppress(ConfigurationError):  # no node runs there any more
-                stop_recorded(record.parent.parent)
+        """End the shell and its jobs."""
         with suppress(ProcessLookupError):
             os.killpg(self._shell.pid, signal.SIGKILL)
         self._shell.communicate()

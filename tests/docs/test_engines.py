@@ -3,7 +3,6 @@
 import re
 import shutil
 import socket
-from collections import deque
 from typing import get_args
 
 import msgspec
@@ -12,41 +11,31 @@ import pytest
 from bftkit.core.engine import MAX_WINDOW_CHECKPOINTS, EngineSpec
 from bftkit.core.inputs import EngineInput
 from bftkit.core.outputs import EngineOutput
-from bftkit.replication.replica.messages import MAX_LISTED
 from bftkit.testing.conformance.adversary import adversary
 from bftkit.testing.conformance.case import Trial, _condensed
 from bftkit.testing.conformance.report import PROPERTIES
 from bftkit.testing.engines.moves import Tactic
-from tests.docs.pages import ROOT, Command, Page, blocks_of, is_shown, text_of
+from tests.docs.pages import ROOT, Page, blocks_of, is_shown, text_of
 from tests.testing.template.simplex import simplex_spec
 
 pytestmark = pytest.mark.processes
 
 ONE_SIGNATURE = """
-from bftkit.testing import Profile, finish
-from bftkit.testing import World
+from bftkit.testing.simulator.world import ChainWorld
 from bls_hotstuff import SPEC
-world = World(1, Profile(envelopes=4), engine=SPEC)
-judge, found = world.checkers.executing, set()
-def executing(member, execute):
-    found.add((len(execute.certificate.signers), *map(len, execute.certificate.signatures)))
-    judge(member, execute)
-world.checkers.executing = executing
-assert finish(world).ok
+world = ChainWorld(engine=SPEC.name, specs=[SPEC])
+world.start()
+world.set_busy(is_busy=True)
+world.expect_blocks(3)
+proofs = [entry.proof.certificate for node in world.nodes for entry in node.machine.ordering._log.values()]
+found = {(len(proof.signers), *map(len, proof.signatures)) for proof in proofs}
 assert found == {(3, 48)}, found
 """
 
 
 @pytest.mark.page("docs/start/own-engine.md")
 @pytest.mark.slow
-def test_the_tutorial_with_nodes_that_run_before_the_engine_exists(page: Page):
-    start = [step for step in page.steps if isinstance(step, Command) and re.search("testnet new|up net ", step.line)]
-    assert len(start) == 2
-    page.steps = deque([*start, *(step for step in page.steps if step not in start)])
-    page.run(before="cluster explain")
-    # On a slow machine, the page's second may be over before the command has reached a member.
-    while "waiting for a decision" not in page.shell("bftkit cluster explain"):
-        page.shell("bftkit call put shape round --timeout 10  # exits with 3")
+def test_the_tutorial(page: Page):
     page.run()
 
 
@@ -67,7 +56,6 @@ def test_the_contract_has_every_input_and_output_with_its_fields():
         assert names == [field.name for field in fields[: len(names)]]
         assert not any(field.required for field in fields[len(names) :])
     assert all(f"`{field.name}`" in text for field in msgspec.structs.fields(EngineSpec) if field.required)
-    assert f"up to {MAX_LISTED} batches" in text
     assert MAX_WINDOW_CHECKPOINTS == 8
 
 
@@ -121,11 +109,8 @@ def test_the_invariant_of_the_page_is_checked(page: Page):
     page.skip(before="engine new lead")
     page.run()
     page.shell("sed -i.bak 's/position < engine/position >= engine/' lead/src/bftkit_lead/invariants.py")
-    for command in (
-        "sim run --engine lead --seeds 0:1  # exits with 4",
-        "engine test lead --property calm  # exits with 1",
-    ):
-        assert "a checkpoint is stable before" in " ".join(page.shell(f"bftkit {command}").split())
+    report = page.shell("bftkit engine test lead --property calm  # exits with 1")
+    assert "a checkpoint is stable before" in " ".join(report.split())
 
 
 @pytest.mark.page("docs/engines/certificates.md")

@@ -15,9 +15,9 @@ def test_the_page_on_experiments_runs(page):
 @pytest.mark.page("docs/operate/classic-figures.md")
 def test_the_page_with_the_classic_figures_runs(page):
     page.replacements = {
-        "simulate block-sizes": "simulate block-sizes --outstanding 200,400 --block-size 14000 --seconds 1",
-        "simulate group-sizes": "simulate group-sizes --replicas 4,7",
-        "simulate commit-rules": "simulate commit-rules --replicas 4 --rate 100,200 --seconds 2",
+        "simulate block-sizes": "simulate block-sizes --outstanding 200,400 --block-size 12800 --seconds 1",
+        "simulate group-sizes": "simulate group-sizes --validators 4,7",
+        "simulate commit-rules": "simulate commit-rules --validators 4 --rate 100,200 --seconds 2",
         "simulate crash-and-swap": "simulate crash-and-swap --rate 100",
     }
     page.run()

@@ -1,18 +1,19 @@
 """What the site generates is complete, and its links work wherever a text is included."""
 
+import dataclasses
 import re
 from collections import Counter
 from importlib import import_module
+from inspect import isclass
 from pathlib import Path
 
 import click
 import msgspec
 import pytest
 
-from bftkit import load_engine
+from bftkit import errors, load_engine
 from bftkit.cli import main
-from bftkit.node.failpoints.registry import registered
-from docs.generators import api, command_line, configuration, tables
+from docs.generators import api, command_line, configuration
 from docs.generators.markdown import escaped
 from docs.generators.pages import DOCS, GENERATE, complete
 from docs.generators.source import attribute_docstrings, origin
@@ -31,24 +32,19 @@ def test_every_public_name_is_described_once():
     described = Counter(
         origin(words[0], name) for kind, *words in requests if kind == "api" for name in api.chosen_names(*words)
     )
-    packages = ["bftkit", *(f"bftkit.{name}" for name in ("admin", "blocking", "core", "testing"))]
-    public = {origin(package, name) for package in packages for name in import_module(package).__all__}
+    packages = ["bftkit", *(f"bftkit.{name}" for name in ("chain", "apps.replicated", "apps.replicated.batteries"))]
+    packages += ["bftkit.testing"]
+    public = {origin(package, name) for package in packages for name in api.chosen_names(package)}
+    public |= {(errors.__name__, name) for name in api.chosen_names(errors.__name__) if isclass(getattr(errors, name))}
     assert public - set(described) == set(), "add these to a line `<!-- generate api ... -->` in docs/reference"
     assert [name for name, count in described.items() if count > 1] == []
     for module, name in described:
         assert name in attribute_docstrings(module) or getattr(import_module(module), name).__doc__, name
-    batteries = {f"bftkit.batteries.{path.stem}" for path in (DOCS.parent / "src/bftkit/batteries").glob("[a-z]*.py")}
-    assert batteries <= {module for module, _ in described}
 
 
 def test_a_choice_of_no_name_is_an_error():
     with pytest.raises(ValueError, match="no public name for 'Nod'"):
         api.describe("bftkit", "Nod")
-
-
-def test_a_renamed_class_has_its_own_and_its_inherited_members():
-    members = set(re.findall(r"auto\w+:: bftkit.blocking::Client\.(\w+)", api.describe("bftkit.blocking", "Client")))
-    assert {"open", "call", "submit", "public_key", "close"} <= members
 
 
 def test_an_imported_constant_has_its_docstring():
@@ -69,39 +65,32 @@ def test_a_signature_becomes_readable(signature, shown):
     assert api.readable_signature(signature) == shown
 
 
-def test_a_key_has_default_type_range_and_when_it_applies():
+def test_a_key_has_its_default_and_its_values():
     page = generated("configuration.md")
-    entries = dict(re.findall(r"^(`.*)\n: ((?:.+\n)+)", page, re.MULTILINE))
-    assert "An integer, at least 65536, at most 4294967296. Applies: restart." in entries["`outbox_bytes = 16777216`"]
-    assert "at least 0, at most 50. Applies: cluster change." in entries["`clock_drift_percent = 10`"]
+    entries = dict(re.findall(r"^(`.*)\n: ((?:.+\n|\n  )+)", page, re.MULTILINE))
+    assert "At least 1, at most 64." in entries["`batches_per_entry = 16`"]
     assert '"jolteon", "three\\_chain"' in entries['`rules = "jolteon"`']
-    assert {"`public_key` (required)", "`min_faults` (optional)", "`peers = {}`"} <= set(entries)
+    assert {"`chain_id` (required)", "`listen` (optional)", "`seeds = []`", "`clock_drift_ms = 500`"} <= set(entries)
 
 
 def test_every_key_and_every_option_is_described():
-    def keys(kind: msgspec.inspect.Type) -> list[str]:
-        kind = getattr(kind, "item_type", kind)
-        return [name for field in getattr(kind, "fields", ()) for name in keys(field.type) or [field.name]]
-
-    types = [*configuration.FILES.values(), *(load_engine(name).options_type for name in ("raft", "pbft", "hotstuff"))]
-    expected = [name for each in types for name in keys(msgspec.inspect.type_info(each))]
-    assert Counter(re.findall(r"^`(\w+).*\n: ", generated("configuration.md"), re.MULTILINE)) == Counter(expected)
+    expected = [field.name for kind in configuration.FILES.values() for field in dataclasses.fields(kind)]
+    for engine in ("raft", "pbft", "hotstuff"):
+        expected += [field.name for field in msgspec.structs.fields(load_engine(engine).options_type)]
+    described = re.findall(r"^`(\w+).*\n: ", generated("configuration.md"), re.MULTILINE)
+    assert Counter([*described, *configuration.NOT_LISTED]) == Counter(expected)
 
 
 def test_every_verb_is_described_with_its_options():
     sections = dict(re.findall(r"^#+ bftkit (.*)\n((?:(?!#).*\n)*)", command_line.verbs(), re.MULTILINE))
     assert [name for name in sections if " " not in name] == main.cli.list_commands(click.Context(main.cli))
-    assert "bftkit engine swap [OPTIONS] ENGINE" in sections["engine swap"]
-    assert "`--option NAME=VALUE`\n: " in sections["engine swap"]
+    assert "bftkit check-app [OPTIONS] MODULE:CLASS" in sections["check-app"]
+    assert "`--commands FILE`\n: " in sections["check-app"]
 
 
 def test_the_exit_codes_are_those_of_the_command():
     codes = re.findall(r"^\| (\d) \|", generated("command-line.md"), re.MULTILINE)
-    assert list(map(int, codes)) == [main.FINE, main.CHECK_FAILED, main.USAGE, main.UNREACHABLE, main.UNSAFE]
-
-
-def test_every_failpoint_is_listed():
-    assert re.findall(r"^\| `(.*?)`", tables.failpoints(), re.MULTILINE) == [each.name for each in registered()]
+    assert list(map(int, codes)) == [main.FINE, main.CHECK_FAILED, main.USAGE, main.UNSAFE]
 
 
 def test_plain_text_is_not_taken_for_markdown():

@@ -2,7 +2,7 @@
 
 import pytest
 
-SMALL = "--engine raft --replicas 1 --seconds 1"
+SMALL = "--engine raft --validators 1 --seconds 1"
 
 
 @pytest.mark.slow
@@ -12,7 +12,6 @@ SMALL = "--engine raft --replicas 1 --seconds 1"
 @pytest.mark.page("docs/operate/measure.md")
 def test_the_page_runs(page):
     page.replacements = {
-        "ycsb-a,ycsb-c,ycsb-e": "ycsb-e",
         "--seconds 5": "--seconds 1",
         "--engine raft --repeat 5": f"{SMALL} --repeat 3",
         "--tolerance 10": "--tolerance 1e9",

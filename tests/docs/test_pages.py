@@ -11,18 +11,13 @@ WITH_OWN_TEST = {
     for file in (ROOT / "tests").rglob("test_*.py")
     for page in re.findall(r'^@pytest\.mark\.page\("(.+?)"\)', file.read_text(encoding="utf-8"), re.MULTILINE)
 }
-SLOW = {
-    "docs/library/test-an-application.md",
-    "docs/operate/upgrade-bftkit.md",
-}
-"""Pages that start many processes, and whose features have quicker tests."""
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=[pytest.mark.page(name), *([pytest.mark.slow] if name in SLOW else [])])
+        pytest.param(name, marks=pytest.mark.page(name))
         for name in all_pages()
         if name not in WITH_OWN_TEST and any(steps_of(text_of(name)))
     ],

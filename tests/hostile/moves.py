@@ -1,6 +1,6 @@
 """Hypothesis strategies for hostile messages, derived from the message types alone.
 
-A move does not hold a message, because views, sessions and digests exist only while a cluster runs. It holds a type and
+A move does not hold a message, because views, heights and digests exist only while a chain runs. It holds a type and
 a few edits, and the attacker applies them to a genuine message of that type when the move is due.
 """
 
@@ -18,7 +18,6 @@ from msgspec.structs import astuple, replace
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.testing.checks.tagged_machine import TAG_BYTES
 from tests.hostile.corpus import KEPT, Corpus, Object, type_info
 
 LOWEST, HIGHEST = -(2**63), 2**64 - 1
@@ -227,10 +226,9 @@ def _resized(value: Any, length: int) -> Any:
 
 
 def replaced_inside(data: bytes, new: Any, pick: int) -> bytes:
-    """Replace one part of what bytes encode: a command's argument, an engine's option, a field of a nested message."""
-    for start in (0, TAG_BYTES):  # simulated commands begin with a tag
-        with suppress(TypeError, OverflowError, *DECODE_ERRORS):
-            return data[:start] + msgspec.msgpack.encode(_replaced(msgspec.msgpack.decode(data[start:]), new, pick))
+    """Replace one part of what bytes encode: an engine's option, or a field of a nested message."""
+    with suppress(TypeError, OverflowError, *DECODE_ERRORS):
+        return msgspec.msgpack.encode(_replaced(msgspec.msgpack.decode(data), new, pick))
     return canonical(new)
 
 

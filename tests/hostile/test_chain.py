@@ -8,9 +8,9 @@ from bftkit.chain import EngineChoice
 from bftkit.chain.protocol.events import Received
 from bftkit.chain.protocol.messages import Accusation, Chunk, EngineMessage, EpochMessage, Message, Proposal
 from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.testing.chain.byzantine import equivocate, signed
-from bftkit.testing.chain.world import ChainWorld
 from bftkit.testing.engine_specs import spec_of
+from bftkit.testing.simulator.byzantine import equivocate, signed
+from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.test_costs import EXACT
 from tests.hostile.campaign import draw
 from tests.hostile.corpus import Corpus

@@ -17,7 +17,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = ("src", "plugins")
-PURE = ("core", "app.execution", "chain.protocol", "protocol.reconfig", "replication.replica", "replication.signer")
+PURE = ("core", "chain.protocol", "apps.replicated.execution", "apps.replicated.state")
 
 
 def parse(text: str, name: str) -> ast.Module:
@@ -69,8 +69,7 @@ class Source:
         if not self.is_product:
             return False
         top, _, rest = self.package.partition(".")
-        is_pure_package = top in engine_packages() or (top == "bftkit" and rest.startswith(PURE))
-        return is_pure_package or self.path.name == "signing_guard.py"
+        return top in engine_packages() or (top == "bftkit" and rest.startswith(PURE))
 
     @property
     def code_lines(self) -> int:

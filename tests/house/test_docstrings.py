@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from bftkit import Client
+from bftkit import Cluster, Validator
 from tests.house.docstrings import problems, public_callables
 
 FUNCTION = ast.parse("def get(self, key: str) -> int: raise KeyError(key)").body[0]
@@ -18,4 +18,4 @@ def test_an_omission_is_found(word):
 
 
 def test_class_methods_and_inherited_methods_are_public():
-    assert {Client.open.__func__, Client.call} <= dict(public_callables()).keys()
+    assert {Cluster.in_memory.__func__, Validator.status} <= dict(public_callables()).keys()

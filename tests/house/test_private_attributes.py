@@ -15,7 +15,6 @@ STANDARD_LIBRARY = {
     "_Hash",
     "_exit",
     "_asdict",
-    "_current_frames",
     "_fields",
     "_get_running_loop",
     "_getframe",
@@ -45,6 +44,6 @@ def test_private_attributes_stay_in_their_package():
 
 
 def test_only_a_use_from_another_package_is_reported():
-    files = {"client/a.py": "self._feed = 1", "client/b.py": "client._feed", "web/c.py": "client._feed"}
+    files = {"chain/a.py": "self._feed = 1", "chain/b.py": "pool._feed", "apps/c.py": "pool._feed"}
     sources = [Source(ROOT / "src/bftkit" / name, text) for name, text in files.items()]
-    assert list(foreign_uses(sources)) == ["src/bftkit/web/c.py:1: _feed"]
+    assert list(foreign_uses(sources)) == ["src/bftkit/apps/c.py:1: _feed"]

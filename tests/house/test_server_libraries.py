@@ -1,4 +1,4 @@
-"""The gateway uses only the documented modules of its HTTP libraries."""
+"""The RPC server of ABCI uses only the documented modules of its HTTP libraries."""
 
 import ast
 from collections.abc import Iterable, Iterator
@@ -22,11 +22,11 @@ def private_imports(sources: Iterable[Source]) -> Iterator[str]:
 
 @pytest.mark.full
 def test_only_documented_modules_are_imported():
-    check(private_imports(product()), "Use the library's documented API (decision 0135):")
+    check(private_imports(product()), "Use the library's documented API:")
 
 
 @pytest.mark.parametrize(
     "line", ["from uvicorn.server import ServerState", "import h11._util", "from uvicorn import _types"]
 )
 def test_a_private_import_is_reported(line):
-    assert list(private_imports([Source(ROOT / "src/bftkit/web/a.py", line)]))
+    assert list(private_imports([Source(ROOT / "src/bftkit/apps/abci/rpc/a.py", line)]))

@@ -227,27 +227,6 @@ RAFT = (
         "A follower acknowledges an entry, crashes before the write, and elects a log without the entry.",
         (_edit("raft.follower:acknowledge", "out.append(Send(", "out.insert(0, Send("),),
     ),
-    Rule(
-        "raft",
-        "reads confirm leadership",
-        "thesis §6.4",
-        "A deposed leader serves a read after its successor has committed.",
-        ("raft: a read without confirmation",),
-    ),
-    Rule(
-        "raft",
-        "reads need a new heartbeat round",
-        "thesis §6.4",
-        "A delayed reply from before the election of a successor confirms a stale read.",
-        ("raft: any answer confirms a read",),
-    ),
-    Rule(
-        "raft",
-        "reads wait for the term's first commit",
-        "thesis §6.4",
-        "A new leader serves a read below its predecessor's commit index.",
-        ("raft: a read before the term's first commit",),
-    ),
 )
 
 PBFT = (
@@ -713,7 +692,7 @@ SIMPLEX = (
         "§2.1, step 3",
         "A leader extends the losing block of a finalized view.",
         (" or qc_problem(context, block.justify, PARENT)", ""),
-        (" | Proposal(core.Block(justify=certificate))", ""),
+        (" | Proposal(core.ChainedBlock(justify=certificate))", ""),
         ("self.learn(block.justify)", ""),
         forges=True,
     ),
@@ -772,8 +751,8 @@ RULES = (*RAFT, *PBFT, *HOTSTUFF, *SIMPLEX)
 
 IMPLIED = {
     "raft: leaders only append": "No check enforces it: a leader has no code that deletes entries.",
-    "raft: a term starts with a no-op": "Commits and reads wait for an entry of the term anyway.",
-    "raft: pre-vote, stickiness and check-quorum": "Without leases they affect only progress.",
+    "raft: a term starts with a no-op": "Commits wait for an entry of the term anyway.",
+    "raft: pre-vote, stickiness and check-quorum": "They affect only progress.",
     "pbft: only the primary proposes": "Quorums intersect whichever member proposes, and NEW-VIEWs are recomputed.",
     "pbft: a replica decides only when prepared": "A quorum of COMMITs implies enough prepared replicas.",
     "pbft: water marks": "They bound memory and the size of a VIEW-CHANGE; an oversized VIEW-CHANGE is rejected.",

@@ -4,7 +4,7 @@ Tests that find nothing may be blind. A *mutant* replaces one named function, me
 product knows nothing of it. To add one, write a function that takes the original and returns the replacement, in the
 file of `tests/mutants` whose subject it is, and list it there in `MUTANTS` with the hunts that must find it.
 Where one expression within a function is to be wrong, `rewriting` makes the replacement from the original's source.
-`Schedules` come first: the simulator cannot see what only a `DirectCheck` finds.
+Prefer a hunt in a running group: a `DirectCheck` does not show that the checks of a group would notice the defect.
 """
 
 import re
@@ -28,16 +28,13 @@ import pytest
 from bftkit.core.outputs import SetTimer
 from bftkit.errors import EngineError
 from bftkit.plugins import ENTRY_POINT_GROUP as ENGINES
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance import conformance_cases
 from bftkit.testing.conformance.case import Trial
-from bftkit.testing.engine_specs import Settings, clear_engine_cache
+from bftkit.testing.engine_specs import clear_engine_cache
 from bftkit.testing.engines.twins import TwinsPlan, twins_cases
 from bftkit.testing.engines.twins_run import run_twins_case
 from bftkit.testing.engines.twins_scenarios import parse_scenario
-from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import Outcome, finish, run_schedule
+from bftkit.testing.violation import Violation
 from tests.profiles import load_profile
 
 ENOUGH_S = 60.0
@@ -58,70 +55,6 @@ class Hunt(Protocol):
     def run(self, until: float) -> str | None:
         """Return what is wrong, or None; a long search ends at `until`, a value of `time.process_time`."""
         ...
-
-
-class Schedules(msgspec.Struct, frozen=True):
-    """A hunt through the simulator: schedules from consecutive seeds."""
-
-    engine: str = "pbft"
-    replicas: int = 4
-    profile: str | Profile = "all"
-    first: int = 0
-    count: int = 200
-    settings: Settings = ()
-    """Options of the engine that do not have their defaults."""
-    behaviour: str = ""
-    """Behaviour of one member, if any: its index goes round with the seeds."""
-    speak: Callable[[int, Any], list[tuple[int, Any]]] | None = None
-    """What that member makes of its messages instead, where no behaviour of the library does it."""
-
-    def describe(self) -> str:
-        """Say where it looks."""
-        name = self.profile if isinstance(self.profile, str) else "chosen faults"
-        besides = f", one {self.behaviour}" if self.behaviour else ""
-        return f"{self.engine}, {self.replicas} members, {name}{besides}"
-
-    def run(self, until: float) -> str | None:
-        """Return the first violation with its seed, or None when seeds or time run out."""
-        return _first_violation(self._outcome, range(self.first, self.first + self.count), until)
-
-    def _outcome(self, seed: int) -> Outcome:
-        how = self.speak or self.behaviour
-        return run_schedule(
-            seed,
-            engine=self.engine,
-            replicas=self.replicas,
-            profile=self.profile,
-            settings=self.settings,
-            byzantine={seed % self.replicas: how} if how else {},
-        )
-
-
-class ArrangedSchedules(msgspec.Struct, frozen=True):
-    """A hunt through the simulator, with a fault that no profile draws. Only the simulator's own checks judge a run."""
-
-    arrange: Callable[[int], World]
-    """Returns the world of a seed, not started, with the fault planned."""
-    first: int = 0
-    count: int = 20
-
-    def describe(self) -> str:
-        """Say where it looks."""
-        return (self.arrange.__doc__ or self.arrange.__name__).partition("\n")[0].rstrip(".")
-
-    def run(self, until: float) -> str | None:
-        """Return the first violation with its seed, or None when seeds or time run out."""
-        seeds = range(self.first, self.first + self.count)
-        return _first_violation(lambda seed: finish(self.arrange(seed)), seeds, until)
-
-
-def _first_violation(outcome_of: Callable[[int], Outcome], seeds: range, until: float) -> str | None:
-    for seed in seeds:
-        if violations := outcome_of(seed).violations:
-            return f"seed {seed}: {violations[0]}"
-        if time.process_time() > until:
-            break
-    return None
 
 
 class Scenarios(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ import pytest
 from tests.mutants import __main__ as command
 from tests.mutants.runner import MutantResult
 
-NAMES = ["wire: the length of a frame is not looked at", "signing: no low mark"]
+NAMES = ["raft: any log will do", "pbft: VIEW-CHANGE without P"]
 
 
 @pytest.mark.slow

@@ -13,22 +13,14 @@ from bftkit.core import quorum
 from bftkit.core.quorum import Quorum
 from bftkit.errors import EngineError
 from bftkit.plugins import load_engine
-from bftkit.replication.replica import durability_gate as gate
-from bftkit.replication.replica.batching.used_numbers import UsedNumbers
-from bftkit.testing.faults.profile import Profile
+from bftkit_raft import election
 from tests.house.sources import product
-from tests.mutants.hotstuff.schedules import UnderLoad
-from tests.mutants.library.battery_schedules import BatterySchedules
-from tests.mutants.raft.groups import InGroup
+from tests.mutants.replicated.battery_schedules import BatterySchedules
 from tests.mutants.runner import (
-    ArrangedSchedules,
     ConformanceHunt,
     DirectCheck,
-    GroupTest,
     Mutant,
-    ScenarioHunt,
     Scenarios,
-    Schedules,
     applied,
     hunt,
     load_mutants,
@@ -36,44 +28,27 @@ from tests.mutants.runner import (
     run_mutants,
     target_of,
 )
+from tests.mutants.schedules import CALM, OnChain, Schedules
 from tests.portions import one_in
 
 KNOWN = load_mutants()
 QUICK = [
-    "gate: everything may pass",
-    "certificate: one signer is enough",
-    "signing: what was signed is forgotten",
-    "numbers: a void reference takes effect",
-    "numbers: checkpoints hold none",
-    "numbers: a real digest with a used number is void",
-    "numbers: a batch from its origin is not verified",
-    "sessions: everything is admitted",
-    "sessions: what was executed is not marked",
-    "sessions: told apart by content",
-    "log: a rename without its directory",
-    "log: a failed sync is tried again",
-    "wire: the length of a frame is not looked at",
     "pbft: VIEW-CHANGE without P",
     "pbft: signatures are not looked at",
-    "handshake: keys are not compared",
     "raft: any log will do",
     "raft: a leader without a quorum stays",
     "raft: entries are acknowledged without a record",
     "raft: late votes count",
     "raft: old acknowledgements count",
     "raft: terms are not compared",
-    "raft: a lease from the answer on",
-    "raft: a transfer outlives its term",
-    "epochs: the new epoch is not recorded",
-    "epochs: the end is wherever a member is",
-    "epochs: the newest change wins",
-    "handoff: one signature is enough",
     "hotstuff: rounds of a chain may have gaps",
     "hotstuff: a vote after a timeout",
     "hotstuff: one message moves a round",
     "hotstuff: the last vote is forgotten",
 ]
 HUNTS = list(dict.fromkeys(each for mutant in KNOWN.values() for each in mutant.hunts))
+MAY_VOTE = "bftkit_raft.election:may_vote"
+"""The target of the mutants with which the runner itself is tested."""
 UNHARMED = 7_000
 """First of the seeds with which code that is not broken is hunted."""
 
@@ -111,14 +86,12 @@ def test_tables_and_specifications_hold_the_replacement_too():
 
 
 def test_a_module_that_is_imported_meanwhile_keeps_the_original(monkeypatch):
-    original = gate._bypasses_barrier
+    original = election.may_vote
     late = ModuleType("bftkit.late")
-    with applied(
-        mutant("bftkit.replication.replica.durability_gate:_bypasses_barrier", lambda before: lambda output: True)
-    ):
+    with applied(mutant(MAY_VOTE, lambda before: lambda state, message: True)):
         monkeypatch.setitem(sys.modules, "bftkit.late", late)
-        late.may_pass, late.table = gate._bypasses_barrier, {"gate": gate._bypasses_barrier}
-    assert late.may_pass is late.table["gate"] is original
+        late.may_vote, late.table = election.may_vote, {"rule": election.may_vote}
+    assert late.may_vote is late.table["rule"] is original
 
 
 def test_a_replacement_from_the_library_keeps_its_own_names():
@@ -129,12 +102,10 @@ def test_a_replacement_from_the_library_keeps_its_own_names():
 
 def test_modules_of_others_are_left_alone(monkeypatch):
     stranger = ModuleType("stranger")
-    stranger.may_pass = gate._bypasses_barrier
+    stranger.may_vote = election.may_vote
     monkeypatch.setitem(sys.modules, "stranger", stranger)
-    with applied(
-        mutant("bftkit.replication.replica.durability_gate:_bypasses_barrier", lambda before: lambda output: True)
-    ):
-        assert stranger.may_pass is not gate._bypasses_barrier
+    with applied(mutant(MAY_VOTE, lambda before: lambda state, message: True)):
+        assert stranger.may_vote is not election.may_vote
 
 
 def test_a_constant_is_replaced_under_its_own_name_only():
@@ -152,40 +123,36 @@ def test_a_constant_is_replaced_under_its_own_name_only():
 
 def test_methods_properties_and_class_methods_are_put_back_as_they_were():
     entry = vars(Quorum)["of"]
-    with applied(KNOWN["quorum: half of the members"]):
-        assert Quorum.of(quorum.FaultModel.BYZANTINE, 4).quorum == 2
+    with applied(mutant("bftkit.core.quorum:Quorum.of", lambda before: classmethod(lambda cls, *arguments: cls))):
+        assert Quorum.of(quorum.FaultModel.BYZANTINE, 4) is Quorum
     assert vars(Quorum)["of"] is entry
     assert Quorum.of(quorum.FaultModel.BYZANTINE, 4).quorum == 3
 
 
 def test_everything_is_put_back_when_a_hunt_raises():
-    before = gate._bypasses_barrier
+    before = election.may_vote
 
     def look():
         raise RuntimeError("no luck")
 
     with pytest.raises(RuntimeError):
-        hunt(
-            mutant(
-                "bftkit.replication.replica.durability_gate:_bypasses_barrier", lambda original: None, DirectCheck(look)
-            )
-        )
-    assert gate._bypasses_barrier is before
+        hunt(mutant(MAY_VOTE, lambda original: None, DirectCheck(look)))
+    assert election.may_vote is before
 
 
 def test_a_target_that_does_not_exist_is_named():
     with (
         pytest.raises(EngineError, match="does not exist"),
-        applied(mutant("bftkit.replication.replica.durability_gate:gone", lambda x: x)),
+        applied(mutant("bftkit_raft.election:gone", lambda x: x)),
     ):
         pass
 
 
 def test_a_rewritten_method_differs_in_one_expression_that_must_be_there():
-    target = "bftkit.replication.replica.batching.used_numbers:UsedNumbers.is_used"
-    with applied(mutant(target, rewriting("number <= self.low[origin]", "number == 7"))):
-        assert UsedNumbers().is_used(0, 7)
-    assert not UsedNumbers().is_used(0, 7)
+    target, group = "bftkit.core.quorum:Quorum.is_quorum", Quorum.of(quorum.FaultModel.BYZANTINE, 4)
+    with applied(mutant(target, rewriting(">= self.quorum", "== 1"))):
+        assert group.is_quorum([0])
+    assert not group.is_quorum([0])
     with pytest.raises(EngineError, match="0 times"), applied(mutant(target, rewriting("no such code", ""))):
         pass
 
@@ -203,6 +170,10 @@ def test_a_mutant_replaces_something_that_is_there_by_something_else(name):
         signature(replacement).bind(*taken.args, **dict.fromkeys(taken.kwonlyargs))
     assert KNOWN[name].breaks.endswith(".")
     assert KNOWN[name].hunts
+
+
+def test_the_quick_mutants_exist():
+    assert set(QUICK) <= KNOWN.keys()
 
 
 def test_the_product_knows_nothing_of_mutants():
@@ -233,27 +204,27 @@ def raising(error: Exception):
     return make
 
 
-SOLO = Schedules("solo", 1, Profile(), 0, 1)
+ONE_ELECTION = Schedules("raft", CALM, 3, count=1)
 
 
 @pytest.mark.parametrize(
     ("target", "make", "each"),
     [
-        ("bftkit.replication.replica.durability_gate:_bypasses_barrier", lambda original: lambda: True, SOLO),
+        (MAY_VOTE, lambda original: lambda: True, ONE_ELECTION),
         (
-            "bftkit.replication.replica.durability_gate:_bypasses_barrier",
+            MAY_VOTE,
             raising(AttributeError("no such field")),
-            SOLO,
+            ONE_ELECTION,
         ),
         (
-            "bftkit.replication.replica.durability_gate:_bypasses_barrier",
+            MAY_VOTE,
             raising(NameError("name 'it' is not defined")),
-            SOLO,
+            ONE_ELECTION,
         ),
         (
-            "bftkit.replication.replica.durability_gate:_bypasses_barrier",
-            lambda original: lambda output: [*zip("ab", "a", strict=True)],
-            SOLO,
+            MAY_VOTE,
+            lambda original: lambda state, message: [*zip("ab", "a", strict=True)],
+            ONE_ELECTION,
         ),
         ("bftkit_pbft.normal_case:vote", lambda original: lambda state: None, Scenarios(count=5)),
     ],
@@ -267,9 +238,9 @@ def test_what_does_not_fit_the_code_any_more_is_stale_and_not_found(target, make
 def test_what_the_code_itself_says_is_a_finding():
     result = hunt(
         mutant(
-            "bftkit.replication.replica.durability_gate:_bypasses_barrier",
+            MAY_VOTE,
             raising(ValueError("this does not follow that")),
-            SOLO,
+            ONE_ELECTION,
         )
     )
     assert (result.caught, result.stale) == (True, False)
@@ -281,21 +252,22 @@ def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
     match each:
         case DirectCheck():
             assert each.look() is None
-        case ScenarioHunt() | UnderLoad() | InGroup() | GroupTest():
-            assert each.run(float("inf")) is None
-        case Schedules() | ArrangedSchedules() | BatterySchedules():
+        case Schedules() | OnChain():
             assert msgspec.structs.replace(each, first=UNHARMED, count=2).run(float("inf")) is None
+        case BatterySchedules():
+            assert msgspec.structs.replace(each, count=2).run(float("inf")) is None
         case Scenarios():
             assert msgspec.structs.replace(each, count=20).run(float("inf")) is None
         case ConformanceHunt():
             count = 8 if each.story else 1  # without a story, each seed can be a deep search
             assert msgspec.structs.replace(each, first=UNHARMED, count=count).run(float("inf")) is None
+        case _:
+            assert each.run(float("inf")) is None
 
 
 def test_a_survivor_is_told():
-    hunts = (Schedules("solo", 1, Profile(), 0, 2), DirectCheck(lambda: None))
-    target = "bftkit.replication.replica.durability_gate:_bypasses_barrier"
-    harmless = mutant(target, lambda original: lambda output: original(output), *hunts)
+    hunts = (ONE_ELECTION, DirectCheck(lambda: None))
+    harmless = mutant(MAY_VOTE, lambda original: lambda *arguments: original(*arguments), *hunts)
     result = hunt(harmless)
     assert not result.caught
     assert result.finding == ""

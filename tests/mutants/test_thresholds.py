@@ -10,13 +10,13 @@ from pkgutil import iter_modules
 
 import pytest
 
-from tests.mutants.library.thresholds import EQUIVALENT, FIXED_LEADER, MUTANTS, SIMPLEX, THRESHOLDS, unmarked
+from tests.mutants.quorums.thresholds import EQUIVALENT, FIXED_LEADER, MUTANTS, SIMPLEX, THRESHOLDS, unmarked
 from tests.mutants.runner import hunt
 from tests.testing.template.fixed_leader import fixed_leader_source
 from tests.testing.template.simplex import simplex_sources
 
 USE = re.compile(
-    r"\.(is_quorum|includes_correct|tolerates|reached_by_\w+|can_reach|power_of|witnesses|clocks|max_signers|max_faulty"
+    r"\.(is_quorum|includes_correct|tolerates|reached_by_\w+|power_of|max_signers|max_faulty"
     r"|faults|weak)\b|(?:quorum\.|self\.(?!quorum[.)]))(quorum)\b|\.(certificate)\("
     r"|\b((?:certificate|signers|quorum|qc|threshold)_problem|CertificateCollector)\("
 )

@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
-from bftkit.host.network.key_files import write_private_file
+from bftkit.chain.storage.plain_file import create_private_file
 
 PIN = "secret-pin-4711"
 _MODULES = (Path(prefix, "softhsm/libsofthsm2.so") for prefix in ("/usr/lib", "/usr/lib64", "/usr/local/lib"))
@@ -39,7 +39,7 @@ def new_token(directory: Path) -> Token:
     (directory / "softhsm2.conf").write_text(
         f"directories.tokendir = {token.directory / 'tokens'}\nlog.level = ERROR\n"
     )
-    write_private_file(directory / "pin", f"{PIN}\n".encode())
+    create_private_file(directory / "pin", f"{PIN}\n".encode())
     command = ["softhsm2-util", "--init-token", "--free", "--label", "bftkit", "--pin", PIN, "--so-pin", "officer"]
     subprocess.run(command, env=os.environ | token.environment, check=True, capture_output=True)
     return token

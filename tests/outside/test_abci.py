@@ -1,4 +1,4 @@
-"""The ABCI plugin against code that others wrote. These tests download that code."""
+"""The ABCI application against code that others wrote. These tests download that code."""
 
 import json
 import os
@@ -10,10 +10,9 @@ import anyio
 import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool
 
-from bftkit_abci import Request, Response
-from tests.abci.parts import members
-from tests.namespaces.network import isolated, obstacle
-from tests.outside.test_gateway import program
+from bftkit.apps.abci import Request, Response
+from tests.apps.abci.parts import members
+from tests.outside.programs import isolated, program
 from tests.ports import base_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.network]
@@ -80,8 +79,6 @@ def test_our_messages_match_generated_classes(tmp_path, version):
 
 @pytest.mark.timeout(900)
 def test_the_counter_outlasts_two_swaps_and_two_kills(tmp_path):
-    if problem := obstacle(("unshare", "ip")):
-        pytest.skip(problem)
     command = isolated([sys.executable, str(HERE / "counter_run.py"), install("0.34", tmp_path / "venv")])
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     logs = [(tmp_path / f"node{index}.log").read_text() for index in range(4)]
@@ -103,7 +100,7 @@ def cosmjs(tmp_path_factory):
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("version", MODULES)
 async def test_cosmjs_decodes_every_call(tmp_path, cosmjs, version, anyio_backend, monkeypatch):
-    monkeypatch.setattr("bftkit_abci.rpc.methods.TIMEOUT_S", 120)
+    monkeypatch.setattr("bftkit.apps.abci.rpc.methods.TIMEOUT_S", 120)
     async with members(tmp_path, version=version) as [node]:
         update = {"pub_key": {"ed25519": node.home.key().public_key}, "power": 7}
         updates = {

@@ -8,7 +8,7 @@ import pytest
 
 from bftkit.chain import Genesis, write_genesis
 from tests.docs.pages import ROOT, text_of
-from tests.outside.test_gateway import program
+from tests.outside.programs import program
 from tests.ports import base_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.network]

@@ -7,8 +7,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from bftkit.host import platform
-from bftkit.host.storage import files, plain_file, sqlite
+from bftkit import platform
+from bftkit.chain.storage import files, plain_file, sqlite
 
 
 def patch_sync(monkeypatch: pytest.MonkeyPatch, replacement: Callable[[int], None]) -> None:

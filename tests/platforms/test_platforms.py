@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from bftkit.host import platform
-from bftkit.host.storage.sqlite import SqliteDatabase
+from bftkit.chain.storage.sqlite import SqliteDatabase
 
 pytestmark = pytest.mark.processes
 HERE = Path(__file__).parent
@@ -57,27 +56,35 @@ for module in pkgutil.walk_packages(bftkit.__path__, "bftkit."):
         importlib.import_module(module.name)
 """
 
-CLIENTS = """
-import anyio, bftkit.blocking
-from bftkit import Client
-from bftkit.batteries.dictionary import Dict
+
+VALIDATOR = """
+import anyio
+from bftkit import ConfigurationError, Finalized, Genesis, SigningKey, Validator, ValidatorConfig
+
+class Empty:
+    tip = lambda self: Finalized(0)
+    propose = lambda self, context: bytes(300_000)
+    validate = lambda self, block: True
+    finalize = lambda self, block, certificate: Finalized(block.height)
 
 async def main():
-    async with Client.open("net") as client:
-        await client.call(Dict.put, "large", "x" * 60_000)
+    key = SigningKey.generate()
+    config = ValidatorConfig(Genesis("platform", {key.public_key: 1}), "data", listen="127.0.0.1:0")
+    try:
+        async with Validator(config, key, Empty()) as validator:
+            await validator.wait_for_height(2)
+    except ConfigurationError as error:
+        print(error)
 
 anyio.run(main)
-with bftkit.blocking.Client.open("net") as client:
-    assert client.call(Dict.get, "large") == "x" * 60_000
 """
 
-CLIENT_FILES = r"""
+FILES = r"""
 from pathlib import Path
-from bftkit.host.storage.plain_file import create_file, locked_directory, read_private_file, replace_file
+from bftkit.chain.storage.plain_file import create_file, read_private_file, replace_file
 
-with locked_directory(Path("client")):
-    create_file(key := Path("client/key"), b"old", 0o666)
-    replace_file(key, b"\n\x1a\r\n")
+create_file(key := Path("key"), b"old", 0o666)
+replace_file(key, b"\n\x1a\r\n")
 assert read_private_file(key) == b"\n\x1a\r\n"
 """
 
@@ -97,45 +104,26 @@ def test_windows_runs_the_simulator(windows):
     windows("sim run --engine raft --seeds 0:2 --jobs 2")
 
 
-def test_windows_stores_the_files_of_a_client(windows):
-    windows("-c", CLIENT_FILES)
+def test_windows_stores_a_key_file(windows):
+    windows("-c", FILES)
 
 
 def test_windows_refers_to_wsl_for_the_rest(windows):
-    windows("testnet new net --replicas 1 --engine raft")
-    for line in ("demo", "up net", "node run net/n0", "doctor net", "bench run --engine raft --seconds 1"):
+    for line in ("demo", "bench run --engine raft --seconds 1"):
         assert windows(line, code=2).endswith("needs Linux or macOS; on Windows, use WSL\n")
-    program = (
-        "import bftkit.batteries.dictionary\ntry: bftkit.Node.open('net/n0', bftkit.batteries.dictionary.Dict())\n"
-    )
-    assert "use WSL" in windows("-c", program + "except bftkit.ConfigurationError as error: print(error)")
+    assert "use WSL" in windows("-c", VALIDATOR)
 
 
-def test_a_cluster_on_macos_serves_clients_on_windows(macos, windows, tmp_path):
-    client = windows if ON_LINUX else macos
-    macos("testnet new net --replicas 1 --engine raft --base-port 0")
-    try:
-        macos("up net --detach")
-        if ON_LINUX:
-            for key in (tmp_path / "net/client").rglob("*"):
-                key.chmod(0o777 if key.is_dir() else 0o666)  # the modes that Windows reports
-        client("call put colour 蓝")
-        client("engine swap raft --option lease_reads=true")
-        assert "蓝" in client("call get colour")
-        for line in ("cluster status", "watch get colour --events 1", "snapshot save backup"):
-            client(line)
-        client("-c", CLIENTS)
-    finally:
-        macos("down net")
+def test_a_validator_on_macos_uses_full_syncs(macos, tmp_path):
+    assert "WSL" not in macos("-c", VALIDATOR)
     if ON_LINUX:
-        assert list((tmp_path / "net").rglob(".lock")), "the client did not store the new epoch"
         synced = (tmp_path / "syncs").read_text()
-        for path in ("/log/", "/log\n", "/snapshots/", "/snapshots\n", "-wal\n"):
+        for path in ("/log/", "/log\n", "/payloads/", "/payloads\n", "-wal\n"):
             assert path in synced
 
 
 def test_a_child_on_macos_exits_with_its_parent(macos):
-    child = "import os, time, bftkit.host.platform as p; p.die_with_parent(os.getppid()); print(); time.sleep(250)"
+    child = "import os, time, bftkit.platform as p; p.die_with_parent(os.getppid()); print(); time.sleep(250)"
     # The child inherits standard error, so this call returns only after the child has exited.
     macos("-c", f"import subprocess as s, sys; s.Popen([sys.executable, '-uc', {child!r}], stdout=-1).stdout.read(1)")
 
@@ -149,10 +137,3 @@ def test_macos_runs_the_demo(macos):
 def test_sqlite_asks_for_full_syncs(tmp_path):
     with closing(SqliteDatabase(str(tmp_path / "state"))) as database:
         assert database._cursor.execute("PRAGMA fullfsync").fetchone() == (1,)
-
-
-@pytest.mark.skipif(not ON_LINUX, reason="only Linux derives start times from the boot time")
-def test_a_process_is_recognised_after_the_clock_is_set(monkeypatch):
-    before = platform.process_start(os.getpid())
-    monkeypatch.setattr("psutil._pslinux.boot_time", lambda: 1e9)
-    assert platform.process_start(os.getpid()) == before

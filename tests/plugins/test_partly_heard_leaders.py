@@ -30,7 +30,7 @@ def test_the_group_decides_promptly_again_within_seconds(engine, members, hears,
     )
 
     def submit():
-        # Clients send to a member that the leader hears, if there is one: the leader gets every batch.
+        # Batches begin at a member that the leader hears, if there is one: the leader gets every batch.
         return group.submit(next(names), others[0], range(members) if hears else others)
 
     for _ in range(WITHIN_MS // 100):

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from contextlib import AsyncExitStack, chdir
+from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -16,52 +17,75 @@ from tempfile import TemporaryDirectory
 import anyio
 
 import bftkit
-from bftkit import Client, Cluster, Node, blocking
-from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
-from bftkit.batteries.counter import Counter
+from bftkit import Cluster, Finalized, Genesis, Node, SigningKey, Validator, ValidatorConfig
+from bftkit.apps.replicated.batteries import Counter
 from bftkit.extras import EXTRAS
-from bftkit.testing import check_engine, simulate
+from bftkit.testing import check_engine, run_schedule
 
 ENGINES = ("hotstuff", "pbft", "raft")
+PUBLIC = ("bftkit", "bftkit.chain", "bftkit.apps.replicated", "bftkit.apps.replicated.batteries", "bftkit.testing")
+TIMEOUT_S = 120
+
+
+class Greetings:
+    def tip(self):
+        return Finalized(0)
+
+    def propose(self, context):
+        return b"hello"
+
+    def validate(self, block):
+        return block.payload in (b"", b"hello")
+
+    def finalize(self, block, certificate):
+        return Finalized(block.height)
 
 
 def command(line: str, code: int = 0) -> str:
     """Run the installed command, check its exit code, and return its output."""
-    done = subprocess.run(["bftkit", *line.split()], capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(["bftkit", *line.split()], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     output = done.stdout + done.stderr
     assert done.returncode == code and "Traceback" not in output, f"bftkit {line}: {done.returncode}\n{output}"
     return done.stdout if "--json" in line else output
 
 
+async def run_validator() -> None:
+    key = SigningKey.generate()
+    config = ValidatorConfig(Genesis("greetings", {key.public_key: 1}), "greetings")
+    with anyio.fail_after(TIMEOUT_S):
+        async with Validator(config, key, Greetings()) as validator:
+            await validator.wait_for_height(3)
+
+
 async def replicate_in_memory(engine: str) -> None:
     async with Cluster.in_memory(4, Counter, engine=engine) as cluster:
-        assert await cluster.call(Counter.add, 5) == 5
-        assert await cluster.call(Counter.value) == 5
+        assert await cluster.within(TIMEOUT_S).call(Counter.add, 5) == 5
+        assert await cluster.within(TIMEOUT_S).call(Counter.value) == 5
 
 
 async def replicate_over_tls() -> None:
-    def read() -> int:
-        with blocking.Client.open("net") as client:
-            return client.call(Counter.value)
-
-    write_testnet(Path("net"), NewCluster(base_port=0))
+    keys = [SigningKey.generate() for _ in range(4)]
+    genesis = Genesis("counter", {key.public_key: 1 for key in keys})
     async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(Node.open(f"net/n{index}", Counter())) for index in range(4)]
-        client = await stack.enter_async_context(Client.open("net"))
-        assert await client.call(Counter.add, 5) == 5
-        assert await nodes[0].call(Counter.add, 2) == 7
-        assert await anyio.to_thread.run_sync(read) == 7
-        assert (await nodes[0].status()).tls
+        nodes: list[Node] = []
+        for index, key in enumerate(keys):
+            seeds = [node.validator.address for node in nodes]
+            config = ValidatorConfig(genesis, f"n{index}", listen="127.0.0.1:0", seeds=seeds)
+            nodes.append(await stack.enter_async_context(Node(config, key, Counter())))
+        assert await nodes[0].within(TIMEOUT_S).call(Counter.add, 5) == 5
+        assert await nodes[1].within(TIMEOUT_S).call(Counter.add, 2) == 7
+        assert await nodes[2].within(TIMEOUT_S).call(Counter.value) == 7
 
 
 def try_library() -> None:
     assert not [module for module in (*EXTRAS, "pytest", "hypothesis") if find_spec(module)]
-    for package in (bftkit, bftkit.admin, bftkit.blocking, bftkit.testing):
+    for package in map(import_module, PUBLIC):
         for name in package.__all__:
             getattr(package, name)
+    anyio.run(run_validator)
     for engine in ENGINES:
         anyio.run(replicate_in_memory, engine)
-        outcome = simulate(Counter, engine=engine, seed=7)
+        outcome = run_schedule(7, engine=engine, profile="calm")
         assert outcome.ok, outcome.violations
         check_engine(engine, properties=["adversary", "codec"], members=[5], seeds=[1])  # 4 would start a deep search
     anyio.run(replicate_over_tls)
@@ -70,15 +94,10 @@ def try_library() -> None:
 
 def try_command() -> None:
     assert command("--version") == f"bftkit {version('bftkit')}\n"
-    # This process reserves the ports: the reservation of `testnet new` would end before the nodes listen.
-    command(f"testnet new net --base-port {choose_ports(0, 8).start}")
-    try:
-        command("up net --detach")
-        command("call put colour blue")
-        command("engine swap hotstuff")
-        assert json.loads(command("call get colour --json"))["result"] == "blue"
-    finally:
-        command("down net")
+    assert set(ENGINES) <= {each["name"] for each in json.loads(command("engine list --json"))["engines"]}
+    command("bench run --engine raft --validators 3 --callers 1 --seconds 1")
+    command("check-app bftkit.apps.replicated.batteries.counter:Counter")
+    assert "pip install 'bftkit[abci]'" in command("abci init", 2)
     assert "pip install 'bftkit[dask]'" in command("sim run --engine raft --seeds 0:1 --dask tcp://127.0.0.1:1", 2)
 
 

@@ -28,7 +28,7 @@ def obstacles(root: Path) -> Iterator[str]:
     published = [section for section in sections[1:] if not section.endswith("(not published)")]
     for previous in published[:1]:
         if f"v{previous}" not in release_tags(root):
-            yield f"the tag v{previous} is missing, so the upgrade to {version} is untested; run `git fetch --tags`"
+            yield f"the tag v{previous} is missing; run `git fetch --tags`"
     status = subprocess.run(["git", "status", "--porcelain"], cwd=root, stdout=subprocess.PIPE, check=True)
     if status.stdout:
         yield "the checkout has changes that are not committed"

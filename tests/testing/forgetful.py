@@ -1,16 +1,14 @@
-"""A state machine whose mistake shows only after a restart from a saved state."""
+"""An engine whose defect shows only after a restart. Worker processes can import it."""
 
-from bftkit.app.typed.machine import TypedMachine
-from bftkit.testing.sim.workload import Sum
+import msgspec
+
+from bftkit import load_engine
 
 
-class Forgetful(TypedMachine):
-    """Appends to each result a count that it keeps outside of the rows."""
+def _build(context, start, checkpoint, records):
+    if records:
+        raise RuntimeError("it cannot read its own records")
+    return load_engine("raft").build(context, start, checkpoint, records)
 
-    def __init__(self) -> None:
-        super().__init__(Sum())
-        self.count = 0
 
-    def apply(self, command: bytes) -> bytes:
-        self.count += 1
-        return super().apply(command) + b" %d" % self.count
+FORGETFUL = msgspec.structs.replace(load_engine("raft"), name="mine", build=_build)

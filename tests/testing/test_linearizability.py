@@ -1,4 +1,4 @@
-"""The linearizability checkers: what they must refuse, and what they must not."""
+"""The linearizability checker: what it must refuse, and what it must not."""
 
 from __future__ import annotations
 
@@ -9,13 +9,10 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from bftkit.testing.linearizability import (
-    COUNTER,
     REGISTER,
     Model,
     Operation,
-    check_by_index,
     check_history,
-    history_problem,
 )
 
 GET = ("get",)
@@ -34,6 +31,13 @@ def add(number):
 
 
 DELETE = ("delete",)
+
+
+def _count(state, command):
+    return (total := state + sum(command[1:])), total
+
+
+COUNTER = Model(0, _count, lambda command, output: command == GET)
 
 
 def history(*rows, key=None) -> list[Operation]:
@@ -221,10 +225,9 @@ def test_an_abandoned_search_does_not_count_as_success():
     assert not verdict.ok
 
 
-@pytest.mark.parametrize("model", [REGISTER, COUNTER])
-def test_a_model_refuses_what_it_does_not_know(model):
+def test_the_register_refuses_what_it_does_not_know():
     with pytest.raises(ValueError, match=r"unknown .* command"):
-        model.step(model.initial, ("launch",))
+        REGISTER.step(None, ("launch",))
 
 
 def inputs():
@@ -293,96 +296,13 @@ def real_histories(draw):
         moment = 10 * place
         called = moment - draw(st.integers(0, 40))
         returned = draw(st.none() | st.integers(moment, moment + 40))
-        index = (place,) if returned is not None else None
-        operations.append(
-            Operation(place, called, returned, given_input, output if returned is not None else None, index=index)
-        )
+        operations.append(Operation(place, called, returned, given_input, output if returned is not None else None))
     return draw(st.permutations(operations))
 
 
 @given(real_histories())
-def test_both_checkers_accept_histories_of_a_real_object(operations):
+def test_the_histories_of_a_real_object_are_accepted(operations):
     assert check_history(operations, REGISTER).ok
-    assert check_by_index(operations, REGISTER).ok
-
-
-# --- By index ---------------------------------------------------------------------------------------------------------
-
-
-def indexed(*rows) -> list[Operation]:
-    """Operations as rows of (called, returned, input, output, index)."""
-    return [
-        Operation(client, called, returned, given_input, output, index=index)
-        for client, (called, returned, given_input, output, index) in enumerate(rows)
-    ]
-
-
-def test_the_order_of_the_log_is_replayed():
-    good = indexed((0, 9, add(1), 2, (2, 0)), (0, 9, add(1), 1, (1, 5)), (10, 11, GET, 2, (2, 1)))
-    assert check_by_index(good, COUNTER).ok
-    bad = indexed((0, 9, add(1), 2, (1, 0)), (0, 9, add(1), 1, (2, 0)))
-    assert check_history(bad, COUNTER).ok
-    verdict = check_by_index(bad, COUNTER)
-    assert verdict.linearizable is False, "possible, but not in this log"
-    assert "in the order of the log" in verdict.reason
-
-
-def test_the_log_must_agree_with_real_time_also_across_keys():
-    early = Operation(0, 0, 1, put(1), None, key="a", index=(2, 0))
-    late = Operation(1, 5, 6, put(1), None, key="b", index=(1, 0))
-    assert check_history([early, late], REGISTER).ok
-    assert "does not precede it" in check_by_index([early, late], REGISTER).reason
-
-
-def test_operations_of_one_batch_may_stand_in_any_order():
-    together = indexed((0, 9, add(1), 2, (1,)), (0, 9, add(1), 1, (1,)), (20, 21, GET, 2, (2,)))
-    assert check_by_index(together, COUNTER).ok
-    assert check_by_index(indexed((0, 9, add(1), 2, (1,)), (0, 9, GET, 1, (1,))), COUNTER).linearizable is False
-
-
-def test_what_returned_before_a_call_was_not_in_one_batch_with_it():
-    rows = indexed((0, 1, add(1), 1, (1,)), (5, 6, GET, 1, (1,)))
-    assert check_history(rows, COUNTER).ok
-    assert "does not precede it" in check_by_index(rows, COUNTER).reason
-    assert check_by_index(indexed((0, 5, add(1), 1, (1,)), (5, 6, GET, 1, (1,))), COUNTER).ok
-
-
-def test_an_unknown_outcome_may_stand_anywhere_in_the_log_but_before_its_call():
-    read = (8, 9, GET, 1, (5, 0))
-    assert check_by_index(indexed(read, (0, None, add(1), None, None)), COUNTER).ok
-    never = indexed((8, 9, GET, 0, (5, 0)), (0, None, add(1), None, None))
-    assert check_by_index(never, COUNTER).ok
-    assert check_by_index(indexed(read, (10, None, add(1), None, None)), COUNTER).linearizable is False
-    twice = indexed(read, (0, None, add(1), None, None), (10, 11, GET, 2, (6, 0)))
-    assert check_by_index(twice, COUNTER).linearizable is False
-
-
-def test_an_outcome_without_an_index_stands_where_real_time_lets_it():
-    first, last = (0, 9, add(1), 1, (1, 0)), (0, 9, add(1), 3, (7, 0))
-    assert check_by_index(indexed(first, last, (0, 9, add(1), 2, None)), COUNTER).ok
-    # The log has 3 before 1, which real time alone would allow.
-    swapped = indexed((0, 9, add(1), 1, (7, 0)), (0, 9, add(1), 3, (1, 0)), (0, 9, add(1), 2, None))
-    assert check_history(swapped, COUNTER).ok
-    assert check_by_index(swapped, COUNTER).linearizable is False
-    early = indexed((0, 1, add(1), 1, (1, 0)), (5, 6, add(1), 3, (7, 0)), (7, 9, add(1), 2, None))
-    assert check_by_index(early, COUNTER).linearizable is False
-
-
-def test_a_history_may_come_from_a_generator():
-    rows = indexed((0, 9, add(1), 2, (1, 0)), (0, 9, add(1), 1, (2, 0)))
-    assert check_by_index(iter(rows), COUNTER).linearizable is False
-
-
-# --- Runs that prove nothing ------------------------------------------------------------------------------------------
-
-
-def test_too_few_operations_and_too_many_unknown_ones_are_no_evidence():
-    sure = [Operation(0, time, time, GET, None) for time in range(80)]
-    unsure = [Operation(0, time, None, GET) for time in range(21)]
-    assert history_problem(sure, seconds=10, least_per_second=8) is None
-    assert "fewer than" in (history_problem(sure, seconds=10, least_per_second=9) or "")
-    assert history_problem([*sure, *unsure[:20]], seconds=10, least_per_second=8) is None
-    assert "no known outcome" in (history_problem([*sure, *unsure], seconds=10, least_per_second=8) or "")
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 import pytest
 
 from bftkit import CommandFailed, Rejected, Replicated, caller, command, emit, now, query, schedule
-from bftkit.batteries.locks import Locks
+from bftkit.apps.replicated.batteries.locks import Locks
 from bftkit.testing import Sandbox
 
 HOUR = timedelta(hours=1)
@@ -56,7 +56,7 @@ def test_each_timer_runs_at_its_time_with_its_caller():
 
 def test_a_failed_command_leaves_no_row_timer_or_event():
     sandbox = Sandbox(alarms := Alarms())
-    with pytest.raises(CommandFailed) as failure:
+    with pytest.raises(CommandFailed, match=r"^the call raised ZeroDivisionError\(.*\)$") as failure:
         sandbox.call(Alarms.add, 1, 0)
     sandbox.advance(HOUR)
     assert isinstance(failure.value.__cause__, ZeroDivisionError)
@@ -82,3 +82,8 @@ def test_counters_follow_the_chosen_generation():
     for generation in (-1, 901):
         with pytest.raises(ValueError, match="between 0 and 900"):
             Sandbox(Locks(), generation=generation)
+
+
+def test_the_time_advances_by_a_timedelta():
+    with pytest.raises(TypeError, match="duration must be a timedelta"):
+        Sandbox(Alarms()).advance(5)  # type: ignore[arg-type]  # the mistake that is tested

@@ -6,45 +6,36 @@ import pytest
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCertificate
+from bftkit.core.codec import Codec
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import EpochConfig, Genesis, Limits
+from bftkit.core.epoch import EngineLimits, EpochConfig, EpochStart
 from bftkit.core.ids import canonical
-from bftkit.core.inputs import (
-    BatchesAvailable,
-    CaughtUp,
-    CheckpointStable,
-    EpochEnded,
-    ReadIndexRequest,
-    Received,
-    TimerFired,
-    TransferLeadership,
-)
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, TimerFired
 from bftkit.core.log import CommitEntry, CommitProof
-from bftkit.core.membership import Member
-from bftkit.core.outputs import Commit, Persist, ReadIndexReady, Send
+from bftkit.core.membership import Member, Membership
+from bftkit.core.outputs import Commit, Persist, Send
 from bftkit.core.quorum import FaultModel
-from bftkit.protocol.wire.codec import Codec
 from bftkit.testing.solo import Durable, OrderedPosition, Retained, SoloOptions, bftkit_engine, check, solo_spec
 from tests.decoding import decoding_problem
 
 SPEC = solo_spec()
 
 
-def genesis_of(members: int = 1) -> Genesis:
+def genesis_of(members: int = 1) -> EpochStart:
     people = tuple(Member(f"n{index}", bytes([index + 1]) * 32) for index in range(members))
     config = EpochConfig(
-        "c", 0, "solo", "1", FaultModel.CRASH, canonical(SoloOptions()), people, Limits(checkpoint_interval=2)
+        "c", 0, "solo", "1", FaultModel.CRASH, canonical(SoloOptions()), people, EngineLimits(checkpoint_interval=2)
     )
-    return Genesis(config, EMPTY_CHECKPOINT)
+    return EpochStart(config, EMPTY_CHECKPOINT)
 
 
 def context_of(members: int = 1, **options) -> EngineContext:
     config = genesis_of(members).config
-    return EngineContext(0, config.membership(), SoloOptions(**options), config.limits)
+    return EngineContext(0, Membership(config.members, config.fault_model), SoloOptions(**options), config.limits)
 
 
 def engine_of(*records, position: int = 0, **options):
-    checkpoint = Checkpoint(position, position, bytes(32), bytes(32), bytes(32))
+    checkpoint = Checkpoint(position, position, bytes(32))
     return SPEC.build(context_of(**options), genesis_of(), CheckpointCertificate(checkpoint, None), records)
 
 
@@ -53,9 +44,7 @@ def ref(number: int) -> BatchRef:
 
 
 def stable_at(position: int) -> CheckpointStable:
-    return CheckpointStable(
-        0, CheckpointCertificate(Checkpoint(position, position, b"l" * 32, b"s" * 32, b"x" * 32), None)
-    )
+    return CheckpointStable(0, CheckpointCertificate(Checkpoint(position, position, b"l" * 32), None))
 
 
 def commits(outputs) -> list[int]:
@@ -110,17 +99,9 @@ def test_what_was_persisted_is_decided_after_a_restart():
     assert commits(engine.step(Received(0, 0, Durable(5)))) == [5]
 
 
-def test_a_sealed_epoch_orders_nothing_more():
+def test_a_timer_is_ignored():
     engine = engine_of()
-    engine.step(EpochEnded(0, 1))
-    assert engine.step(BatchesAvailable(0, (ref(1),))) == []
-
-
-def test_reads_are_ready_at_the_newest_decision_and_the_rest_is_ignored():
-    engine = engine_of()
-    assert engine.step(ReadIndexRequest(0, 7)) == [ReadIndexReady(7, 0)]
     assert engine.step(TimerFired(0, "none")) == []
-    assert engine.step(TransferLeadership(0, 0)) == []
 
 
 def test_messages_of_others_and_absurd_ones_are_refused():

@@ -85,11 +85,6 @@ def test_the_lightest_members_need_the_most_signatures(count):
     return count >= byzantine().max_signers
 
 
-@holds(for_=5, not_for=4)
-def test_a_time_needs_more_clocks_than_may_be_faulty(count):
-    return count >= GROUP.clocks
-
-
 @needs_quorum
 def test_a_tally_builds_a_certificate(members):
     return tally_of(members).certificate(DIGEST)
@@ -102,14 +97,6 @@ def test_a_tally_leaves_out_only_signatures_that_no_quorum_needs():
 @needs_correct
 def test_a_tally_includes_a_correct_voter(members):
     return tally_of(members).includes_correct(DIGEST)
-
-
-@needs_quorum
-def test_a_tally_can_still_reach_a_quorum(members):
-    tally = tally_of(members[1:])
-    for member in GROUP.others(members):
-        tally.add(member, Statement("vote", 1, 0, bytes([member]) * 32), bytes(64))
-    return tally.can_reach(GROUP.quorum)
 
 
 @needs_quorum

@@ -100,7 +100,7 @@ def test_votes_beyond_the_window_start_catch_up(members):
 
 def test_a_view_change_with_a_full_window_of_the_longest_certificates_fits_in_a_message():
     context = context_of(0, 7, powers=POWERS, interval=4096, batches_per_proposal=1)
-    refs = (BatchRef(DIGEST, 6, 2**20, 2**20, epoch=2**20, number=2**40, content=DIGEST),)
+    refs = (BatchRef(DIGEST, 6, 2**20, 2**20, number=2**40, content=DIGEST),)
     proof = PreparedProof(certificate_of(Statement("prepare", 2**40, 2**40, DIGEST), LIGHTEST_QUORUM), refs)
     assert window.window_length(context) * len(canonical(proof)) <= MESSAGE_BYTES
 

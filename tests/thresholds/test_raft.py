@@ -1,7 +1,7 @@
 """The thresholds of Raft, at their boundaries. Member 0 is under test."""
 
 from bftkit_raft.messages import RequestVoteReply
-from tests.plugins.raft.lone import Lone, commits, reads
+from tests.plugins.raft.lone import Lone, commits
 from tests.thresholds.boundary import CRASH_POWERS, needs_majority
 
 
@@ -24,14 +24,6 @@ def test_a_candidate_wins(members):
 @needs_majority
 def test_a_leader_commits(members):
     return commits(leader().accept(1, by=members[1:]))
-
-
-@needs_majority
-def test_a_leader_serves_a_read(members):
-    lone = leader()
-    lone.accept(1, by=(1, 2, 3, 4))
-    lone.read(7)
-    return reads(lone.accept(1, by=members[1:], round_=lone.state.round))
 
 
 @needs_majority

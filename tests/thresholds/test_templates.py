@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from bftkit.core import Block, Statement
+from bftkit.core import ChainedBlock, Statement
 from bftkit.core.inputs import Received
 from bftkit.testing.engines.group import EngineGroup, GroupSettings
 from tests.testing.template import fixed_leader, simplex
@@ -39,7 +39,7 @@ def test_simplex_accepts_a_certificate(members):
 @needs_quorum
 def test_simplex_accepts_the_parent_of_a_block(members):
     group, messages = simplex_group()
-    message = messages.Proposal(Block(2, 2, 5, (), certificate_of(NOTARIZATION, members)))
+    message = messages.Proposal(ChainedBlock(2, 2, 5, (), certificate_of(NOTARIZATION, members)))
     return group.spec.check(group.instances[0].context, 5, message) is None
 
 

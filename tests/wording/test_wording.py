@@ -1,4 +1,4 @@
-"""No message of the library reaches a block hash, a state root, or a reply that clients compare."""
+"""No message of the library reaches a result, an event or a state root."""
 
 import ast
 import json
@@ -10,23 +10,21 @@ from typing import Any
 
 import pytest
 
-from bftkit import CommandFailure, ErrorCode
+from bftkit.apps.replicated import ErrorCode
+from bftkit.apps.replicated.execution.results import CommandFailure
 from tests.house.sources import ROOT, check, product
 from tests.wording.workload import trace
 
-REPLICATED = "bftkit.app", "bftkit.batteries", "bftkit.core", "bftkit.protocol"
+REPLICATED = tuple(f"bftkit.apps.replicated.{name}" for name in ("batteries", "execution", "model", "state"))
 """The packages whose code a replica runs in a block or a query."""
 
 MAY_USE_SENTENCES = (
     # These format codes.
     "error_classes.rebuild_rejection",
     "error_codes.rejection",
-    "requests.error",
-    # These serve clients, tools and the program around a node.
+    "results.error",
+    # These serve tools and the program around a node.
     ".require_compatible",
-    ".table",
-    "governance.of",
-    "signed.transaction_call",
     "lookup.usable",
     "table._scan",
     "table.advance",
@@ -67,12 +65,12 @@ def is_prose(node: ast.AST) -> bool:
 def test_replicated_code_refuses_only_with_codes():
     found = []
     for place, callee, node in calls():
-        if callee in ("Rejected", "Reason", "Reason.invalid", "Reason.unavailable"):
+        if callee == "Rejected":
             if not place.endswith(MAY_USE_SENTENCES) and ".samples." not in place:
                 found.append(place)
-        elif callee in ("rejection", "Reason.of", "CommandFailure") and not place.endswith(".failure_of"):
+        elif callee in ("rejection", "CommandFailure") and not place.endswith(".failure_of"):
             found += [place for each in ast.walk(node) if is_prose(each)]
-    check(found, "Blocks hash results: use `rejection` or `Reason.of` with an `ErrorCode`, names and numbers.")
+    check(found, "Replicas compare results: use `rejection` with an `ErrorCode`, names and numbers.")
 
 
 @pytest.mark.parametrize("code", ["bftkit.from_a_later_release", ErrorCode.ROW_TOO_LARGE.value])

@@ -1,6 +1,6 @@
-"""Benchmarks of real and simulated clusters, and the demo.
+"""Benchmarks of validators on real processes and in virtual time, and the demo.
 
-Start with `plan.py`, the settings of one run, and `results.py`. `sweep.py` measures many plans, with `run.py` on real
-processes or with `simulated`. `load` generates commands, `experiment` adds networks and faults, `validator` adds the
-second host, and `report` formats the results.
+Start with `plan.py`, the settings of one run, and `results.py`. `sweep.py` measures many plans, with `real` or with
+`simulated`. Both run `application.py` under the calls of `load`, and follow the steps in `experiment`, which also has
+the networks and the faults. `report` formats the results. `demo.py` is a script for the processes of `real`.
 """

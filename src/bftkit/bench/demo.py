@@ -1,374 +1,303 @@
-"""Run the demo, in which a cluster under load survives a killed leader, a Byzantine member, a hot swap and an upgrade.
+"""Run the demo, in which a chain under load survives a killed leader, a lying validator and a hot swap.
 
-Each step waits until the previous step is complete, so at most one member is faulty at any time.
+Each step waits until the previous step is complete, so at most one validator is faulty at any time. The demo is a light
+client of every validator: what it says about the chain comes from blocks whose certificates it has verified.
 """
 
-import tempfile
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from pathlib import Path
-from typing import Any
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from datetime import timedelta
+from itertools import pairwise
+from typing import Literal
 
-import anyio
 import msgspec
 
-from bftkit.admin.operator import Operator
-from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, temporary_testnet
-from bftkit.bench.engine_swaps import AFTER_SWAP_S, commit_gap_ms, longest_pause_ms, successor_of, swap_figures
-from bftkit.bench.equivocator import Equivocator, cluster_with_equivocator, evidence_lines
-from bftkit.bench.experiment.faults import parse_fault
-from bftkit.bench.experiment.injector import default_protocol, default_title
-from bftkit.bench.experiment.runner import ProcessFaults, Swap, run_load
-from bftkit.bench.load.bank import BRANCHES, AuditedBank
-from bftkit.bench.load.environment import environment, syncs_to_disk
-from bftkit.bench.load.generator import LoadConfig
-from bftkit.bench.report.summary import acknowledged_after, all_synced, all_use_tls, observed
-from bftkit.bench.results import DemoResult, LeaderKill, MemberReturn, RunEvent
-from bftkit.client.client import Client
-from bftkit.client.reconfigure import EpochRecord
-from bftkit.client.status.evidence import Equivocation
-from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.errors import BftkitError
-from bftkit.host.platform import process_age_s
-from bftkit.plugins import load_engine
+from bftkit.bench.application import Call, calls_in
+from bftkit.bench.environment import syncs_to_disk
+from bftkit.bench.load.generator import Load
+from bftkit.bench.load.window import Batching
+from bftkit.bench.plan import check_engine
+from bftkit.bench.real.client import Client
+from bftkit.bench.real.messages import Final, Status
+from bftkit.bench.real.testnet import CONFIG_FILE, Testnet, temporary_testnet
+from bftkit.bench.results import CheckedResult
+from bftkit.chain import Block, Evidence, Genesis, TrustedHeader, verify_headers
+from bftkit.chain.protocol.state import proves_equivocation
+from bftkit.errors import ConfigurationError, InvalidHeader, NotReady
+from bftkit.signatures import verify
 
-APPLICATION = "bftkit.bench.load.bank:AuditedBank"
-# The `_AT_S` constants are measured from the start of the process.
-KILL_AT_S = 3.0
-"""Earliest time at which the leader is killed."""
-RESTART_AT_S = 6.0
-"""Earliest time at which the killed leader is restarted."""
-DOWN_AT_LEAST_S = 2.0
-"""Minimum downtime of the killed leader."""
-DOWN_AT_MOST_S = 8.0
-LATE_S = 120.0
-"""Maximum time by which the demo may overrun its planned duration to complete its steps."""
-HOLD_S = LATE_S + 2
-"""Maximum time for which the load generator keeps running after its measurement."""
-BEFORE_AND_AFTER_S = 2.5
-"""Estimated total time for startup, draining the last replies and checking the state."""
-MIN_LOGGED_PAUSE_MS = 1_000
-"""The shortest commit pause that is logged after the failover."""
-CAUGHT_UP_WITHIN = 16
-"""The maximum lag, in blocks, at which a replica counts as caught up.
-
-A tolerance is needed because replicas always lag slightly under load.
-"""
+VALIDATORS = 4
+RATE = 500
+"""Transactions per second."""
+TRANSACTION_BYTES = 128
+MOST_IN_FLIGHT = 1_000
+STEP_TRANSACTIONS = 1_500
+"""The replies that complete a step. They are more than can be in flight, so new transactions have become final."""
+BLOCK_INTERVAL_MS = 50
+TIMEOUT_S = 300.0
+"""How long the demo waits for any one condition before it gives up."""
+TRUST_PERIOD = timedelta(days=1)
+SHOW_S = 0.2
 
 Log = Callable[[float, str], None]
 """A callback that receives the elapsed seconds and one or more lines of narration."""
-Show = Callable[[float, Sequence[dict[str, Any]], float], None]
-"""A callback that receives the elapsed seconds, the replica statuses, and the throughput in commands per second."""
+Show = Callable[[Mapping[int, Status], list[bytes], int], None]
+"""A callback that receives the statuses of the running validators, all public keys, and the answered transactions."""
 
 
-class DemoPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings for the demo."""
+class DemoStep(msgspec.Struct, frozen=True):
+    """A completed step of the demo."""
 
-    engine: str = "pbft"
-    replicas: int = 4
-    seconds: float = 12.0
-    kill: bool = True
-    swap: str | None = ""
-    """The engine to swap to, an empty string to choose automatically, or None to skip the swap."""
-    outstanding: int = 400
-    """The commands in flight. If execution kept the members busy all the time, a restarted one would not catch up."""
+    name: Literal["kill", "restart", "lie", "swap"]
+    target: str
+    """The validator, or the new engine."""
+    pause_ms: int
+    """The longest time without a reply during the step."""
 
 
-class Demo(ProcessFaults):
-    """Schedules and narrates the demo's leader kill, restart, equivocation, hot swap and upgrade."""
+class DemoResult(CheckedResult, frozen=True, kw_only=True):
+    """The result of `bftkit demo`. Its counts are transactions, and `equal_state` covers the correct validators."""
 
-    def __init__(self, plan: DemoPlan, cluster: LocalCluster, log: Log, show: Show) -> None:
-        self._plan, self._log, self._show = plan, log, show
-        self._origin = self._now() - process_age_s()
-        no_kill, (self._successor, no_swap) = no_kill_reason(plan), chosen_successor(plan)
-        self._attacked, no_equivocation = attacked_engine(plan)
-        for step, reason in (("kill", no_kill), ("equivocation", no_equivocation), ("swap", no_swap)):
-            if reason:
-                self._say(f"- no {step}: {reason}")
-        faults = [] if no_kill else ["kill:leader@0", "restart:leader@0"]
-        faults += [] if no_swap else [f"engine:{self._successor}@0"]
-        super().__init__([*map(parse_fault, faults)], cluster)
-        self._must_kill, self._swap_problem = not no_kill, "there was no time left"
-        self._status: list[dict[str, Any]] = []
-        self._rate: float | None = None
-        self._crashed: dict[str, str] = {}
-        """The exit message of each node that exited unexpectedly."""
-        self._victim = ""
-        self._killed_at = self._returned_at = 0.0
-        self._height_at_kill = self._view_at_kill = 0
-        self._resumed: dict[str, Any] | None = None
-        """The `resumed` event after the kill, held back until the new leader is known."""
-        self._others_commit = self._caught_up_under_load = False
-        self._caught_up: int | None = None
-        """The number of batches that the restarted replica caught up on, or None until it has caught up."""
-        self._equivocator = Equivocator(cluster)
-        self._equivocated_at = 0.0
-        self._acknowledged_at_evidence: int | None = None
-        self._net = cluster.directory
-        self._upgrade: Future[Any] | None = None
-        self._upgrade_problem: str | BaseException | None = "there was no time left"
+    verdict: Literal["ok", "incomplete", "violated"]
+    problems: list[str]
+    """The failed checks, and the reason why the demo has stopped early."""
+    steps: list[DemoStep]
+    committed: int
+    height: int
+    """The last block that the demo has verified."""
+    agreeing: int
+    correct: int
+    """The number of validators that have not lied."""
+    fsync: bool
+    seconds: float
 
-    def advance(self) -> bool:
-        """Inject the next fault if it is due, and return whether the demo is complete or cannot be completed."""
-        is_complete = super().advance() and self._is_back() and self._since_swap_s() >= AFTER_SWAP_S
-        is_complete = is_complete and not self._owes_equivocation() and self._advance_upgrade()
-        return is_complete or bool(self._crashed) or self._now() - self._origin >= self._plan.seconds + LATE_S
 
-    def _advance_upgrade(self) -> bool:
-        """Request the upgrade once, and return whether it has succeeded or failed."""
-        self._upgrade = self._upgrade or self._swapper().run(self._upgrade_and_audit)
-        if (is_done := self._upgrade.done()) and self._upgrade_problem:
-            self._upgrade_problem = self._upgrade.exception()
-            if self._upgrade_problem is None:
-                self._say(f"> upgrade to version 2 of the bank … live at height {self._upgrade.result().sealed_at + 1}")
-                self._say(f"+ timers have audited its {BRANCHES} branches through an index")
-        return is_done
+class Audit:
+    """Verifies the blocks that the validators report, and compares them with each other."""
 
-    async def _upgrade_and_audit(self, operator: Operator) -> EpochRecord:
-        record = await operator.upgrade(2)
-        async with Client.open(self._net, open_timeout_s=LATE_S) as client:
-            while await client.within(LATE_S).call(AuditedBank.audited) < BRANCHES:
-                await anyio.sleep(0.1)
-        return record
+    def __init__(self, genesis: Genesis) -> None:
+        self._genesis = genesis
+        self.trusted: dict[int, TrustedHeader] = {}
+        """The last verified header of each validator that has reported one."""
+        self.blocks: list[Block] = []
+        self.calls: Counter[Call] = Counter()
+        """How often the blocks contain each transaction."""
+        self.convictions: dict[bytes, tuple[Evidence, int]] = {}
+        """The first valid evidence against each key, with the height of its block."""
+        self.violations: dict[int, str] = {}
+        """Why the demo no longer follows a validator."""
 
-    def _is_back(self) -> bool:
-        return self._caught_up is not None or not self._must_kill
+    def height_of(self, member: int) -> int:
+        """Return the height up to which a validator's blocks are verified."""
+        return self.trusted[member].header.height if member in self.trusted else 0
 
-    def _owes_equivocation(self) -> bool:
-        """Return whether the equivocation step belongs to the current engine and is not complete."""
-        engine = self._successor if self.swaps else self._plan.engine
-        return engine == self._attacked and (self._equivocator.is_active or not self._equivocator.has_started)
-
-    def _advance_equivocation(self, acknowledged: int) -> None:
-        """Start the equivocation once all members vote, and stop it once the others hold evidence and still commit."""
-        equivocator = self._equivocator
-        if not self._owes_equivocation():
+    def on_final(self, member: int, final: Final) -> None:
+        """Verify the next block of a validator."""
+        if member in self.violations:
             return
-        if not equivocator.has_started:
-            abstains = any(status.get("awaits_confirmation") for status in self._status)
-            if self._rate is not None and self._is_back() and not abstains and self._since_swap_s() >= AFTER_SWAP_S:
-                equivocator.start()
-                self._equivocated_at = self._now()
-                self._say(f"x {equivocator.name} turns Byzantine: it signs conflicting votes (equivocation)")
-        elif equivocator.evidence is not None:
-            if self._acknowledged_at_evidence is None:
-                self._acknowledged_at_evidence = acknowledged
-            # More replies than can be in flight prove that new commands were committed during the attack.
-            committed = acknowledged - self._acknowledged_at_evidence
-            if equivocator.is_exposed and committed > self._plan.outstanding:
-                equivocator.stop()
-                self._say("\n".join(evidence_lines(equivocator.evidence)))
-                self._say(f"+ {equivocator.name} stops lying · {committed:,} commands committed despite it")
-
-    def _is_due(self, at_s: float, number: int) -> bool:
-        kind, age_s, down_s = self._faults[number].kind, self._now() - self._origin, self._now() - self._killed_at
-        if self._rate is None:  # the timeline starts with one undisturbed second
-            return False
-        if kind == "kill":
-            return age_s >= KILL_AT_S and newest_view(self._status)[1] is not None
-        if kind == "restart":
-            return down_s >= (DOWN_AT_LEAST_S if self._others_commit and age_s >= RESTART_AT_S else DOWN_AT_MOST_S)
-        return self._is_back() and not self._owes_equivocation()
-
-    # -- narration --------------------------------------------------------------------------------
-
-    def _say(self, line: str, at: float = 0.0) -> None:
-        self._log((at or self._now()) - self._origin, line)
-
-    def _record(self, kind: str, members: Sequence[int]) -> None:
-        if kind == "kill":
-            self._victim, self._killed_at = self._names[members[0]], self._now()
-            self._view_at_kill = newest_view(self._status)[0]
-            self._height_at_kill = max(status.get("applied", 0) for status in self._status)
-            self._say(f"x killed leader {self._victim}")
-        elif members:
-            self._say(f"+ started {self._victim} again")
-
-    def _on_swap(self, swap: Swap) -> None:
-        record = swap.record
-        pause = f" · pause {record.pause_ms} ms" if record.pause_ms is not None else ""
-        self._say(f"> swap {swap.before} -> {record.engine} proposed … live at height {record.sealed_at + 1}{pause}")
-
-    def _on_failed_swap(self, engine: str, error: BftkitError) -> None:
-        self._swap_problem = str(error)
-
-    def _on_crash(self, node: NodeProcess) -> None:
-        if node.name not in self._crashed:
-            self._crashed[node.name] = node.exit_summary()
-            self._say(f"x {self._crashed[node.name]}")
-
-    def on_event(self, event: dict[str, Any]) -> None:
-        """Narrate a load generator event and refresh the status display."""
-        super().on_event(event)
-        self._status = event.get("status") or self._status
-        for status in event.get("status") or ():
-            self._equivocator.note(msgspec.convert(status.get("equivocations", []), list[Equivocation]))
-        match event["event"]:
-            case "first_commit":
-                self._say("first commit", event["at"])
-            case "resumed" if self._others_commit and event["after_ms"] >= MIN_LOGGED_PAUSE_MS:
-                self._say(f"~ commits again · no commit for {event['after_ms']} ms", event["at"])
-            case "resumed" if not self._others_commit and 0 < self._killed_at < event["at"]:
-                # Several pauses may end before the new leader is known. Report the longest.
-                self._resumed = max(self._resumed or event, event, key=lambda each: each["after_ms"])
-            case "progress":
-                self._rate = event["throughput_tx_s"]
-            case "replicas":
-                self._check_new_leader(event["asked_at"])
-                self._check_caught_up(event["at"])
-                if not self._crashed:
-                    self._advance_equivocation(event["acknowledged"])
-            case "done":
-                self._caught_up_under_load = self._caught_up is not None
-                self._check_caught_up(event["at"], " after the load had ended")
-        self._show(event["at"] - self._origin, self._status, self._rate or 0.0)
-
-    def _check_new_leader(self, asked_at: float) -> None:
-        """Log that commits have resumed, as soon as a subsequent status report identifies the new leader."""
-        resumed, (view, leader) = self._resumed, newest_view(self._status)
-        if resumed is None or asked_at < resumed["at"] or leader is None:
+        block, known = final.block, self.trusted.get(member)
+        try:
+            trusted = verify_headers(
+                known or self._genesis,
+                [(block.header, final.certificate)],
+                trust_period=TRUST_PERIOD if known else None,
+            )
+        except InvalidHeader as error:
+            self.violations[member] = f"n{member}: {error}"
             return
-        self._resumed = None
-        if leader != self._victim:  # otherwise the pause began before the kill
-            self._others_commit = True
-            change = f"view {self._view_at_kill} -> {view}, leader {leader}"
-            self._say(f"~ commits again, {change} · no commit for {resumed['after_ms']} ms", resumed["at"])
+        if block.height != self.height_of(member) + 1 or not block.matches_header():
+            self.violations[member] = f"n{member}: block {block.height} is out of order, or does not match its header"
+        elif block.height <= len(self.blocks) and block.hash != self.blocks[block.height - 1].hash:
+            self.violations[member] = f"n{member}: block {block.height} differs from that of another validator"
+        elif not all(proves_equivocation(each, self._genesis.chain_id, verify) for each in block.evidence):
+            self.violations[member] = f"n{member}: block {block.height} has invalid evidence"
+        else:
+            self.trusted[member] = trusted
+            if block.height > len(self.blocks):
+                self.blocks.append(block)
+                self.calls.update(calls_in(block, TRANSACTION_BYTES))
+                for evidence in block.evidence:
+                    self.convictions.setdefault(evidence.validator, (evidence, block.height))
 
-    def _check_caught_up(self, at: float, when: str = "") -> None:
-        applied = {status["id"]: status["applied"] for status in self._status if "applied" in status}
-        if self._down or self._is_back() or (own := applied.get(self._victim)) is None:
-            return
-        self._returned_at = self._returned_at or at
-        # A status from before the kill may arrive late, so require the height to have increased.
-        if own > self._height_at_kill and own >= max(applied.values()) - CAUGHT_UP_WITHIN:
-            self._caught_up = own - self._height_at_kill
-            self._say(f"+ {self._victim} back, caught up {self._caught_up:,} batches{when}", at)
+    def lost_and_repeated(self, streams: list[int]) -> tuple[int, int]:
+        """Count the answered transactions that no block has, and the surplus copies, given each stream's answers."""
+        answered = ((stream, sequence) for stream, count in enumerate(streams) for sequence in range(count))
+        return sum(call not in self.calls for call in answered), self.calls.total() - len(self.calls)
 
-    # -- result -----------------------------------------------------------------------------------
 
-    def _leader_kill(self, done: dict[str, Any]) -> LeaderKill | None:
-        if not self._victim:
-            return None
-        killed_ms = int(self._killed_at * 1000)
-        return LeaderKill(
-            leader=self._victim,
-            commit_gap_ms=commit_gap_ms(done["replies_ms"], killed_ms),
-            longest_pause_ms=longest_pause_ms(done["replies_ms"], killed_ms),
-            committed_after=acknowledged_after(done["replies_ms"], done["acknowledged_by"], killed_ms),
-            caught_up_batches=self._caught_up,
-            caught_up_under_load=self._caught_up_under_load,
+class Demo:
+    """Performs and narrates the steps."""
+
+    def __init__(self, testnet: Testnet, client: Client, engine: str, log: Log) -> None:
+        self._testnet, self._client, self._engine, self._log = testnet, client, engine, log
+        self._began = client.now()
+        genesis = Genesis("demo", dict.fromkeys(testnet.keys, 1), engine=engine, block_interval_ms=BLOCK_INTERVAL_MS)
+        testnet.write(genesis, {"workers": 0}, {"call_bytes": TRANSACTION_BYTES, "removes_offenders": True})
+        self._load, self._audit = Load(client, Batching(1, MOST_IN_FLIGHT), RATE, client.submit), Audit(genesis)
+        self._correct = list(range(VALIDATORS))
+        self._steps: list[DemoStep] = []
+
+    def run(self, successor: str, show: Show) -> DemoResult:
+        """Perform all steps, or as many as possible, and return the verdict."""
+        try:
+            self._start(show)
+            victim = self._kill_the_leader()
+            self._restart(victim)
+            self._lie(next(each for each in reversed(self._correct) if each not in (victim, self._leader())))
+            self._swap(successor)
+            self._finish()
+        except NotReady as error:
+            return self._result(str(error))
+        return self._result()
+
+    def _start(self, show: Show) -> None:
+        client = self._client
+
+        def refresh() -> None:
+            show(client.statuses, self._testnet.keys, self._load.answered)
+            client.after(SHOW_S, refresh)
+
+        for orders in client.orders:
+            orders.first_block = 1
+        client.connect(self._load, self._audit.on_final)
+        refresh()
+        self._await("the validators to connect to each other", client.is_complete)
+        self._say(f"+ {VALIDATORS} validators connected over TLS · {RATE} transactions a second")
+        self._load.start()
+        self._go_on(client.now())
+
+    def _kill_the_leader(self) -> int:
+        self._await("a leader", lambda: any(map(self._client.leader_votes, self._correct)))
+        victim, since = self._leader(), self._client.now()
+        self._testnet.kill(victim)
+        self._say(f"x killed the leader n{victim} (SIGKILL)")
+        pause = self._complete("kill", f"n{victim}", since)
+        self._say(f"+ the chain goes on without n{victim}{pause}")
+        return victim
+
+    def _restart(self, victim: int) -> None:
+        audit, since = self._audit, self._client.now()
+        missed, goal = len(audit.blocks) - audit.height_of(victim), len(audit.blocks)
+        self._testnet.start(victim)
+        self._say(f"> restarting n{victim} from its disk")
+        self._await(f"n{victim} to catch up", lambda: audit.height_of(victim) > goal)
+        # Only its vote in a later certificate shows that the validator takes part again.
+        key = self._testnet.keys[victim]
+        self._await(f"n{victim} to vote", lambda: key in audit.blocks[-1].parent_certificate.signers)
+        pause = self._complete("restart", f"n{victim}", since)
+        self._say(f"+ n{victim} is back and has caught up on {missed:,} blocks{pause}")
+
+    def _lie(self, liar: int) -> None:
+        audit, key, since = self._audit, self._testnet.keys[liar], self._client.now()
+        self._correct.remove(liar)
+        self._client.orders[liar].equivocates = True
+        self._client.send_orders()
+        self._say(f"x n{liar} lies: it signs two different blocks for one height")
+        self._await(f"evidence against n{liar}", lambda: key in audit.convictions)
+        evidence, height = audit.convictions[key]
+        first, second = (block_hash.hex()[:8] for block_hash, _ in (evidence.first, evidence.second))
+        self._say(
+            f"! n{liar} is convicted by evidence in final block {height:,}\n"
+            f"  verified: it signed both {first} and {second} at height {evidence.height:,}"
         )
+        trusted = audit.trusted.values()
+        self._await(f"n{liar} to lose its power", lambda: any(key not in each.validators for each in trusted))
+        pause = self._complete("lie", f"n{liar}", since)
+        self._say(f"+ the application has taken away n{liar}'s power{pause}")
 
-    def result(self, events: dict[str, dict[str, Any]], *, on_disk: bool) -> DemoResult:
-        """Return the verdict and the measurements, given the events that `run_load` returned."""
-        done, replies_ms, leader_kill = events["done"], events["done"]["replies_ms"], self._leader_kill(events["done"])
-        missing = what_is_missing(leader_kill, self._plan.outstanding) if self._must_kill else []
-        missing += self._equivocator.missing() if self._attacked else []
-        if self._equivocator.is_active and self._equivocator.evidence:
-            missing.append(f"the load ended while {self._equivocator.name} was still equivocating")
-        missing += self._crashed.values()
-        if self._successor and not self.swaps:
-            missing.append(f"the engine was not swapped: {self._swap_problem}")
-        missing += [f"the application was not upgraded: {self._upgrade_problem}"] if self._upgrade_problem else []
-        marks = [(self._killed_at, "kill", self._victim), (self._returned_at, "return", self._victim)]
-        marks += [(swap.live_at, "swap", default_title(swap.record.engine)) for swap in self.swaps]
-        marks += [(self._equivocated_at, "equivocate", self._equivocator.name)]
-        gaps = {kind: commit_gap_ms(replies_ms, int(at * 1000)) for at, kind, _ in marks}
+    def _swap(self, engine: str) -> None:
+        blocks, since = self._audit.blocks, self._client.now()
+        for file in (self._testnet.home(member) / CONFIG_FILE for member in self._correct):
+            file.write_text(f'engine = "{engine}"\n{file.read_text(encoding="utf-8")}', encoding="utf-8")
+        self._say(f'> wrote engine = "{engine}" into {CONFIG_FILE} of {", ".join(f"n{n}" for n in self._correct)}')
+        self._await(f"the swap to {engine}", lambda: blocks[-1].header.engine.name == engine)
+        height = next(block.height for block in blocks if block.header.engine.name == engine)
+        pause = self._complete("swap", engine, since)
+        self._say(f"+ swapped {self._engine} -> {engine} at block {height:,}{pause}")
+
+    def _finish(self) -> None:
+        """End the load with a transaction that follows all answered ones, so that no block with one is outstanding."""
+        self._load.end()
+        self._await("the last replies", lambda: not self._load.in_flight)
+        self._client.submit(last := (MOST_IN_FLIGHT, 0))
+        self._await("the last block on all correct validators", lambda: last in self._audit.calls and self._is_level())
+
+    # --- Waiting -----------------------------------------------------------------------------------------------------
+
+    def _await(self, what: str, condition: Callable[[], bool]) -> None:
+        """Raise NotReady if the audit finds a violation, a process ends or the time is up before a condition holds."""
+        if not self._client.wait(TIMEOUT_S, lambda: bool(self._audit.violations) or condition()):
+            raise NotReady(f"gave up after waiting {TIMEOUT_S:g} s for {what}")
+        if self._audit.violations:
+            raise NotReady(f"stopped while waiting for {what}")
+
+    def _go_on(self, since: float) -> int:
+        """Wait for further replies, and return the longest time without one from `since` on, in milliseconds."""
+        load, goal = self._load, self._load.answered + STEP_TRANSACTIONS
+        self._await("the chain to go on", lambda: load.answered >= goal)
+        first = max(0, bisect_left(load.replies_ms, since * 1000) - 1)
+        return max((later - earlier for earlier, later in pairwise(load.replies_ms[first:])), default=0)
+
+    def _complete(self, name: Literal["kill", "restart", "lie", "swap"], target: str, since: float) -> str:
+        """Record a step once the chain has gone on after it, and return the words for its pause."""
+        self._steps.append(step := DemoStep(name, target, self._go_on(since)))
+        return f" · pause {step.pause_ms:,} ms"
+
+    def _leader(self) -> int:
+        return max(self._correct, key=self._client.leader_votes)
+
+    def _is_level(self) -> bool:
+        """Return whether the correct validators have reported the last block, and their state after it."""
+        audit, statuses = self._audit, self._client.statuses
+        heights = {each for n in self._correct for each in (audit.height_of(n), n in statuses and statuses[n].height)}
+        return heights == {len(audit.blocks)}
+
+    # --- The verdict -------------------------------------------------------------------------------------------------
+
+    def _say(self, text: str) -> None:
+        self._log(self._client.now() - self._began, text)
+
+    def _result(self, failure: str = "") -> DemoResult:
+        audit, statuses, keys = self._audit, self._client.statuses, self._testnet.keys
+        lost, repeated = audit.lost_and_repeated(self._load.streams)
+        lost *= not failure  # after an early stop, the blocks with the last transactions may still be on their way
+        states = Counter((statuses[n].height, statuses[n].app_hash) for n in self._correct if n in statuses)
+        is_equal = len(states) == len({height for height, _ in states})
+        violations = [
+            *audit.violations.values(),
+            *(f"evidence against n{n}, which is correct" for n in self._correct if keys[n] in audit.convictions),
+            *["the correct validators have different states at one height"] * (not is_equal),
+        ]
         return DemoResult(
-            verdict=verdict_word(done["verdict"], missing, self._equivocator.wrongly_accused),
-            missing=missing,
-            engine=self._plan.engine,
-            protocol=default_protocol(self._plan.engine),
-            swapped_to=self._successor if self.swaps else None,
-            replicas=self._plan.replicas,
-            **observed(events),
-            events=[RunEvent(at - self._began, kind, target, gaps[kind]) for at, kind, target in sorted(marks) if at],
-            environment=environment(Path(tempfile.gettempdir())),
-            agreeing=done["verdict"]["agreeing"],
-            first_commit_s=round(events["first_commit"]["at"] - self._origin, 3),
-            leader_kill=leader_kill,
-            member_return=MemberReturn(self._victim, gaps["return"]) if self._caught_up_under_load else None,
-            swap=swap_figures(self.swaps[0], replies_ms) if self.swaps else None,
-            equivocation=self._equivocator.evidence,
-            wrongly_accused=self._equivocator.wrongly_accused,
-            tls=all_use_tls(done["status"]),
-            fsync=on_disk and all_synced(events["measured"]["before"], done["status"]),
-            processes=len(self._nodes),
-            seconds=round(self._now() - self._origin, 2),
+            verdict="violated" if violations or lost or repeated else "incomplete" if failure else "ok",
+            problems=[*violations, *[failure] * bool(failure)],
+            steps=self._steps,
+            committed=self._load.answered,
+            lost=lost,
+            duplicated=repeated,
+            unknown=len(self._load.in_flight),
+            equal_state=is_equal,
+            height=len(audit.blocks),
+            agreeing=max(states.values(), default=0),
+            correct=len(self._correct),
+            fsync=syncs_to_disk(self._testnet.directory),
+            seconds=round(self._client.now() - self._began, 1),
         )
 
 
-def run_demo(plan: DemoPlan, log: Log, show: Show) -> DemoResult:
-    """Run the demo on a temporary cluster and return its result.
+def run_demo(engine: str, successor: str, log: Log, show: Show) -> DemoResult:
+    """Run the demo on a temporary chain, which starts with one engine and ends with another.
 
     Raises:
-        NotReady: The cluster does not start.
+        EngineError: An engine is not installed.
+        ConfigurationError: The engines are the same, or one cannot run with these validators.
     """
-    testnet = temporary_testnet("demo", replicas=plan.replicas, engine=plan.engine, application=APPLICATION, version=1)
-    with testnet as net, cluster_with_equivocator(net) as cluster:
-        config = LoadConfig(
-            client=str(net),
-            deposits=True,
-            outstanding=plan.outstanding,
-            warm_up_s=0.5,
-            seconds=max(2.0, plan.seconds - BEFORE_AND_AFTER_S),
-            sessions=min(plan.replicas, 4),
-            watch=True,
-            hold_s=HOLD_S,
-        )
-        demo = Demo(plan, cluster, log, show)
-        return demo.result(run_load(config, faults=demo), on_disk=syncs_to_disk(net))
-
-
-def no_kill_reason(plan: DemoPlan) -> str | None:
-    """Return the reason for not killing the leader, or None if the demo will kill it."""
-    if not plan.kill:
-        return "disabled by --no-kill"
-    faults = Quorum.of(load_engine(plan.engine).fault_model, plan.replicas).faults
-    return None if faults else f"a cluster of {plan.replicas} on {plan.engine} tolerates no fault"
-
-
-def chosen_successor(plan: DemoPlan) -> tuple[str, str | None]:
-    """Return `(engine, None)` with the target of the hot swap, or `("", reason)` if there will be no swap."""
-    if plan.swap is None:
-        return "", "disabled by --swap none"
-    engine = plan.swap or successor_of(plan.engine, plan.replicas)
-    return (engine, None) if engine else ("", f"no other engine tolerates a fault in a cluster of {plan.replicas}")
-
-
-def attacked_engine(plan: DemoPlan) -> tuple[str, str | None]:
-    """Return `(engine, None)` with the demo's first engine that tolerates equivocation, or else `("", reason)`."""
-    for engine in filter(None, (plan.engine, chosen_successor(plan)[0])):
-        model = load_engine(engine).fault_model
-        if model is FaultModel.BYZANTINE and Quorum.of(model, plan.replicas).faults:
-            return engine, None
-    return "", f"a cluster of {plan.replicas} on {plan.engine} tolerates no Byzantine member"
-
-
-def newest_view(status: Sequence[dict[str, Any]]) -> tuple[int, str | None]:
-    """Return the highest reported view and that view's leader, or `(0, None)` if no replica reports a leader."""
-    views = [(replica["view"], replica["leader"]) for replica in status if replica.get("leader")]
-    return max(views, default=(0, None))
-
-
-def what_is_missing(leader_kill: LeaderKill | None, outstanding: int) -> list[str]:
-    """List the failover steps that the demo failed to show.
-
-    Up to `outstanding` commands were in flight when the leader was killed. Only a larger number of later replies proves
-    that the cluster committed new commands.
-    """
-    if leader_kill is None:
-        return ["no leader was killed"]
-    missing = []
-    if leader_kill.committed_after <= outstanding:
-        missing.append(f"no commits after {leader_kill.leader} was killed")
-    if leader_kill.caught_up_batches is None:
-        missing.append(f"{leader_kill.leader} did not catch up")
-    return missing
-
-
-def verdict_word(verdict: dict[str, Any], missing: Sequence[str], wrongly_accused: Sequence[str] = ()) -> str:
-    """Return "violated" after a safety violation, "incomplete" if a step is missing, and "ok" otherwise."""
-    if verdict["lost"] or verdict["duplicated"] or not verdict["equal_state"] or wrongly_accused:
-        return "violated"
-    return "incomplete" if missing else "ok"
+    if engine == successor:
+        raise ConfigurationError(f"the demo starts with {engine}; choose another engine for --swap")
+    for name, count in ((engine, VALIDATORS), (engine, VALIDATORS - 1), (successor, VALIDATORS - 1)):
+        check_engine(name, {}, [1] * count)
+    with temporary_testnet("demo", VALIDATORS) as testnet, closing(Client(testnet, TRANSACTION_BYTES)) as client:
+        log(0.0, f"bftkit demo · {VALIDATORS} validators · engine {engine} · real processes")
+        return Demo(testnet, client, engine, log).run(successor, show)

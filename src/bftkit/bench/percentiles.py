@@ -5,18 +5,45 @@ is not an upper bound on the quantile. A percentile is therefore reported only i
 distribution-free confidence interval for it (Le Boudec, Performance Evaluation, chapter 2). This takes 6 samples for
 the median, 368 for p99 and 3,688 for p99.9.
 
-A sample is a request. The commands of a bulk request share one reply, so together they are one sample.
+A sample is a call. The payloads of a call share one reply, so together they are one sample.
 """
 
+from collections import Counter
 from math import ceil, log
 
 import msgspec
 
-from bftkit.node.monitoring.histograms import LogLinearHistogram
-
 CONFIDENCE = 0.95
 """The confidence level of two-sided intervals."""
+PRECISION_BITS = 9
+"""The number of leading bits in which the values in one bucket of a `Histogram` agree."""
 PERCENTILES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999}
+
+
+class Histogram:
+    """Counts integers in buckets whose width is less than one part in 256 of their values."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[int]()
+        """The number of values in each bucket, by the bucket's highest value."""
+        self.count: int = 0
+        self.greatest: int = 0
+
+    def record(self, value: int, times: int = 1) -> None:
+        """Add `times` occurrences of a value. A negative value counts as 0."""
+        value = max(value, 0)
+        self._counts[value | (1 << max(0, value.bit_length() - PRECISION_BITS)) - 1] += times
+        self.greatest = max(self.greatest, value)
+        self.count += times
+
+    def quantile(self, share: float) -> int:
+        """Return an upper bound on a quantile (0.5 for the median), or 0 if the histogram is empty."""
+        # Round up in integers: 0.999 * 1,000 as a float may exceed 999, and the rank would be 1,000.
+        rank = -(-round(share * 1_000_000) * self.count // 1_000_000)
+        for highest, count in sorted(self._counts.items()):
+            if (rank := rank - count) <= 0:
+                return min(highest, self.greatest)
+        return 0
 
 
 class Latency(msgspec.Struct, frozen=True):
@@ -29,23 +56,15 @@ class Latency(msgspec.Struct, frozen=True):
     samples: int = 0
     """The number of samples, or the lowest number in any of several repeated runs."""
 
-    def __str__(self) -> str:
-        values = zip((*PERCENTILES, "max"), (self.p50, self.p99, self.p999, self.max), strict=True)
-        known = ", ".join(f"{name} {value:,.1f} ms" for name, value in values if value is not None)
-        return f"{known} ({self.samples:,} sample{'s' * (self.samples != 1)})" if known else "no samples"
-
 
 def samples_needed(share: float) -> int:
     """Return the minimum number of samples for a quantile between 0 and 1, exclusive."""
     return ceil(log((1 - CONFIDENCE) / 2, max(share, 1 - share)))
 
 
-def percentiles(microseconds: LogLinearHistogram, together: int = 1) -> Latency:
-    """Return the percentiles for which a histogram has enough samples.
-
-    `together` is the number of recorded values that may stem from one request, and that count as one sample.
-    """
-    samples = ceil(microseconds.count / together)
+def percentiles(microseconds: Histogram) -> Latency:
+    """Return the percentiles for which a histogram has enough samples."""
+    samples = microseconds.count
     p50, p99, p999 = (
         microseconds.quantile(share) / 1000 if samples >= samples_needed(share) else None
         for share in PERCENTILES.values()

@@ -1,6 +1,6 @@
-"""Result types of the benchmarks and the demo, from which JSON, tables, CSV and HTML reports are generated.
+"""Result types of the benchmarks, from which JSON, tables, CSV and HTML reports are generated.
 
-Values that were not measured are None. Each result is tagged with its `kind`, so `read_result` can load any of them.
+Values that were not measured are None.
 """
 
 from enum import StrEnum
@@ -11,12 +11,10 @@ import msgspec
 
 from bftkit.bench.experiment.network import Topology
 from bftkit.bench.percentiles import Latency
-from bftkit.client.status.evidence import Equivocation
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
-Mode = Literal["clients", "cluster", "simulated"]
-Host = Literal["node", "validator"]
+Mode = Literal["real", "simulated"]
 FAILED_SWAP = "failed swap"
 """The `RunEvent.kind` of a hot swap that did not complete."""
 
@@ -68,9 +66,9 @@ class Traffic(msgspec.Struct, frozen=True):
     """Total number of messages or bytes exchanged between members per decision, by purpose."""
 
     ordering: float
-    """The traffic caused by the engine's consensus messages."""
+    """The traffic caused by the engine's messages and the votes for finality."""
     spreading: float
-    """The traffic caused by disseminating command batches."""
+    """The traffic caused by sending proposed blocks."""
     other: float
 
 
@@ -103,45 +101,24 @@ class Spread(msgspec.Struct, frozen=True):
 
 
 class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome of the safety check after a benchmark run.
+    """The outcome of the safety check after a benchmark run, in payloads."""
 
-    See `load.verdict.Verdict` for the fields. A field is None if its value could not be determined.
-    """
-
-    lost: int | None
-    duplicated: int | None
-    equal_state: bool | None
+    lost: int
+    """Those that were answered, but are missing from the chain's state."""
+    duplicated: int
+    """Those that the state counts more than once."""
+    equal_state: bool
+    """Whether all validators have the same app hash."""
     unknown: int = 0
+    """Those that got no reply, and may or may not be final."""
 
     @property
     def is_safe(self) -> bool:
-        """Whether the check found no safety violation.
-
-        Commands with an unknown outcome are not violations, because they were never acknowledged.
-        """
-        return not self.lost and not self.duplicated and self.equal_state is not False
+        """Whether the check found no safety violation. An unknown outcome is not a violation."""
+        return not self.lost and not self.duplicated and self.equal_state
 
 
-class Observed(CheckedResult, frozen=True, kw_only=True):
-    """Measurements that all benchmarks and the demo have in common."""
-
-    unit: str = "command"
-    """What the rates, the counts and the CPU time refer to: "command", or "payload" in the bulk benchmark."""
-    host: Host = "node"
-    replicas: int
-    committed: int
-    throughput_tx_s: float
-    tls: bool | None = None
-    fsync: bool | None = None
-    timeline: list[Sample] = []
-    events: list[RunEvent] = []
-    other_cpu_share: float | None = None
-    """The share of the machine's CPU time that other processes or the hypervisor took, in the worst repeat."""
-    warnings: list[Caveat] = []
-    """The conditions that affected any repeat."""
-
-
-class Run(Observed, frozen=True, kw_only=True):
+class Run(CheckedResult, frozen=True, kw_only=True):
     """Settings and results of one real or simulated configuration.
 
     `RunPlan` documents the settings and `report.figures` the metrics. For repeated runs, each metric is the median,
@@ -152,18 +129,14 @@ class Run(Observed, frozen=True, kw_only=True):
     engine: str
     protocol: str = ""
     """The protocol that the engine runs with its options, such as "Jolteon"."""
+    validators: int
     payload_bytes: int
-    submit: str
     outstanding: int | None
     rate: float | None = None
     seconds: float
-    envelope_commands: int = 100
-    callers: int | None = None
-    workload: str | None = None
-    records: int | None = None
-    application: str | None = None
-    commands_digest: str | None = None
-    signature_scheme: str | None = "ed25519"
+    envelope: int = 100
+    fsync: bool | None = None
+    """In a real run, whether the validators have synced to a disk, and not to memory."""
     network: str | None = None
     """A description that identifies the network topology, or None for plain loopback."""
     topology: Topology | None = None
@@ -182,10 +155,16 @@ class Run(Observed, frozen=True, kw_only=True):
     """Like `seed`, this field is set only for simulated runs."""
     seed: int | None = None
 
-    measured_s: float
+    committed: int
+    """The number of answered payloads, including those of the warm-up."""
+    throughput_tx_s: float
+    timeline: list[Sample] = []
+    events: list[RunEvent] = []
+    warnings: list[Caveat] = []
+    """The conditions that affected any repeat."""
+    other_cpu_share: float | None = None
+    """The share of the machine's CPU time that other processes or the hypervisor took, in the worst repeat."""
     latency_ms: Latency
-    low_load_latency_ms: Latency | None = None
-    """The latency in a further run with one call in flight, which only `benchmarks.ablation` makes."""
     commit_gap_ms: float | None = None
     """The longest reply gap around any of the `events`."""
     link_delays: float | None = None
@@ -193,33 +172,16 @@ class Run(Observed, frozen=True, kw_only=True):
     relay_late_p99_ms: float | None = None
     """99th percentile of the unplanned link delay caused by the relay waiting for a CPU."""
     generator_cpu_share: float | None = None
-    commands_per_block: float | None = None
+    payloads_per_block: float | None = None
     messages_per_block: float | None = None
     signatures_per_block: float | None = None
     verifications_per_block: float | None = None
     fsyncs_per_block: float | None = None
     messages_per_decision: Traffic | None = None
     bytes_per_decision: Traffic | None = None
-    refused: int | None = None
-    """The number of commands that were refused or failed in a user's application.
-
-    The most common reason is stored in `refusal`.
-    """
-    refused_share: float | None = None
-    refusal: str | None = None
-    changed_state: bool | None = None
-    operations: dict[str, Latency] = {}
-    """The latency of each kind of YCSB operation, taken from the median run."""
-    wrong_answers: int | None = None
-    """The number of YCSB reads, scans and final records that contradict the writes."""
     repeats: int = 1
     throughput_spread_tx_s: tuple[float, float] | None = None
     spread: Spread | None = None
-
-    @property
-    def is_safe(self) -> bool:
-        """Whether the check found neither a safety violation nor a wrong answer."""
-        return super().is_safe and not self.wrong_answers
 
     @property
     def all_events(self) -> list[list[RunEvent]]:
@@ -233,19 +195,19 @@ class Run(Observed, frozen=True, kw_only=True):
     def is_too_short(self) -> bool:
         """Whether the median latency exceeded the measurement period, which makes the throughput unreliable."""
         latency = self.latency_ms.p50 or self.latency_ms.max
-        return latency is None or latency > self.measured_s * 1000
+        return latency is None or latency > self.seconds * 1000
 
 
 class LeftOut(msgspec.Struct, frozen=True):
     """A configuration without a result, with the reason."""
 
     engine: str
-    replicas: int
+    validators: int
     reason: str
     kind: Literal["impossible", "failed", "unsafe"] = "impossible"
 
 
-class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="runs"):
+class Runs(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `bench run` or `bench simulate`.
 
     Raises:
@@ -258,7 +220,7 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
     notes: list[str] = []
     """Caveats that are printed below the table and included in the HTML report."""
     environment: dict[str, Any] = {}
-    """A description of the machine and its software (see `load.environment`)."""
+    """A description of the machine and its software (see `environment.py`)."""
     command: str = ""
     """The command line that repeats the measurement."""
     saved: dict[str, Run] = {}
@@ -279,68 +241,8 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
         return any(each.kind == FAILED_SWAP for run in self.runs for events in run.all_events for each in events)
 
 
-class SwapFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """The measurements for one hot swap."""
-
-    before: str = msgspec.field(name="from")
-    to: str
-    sealed_at: int
-    pause_ms: int | None
-    handover_ms: int | None
-    commit_gap_ms: int
-
-
-class LeaderKill(msgspec.Struct, frozen=True, kw_only=True):
-    """Measurements of the failover after the demo killed the leader."""
-
-    leader: str
-    commit_gap_ms: int
-    longest_pause_ms: int | None
-    committed_after: int
-    caught_up_batches: int | None
-    caught_up_under_load: bool
-
-
-class MemberReturn(msgspec.Struct, frozen=True):
-    """The reply gap observed when the killed member rejoined."""
-
-    member: str
-    commit_gap_ms: int
-
-
-class DemoResult(Observed, frozen=True, kw_only=True, tag_field="kind", tag="demo"):
-    """The result of `bftkit demo`."""
-
-    verdict: str
-    missing: list[str]
-    engine: str
-    protocol: str = ""
-    swapped_to: str | None
-    agreeing: int
-    first_commit_s: float
-    leader_kill: LeaderKill | None
-    member_return: MemberReturn | None
-    swap: SwapFigures | None
-    equivocation: Equivocation | None = None
-    """The verified evidence against the Byzantine member."""
-    wrongly_accused: list[str] = []
-    """The correct members against which there is valid evidence."""
-    processes: int
-    seconds: float
-    environment: dict[str, Any] = {}
-    command: str = ""
-
-    @property
-    def is_safe(self) -> bool:
-        """Whether the check found no safety violation, which includes evidence against a correct member."""
-        return super().is_safe and not self.wrongly_accused
-
-
-Result = Runs | DemoResult
-
-
-def read_result(path: Path) -> Result:
-    """Load a result that was saved from the `--json` output of a benchmark or the demo.
+def read_result(path: Path) -> Runs:
+    """Load a result that was saved from the `--json` output of a benchmark.
 
     Raises:
         ConfigurationError: The file does not contain a result.
@@ -350,7 +252,6 @@ def read_result(path: Path) -> Result:
         match content:
             case {"error": reason}:
                 raise ConfigurationError(f"{path} contains no results because the run failed with {reason!r}")
-        result: Result = msgspec.convert(content, Result)
+        return msgspec.convert(content, Runs)
     except DECODE_ERRORS as error:
         raise ConfigurationError(f"{path} is not the --json output of a bftkit benchmark: {error}") from error
-    return result

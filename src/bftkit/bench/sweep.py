@@ -17,19 +17,18 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from bftkit.bench import run
-from bftkit.bench.load.environment import comparable_fields, environment, version_of
+from bftkit.bench.environment import comparable_fields, environment, version_of
 from bftkit.bench.plan import LIMITS, Impossible, RunPlan, SimulatedPlan
+from bftkit.bench.real import run
 from bftkit.bench.report.comparison import environment_differences
 from bftkit.bench.report.settings import labels_of
 from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import LeftOut, Run, Runs, read_result
-from bftkit.bench.run import RunningCluster
+from bftkit.chain.network.hosts import host_key
+from bftkit.chain.storage.plain_file import replace_file
 from bftkit.errors import ConfigurationError, NotReady
-from bftkit.host.config.hosts import host_key
-from bftkit.host.storage.plain_file import replace_file
 from bftkit.plugins import load_engine
-from bftkit.testing.checks.safety import Violation
+from bftkit.testing.violation import Violation
 
 if TYPE_CHECKING:
     from bftkit.testing.campaign.dask_executor import DaskExecutor
@@ -54,7 +53,7 @@ def combinations(values: Mapping[str, Sequence[Any]]) -> list[dict[str, Any]]:
 def plans_of(kind: type[P], axes: Sequence[Axis], *, is_strict: bool = True) -> tuple[list[P], list[LeftOut]]:
     """Return the distinct plans for all combinations, and the groups that their engine cannot run.
 
-    A setting is omitted where the host or the engine does not have it, so one sweep can compare different ones.
+    A setting is omitted where the engine does not have it, so one sweep can compare different ones.
 
     Raises:
         ConfigurationError: A combination is invalid, none is possible, or, with `is_strict`, a setting applies to none.
@@ -72,7 +71,7 @@ def plans_of(kind: type[P], axes: Sequence[Axis], *, is_strict: bool = True) -> 
         try:
             plans[repr(fields)] = kind(**fields)
         except Impossible as error:
-            left_out[LeftOut(fields["engine"], fields["replicas"], str(error))] = None
+            left_out[LeftOut(fields["engine"], fields["validators"], str(error))] = None
     if not plans:
         raise ConfigurationError("; ".join(each.reason for each in left_out))
     for words, problem in unused.items():
@@ -85,17 +84,14 @@ def _drop_foreign_settings(fields: dict[str, Any], engines: Sequence[str]) -> It
     """Remove what does not apply from `fields`. Yield each optional setting with its problem, if any."""
     specs = [*map(load_engine, engines)]
     options = [*dict.fromkeys(name for spec in specs for name in spec.options_type.__struct_fields__)]
-    for field, owner, known in (("options", engines[0], options), ("limits", fields["host"], LIMITS[fields["host"]])):
+    for field, owner, known in (("options", engines[0], options), ("limits", "a benchmark", LIMITS)):
         for name in fields[field]:
             yield f"--{field[:-1]} {name}", "" if name in known else f"{owner} has only {', '.join(known)}"
         fields[field] = {name: value for name, value in fields[field].items() if name in known}
-    for field, problem in (
-        ("power", "the members of a Node have equal votes; add --host validator" * (fields["host"] == "node")),
-        ("leader_region", f"{engines[0]} changes its leader in every round" * specs[0].view_for_each_position),
-    ):
-        if fields.get(field):
-            yield f"--{field.replace('_', '-')}", problem
-        fields[field] = None if problem else fields.get(field)
+    if fields.get("leader_region"):
+        yield "--leader-region", f"{engines[0]} changes its leader in every round" * specs[0].view_for_each_position
+    if specs[0].view_for_each_position:
+        fields["leader_region"] = None
 
 
 def notes_on(plans: Sequence[RunPlan]) -> list[str]:
@@ -108,9 +104,9 @@ def notes_on(plans: Sequence[RunPlan]) -> list[str]:
     ]
     if plans[0].faults:
         notes.append("CPU time, messages and bytes are measured before the first fault")
-    if crowded := [plan.replicas for plan in plans if plan.is_crowded]:
+    if crowded := [plan.validators for plan in plans if plan.is_crowded]:
         notes.append(
-            f"with {min(crowded)} or more members, cores were scarce: the default timeouts of leaders and clients were "
+            f"with {min(crowded)} or more members, cores were scarce: the default timeouts of leaders were "
             "raised to several seconds, which lengthens the pauses after faults"
         )
     return notes
@@ -126,7 +122,7 @@ def _digest(*parts: Any) -> str:
 
 def _effort(plan: RunPlan) -> float:
     """Return a number that is roughly proportional to the time that a run takes."""
-    return plan.seconds * (plan.replicas**2 + CLIENT_EFFORT) if isinstance(plan, SimulatedPlan) else plan.seconds + 5
+    return plan.seconds * (plan.validators**2 + CLIENT_EFFORT) if isinstance(plan, SimulatedPlan) else plan.seconds + 5
 
 
 class Sweep(Generic[P]):
@@ -144,7 +140,7 @@ class Sweep(Generic[P]):
 
     def __init__(self, plans: Sequence[P], repeats: int, fields: Mapping[str, Any], file: Path | None = None) -> None:
         self._plans, self._fields, environment = plans, fields, fields["environment"]
-        own = {name: environment.get(name) for name in ("cpu_costs", "sync_ms", "seed", "isolation", "cluster")}
+        own = {name: environment.get(name) for name in ("cpu_costs", "sync_ms", "seed", "isolation")}
         context = comparable_fields(environment), own, version_of("bftkit")
         self._tasks = {
             _digest(context, plan, repeat): (at, repeat) for repeat in range(repeats) for at, plan in enumerate(plans)
@@ -158,11 +154,7 @@ class Sweep(Generic[P]):
     def _read(self) -> dict[str, Run]:
         if not self._file.exists():
             return {}
-        if (
-            not isinstance(earlier := read_result(self._file), Runs)
-            or not earlier.saved
-            or earlier.mode != self._fields["mode"]
-        ):
+        if not (earlier := read_result(self._file)).saved or earlier.mode != self._fields["mode"]:
             raise ConfigurationError(f"{self._file} is not the file of such a sweep; choose another one for --save")
         return earlier.saved
 
@@ -177,7 +169,7 @@ class Sweep(Generic[P]):
         A run that fails is reported in `Runs.left_out`, and the others go on. If all fail, the last error is raised.
 
         Raises:
-            NotReady: A cluster does not start, or a worker has died.
+            NotReady: The validators do not start, or a worker has died.
             ConfigurationError: A fault cannot be injected.
             Violation: A simulated run has violated an invariant.
         """
@@ -195,7 +187,7 @@ class Sweep(Generic[P]):
             except (NotReady, ConfigurationError, Violation) as error:
                 kind: Any = "unsafe" if isinstance(error, Violation) else "failed"
                 plan, outcome = self._plans[at], f"{kind}: {error}"
-                self._failures.append(LeftOut(plan.engine, plan.replicas, f"{labels[at]}: {error}", kind))
+                self._failures.append(LeftOut(plan.engine, plan.validators, f"{labels[at]}: {error}", kind))
                 if len(self._failures) == total:
                     raise
             else:
@@ -242,27 +234,22 @@ class Sweep(Generic[P]):
 
 
 class Measurement(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster on which each run of a sweep is measured."""
+    """The machine on which each real run of a sweep is measured."""
 
-    cluster: RunningCluster | None = None
-    """A running cluster to measure, or None to start a new cluster for each run."""
     directory: Path | None = None
-    """Parent directory for node data, or None for the system's temporary directory."""
+    """Parent directory for the validators' data, or None for the system's temporary directory."""
 
     def environment(self) -> dict[str, Any]:
         """Return a description of this machine's hardware and software."""
-        found = environment(self.directory or Path(tempfile.gettempdir()))
-        if self.cluster is None:
-            return found
-        return found | {"isolation": "running cluster", "cluster": self.cluster.address or str(self.cluster.directory)}
+        return environment(self.directory or Path(tempfile.gettempdir()))
 
-    def here(self, on_event: Callable[[dict[str, Any]], None], plan: RunPlan, repeat: int) -> Run:
-        """Measure one run from this machine.
+    def here(self, log: Callable[[str], None], plan: RunPlan, repeat: int) -> Run:
+        """Measure one run on this machine.
 
         Raises:
-            NotReady: A cluster does not start.
+            NotReady: The validators do not start.
         """
-        return self.cluster.measure(plan, on_event) if self.cluster else run.run_once(plan, on_event, self.directory)
+        return run.run_once(plan, log, self.directory)
 
     def on_worker(self, expected: Mapping[str, Any], plan: RunPlan, repeat: int) -> Run:
         """Measure one run on a Dask worker, which may have joined after `environment_of_workers` ran.
@@ -271,7 +258,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
             ConfigurationError: This worker's machine differs from the other machines.
         """
         expect_equal({"the others": expected, "a worker that joined later": self.environment()})
-        return self.here(lambda event: None, plan, repeat)
+        return self.here(lambda line: None, plan, repeat)
 
 
 def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") -> dict[str, Any]:

@@ -3,8 +3,12 @@
 Start with `protocol/application.py`, which is the whole interface, and then `protocol/machine.py`, which is the pure
 state machine. `validator.py` drives it with a transport and a store. `__init__.pyi` lists the public names.
 
-* `store.py`, `payload_files.py`, `protocol/records.py`: the log and the block store.
-* `validator.py`, `files.py`, `network/tls.py`: the public class; its files; the default transport.
+* `protocol/`: the formats and the state machine, without I/O.
+* `runtime/`: the event loop, threads and worker processes that run the state machine.
+* `network/`, `storage/`, `keys/`: the default transport; the log and the block store; key files and HSMs.
+* `config.py`, `files.py`: a node's settings; the configuration and genesis files.
+* `mempool.py`, `metrics.py`, `verification.py`, `restart.py`: the mempool, metrics, the light client, hard restarts.
+* `event_loop.py`, `forks.py`: callbacks in the event loop; descriptors that forked children must close.
 """
 
 import lazy_loader

@@ -1,7 +1,9 @@
 from .config import ValidatorConfig as ValidatorConfig
 from .files import read_config as read_config, read_genesis as read_genesis, write_genesis as write_genesis
-from .keys import PrivateKey as PrivateKey, read_private_key as read_private_key
+from .keys.files import read_private_key as read_private_key, write_private_key as write_private_key
 from .mempool import Mempool as Mempool, Receipt as Receipt
+from .network.memory import MemoryNetwork as MemoryNetwork
+from .network.transport import Transport as Transport
 from .protocol.application import (
     Application as Application,
     Finalized as Finalized,
@@ -19,10 +21,13 @@ from .protocol.block import (
 from .protocol.context import StateSync as StateSync
 from .protocol.genesis import Genesis as Genesis
 from .protocol.light_client import TrustedHeader as TrustedHeader
-from .protocol.pool import Admission as Admission
+from .protocol.mempool.pool import Admission as Admission
 from .protocol.status import ValidatorStatus as ValidatorStatus
 from .protocol.validator_set import ValidatorSet as ValidatorSet
 from .restart import restart_genesis as restart_genesis
-from .transport import Transport as Transport
+from .storage.database import Database as Database, MemoryDatabase as MemoryDatabase
+from .storage.files import FileStorage as FileStorage
+from .storage.interface import Storage as Storage
+from .storage.memory import MemoryStorage as MemoryStorage
 from .validator import Validator as Validator
 from .verification import verify_headers as verify_headers

@@ -1,7 +1,7 @@
 """The settings of one node, as an object."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -10,8 +10,8 @@ from typing import Any, Literal
 from bftkit.chain.protocol.block import EngineChoice
 from bftkit.chain.protocol.context import StateSync
 from bftkit.chain.protocol.genesis import Genesis, check_ranges
+from bftkit.chain.storage.interface import Storage
 from bftkit.errors import ConfigurationError
-from bftkit.host.storage.interface import Storage
 
 _RANGES = {"proposer_timeout_ms": (10, 3_600_000), "clock_drift_ms": (1, 3_600_000)}
 
@@ -65,6 +65,11 @@ class ValidatorConfig:
             raise ConfigurationError(f"data_dir must be a path, not {self.data_dir!r}")
         if isinstance(self.seeds, str):
             raise ConfigurationError(f"seeds must be a list of addresses, such as [{self.seeds!r}]")
+        if not isinstance(seeds := given["seeds"], Collection) or not all(isinstance(seed, str) for seed in seeds):
+            raise ConfigurationError(f'seeds must be a list of strings, such as ["192.0.2.1:26656"], not {seeds!r}')
+        for name in ("listen", "advertise"):
+            if not isinstance(given[name], str | None):
+                raise ConfigurationError(f'{name} must be a string, such as "192.0.2.1:26656", not {given[name]!r}')
         if self.engine is None and self.engine_options is not None:
             raise ConfigurationError("engine_options needs an engine")
         if not isinstance(given["state_sync"], StateSync | None):

@@ -6,15 +6,15 @@ import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import MISSING, fields
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.protocol.context import StateSync
 from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.storage.plain_file import create_file
 from bftkit.errors import ConfigurationError
-from bftkit.host.config.errors import did_you_mean
-from bftkit.host.storage.plain_file import create_file
 
 _TEXTS = ("genesis", "data_dir", "listen", "advertise")
 
@@ -125,7 +125,9 @@ def _reading(path: Path, kind: Any, *others: str) -> Iterator[dict[str, Any]]:
         values = tomllib.loads(path.read_text(encoding="utf-8"))
         known = [each.name for each in fields(kind) if each.name != "file"] + list(others)
         if unknown := [name for name in values if name not in known]:
-            raise ValueError(f'unknown key "{unknown[0]}"; {did_you_mean(unknown[0], known)}')
+            nearest = get_close_matches(unknown[0].lower(), known, n=1)
+            hint = f'did you mean "{nearest[0]}"?' if nearest else f"valid choices: {', '.join(sorted(known))}"
+            raise ValueError(f'unknown key "{unknown[0]}"; {hint}')
         yield values
     except OSError as error:
         raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error

@@ -1,4 +1,4 @@
-"""The optional mempool, as its user sees it. Its rules are in `protocol/intake.py`, `pool.py` and `gossip.py`."""
+"""The optional mempool, as its user sees it. Its rules are in `protocol/mempool`."""
 
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
@@ -9,15 +9,15 @@ from typing import Any, Generic, TypeVar
 
 from anyio.lowlevel import checkpoint
 
-from bftkit.chain.driver import Signal
 from bftkit.chain.protocol.context import MempoolRules
 from bftkit.chain.protocol.events import Outcome, Submitted
 from bftkit.chain.protocol.genesis import check_ranges
 from bftkit.chain.protocol.ingress import JOB_ITEMS
-from bftkit.chain.protocol.intake import Intake, run_check
-from bftkit.chain.protocol.pool import ENTRY_BYTES, Admission
+from bftkit.chain.protocol.mempool.intake import Intake, run_check
+from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, Admission
+from bftkit.chain.runtime.driver import Signal
+from bftkit.chain.runtime.workers import Workers
 from bftkit.errors import ConfigurationError, NotReady, TransactionRejected
-from bftkit.host.workers import Workers
 
 MAX_SUBMITTED_BYTES = 4 << 20
 """Size of the submitted transactions, with 1 KiB added for each, that may wait for their checks."""

@@ -10,7 +10,7 @@ from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.protocol.block import EngineChoice
 from bftkit.chain.protocol.engines import check_usable
 from bftkit.chain.protocol.genesis import Genesis
-from bftkit.chain.store import ChainStore, storage_at
+from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.errors import ConfigurationError, EngineError
 from bftkit.plugins import load_engine
@@ -58,6 +58,8 @@ def restart_genesis(
     with closing(ChainStore(storage_at(config.data_dir), old, public_key, create=False)) as store:
         state = store.state
     choice = state.epoch.engine if engine is None else EngineChoice.of(engine, engine_options)
+    # If a restarted chain has halted before its first block, the application is still at the earlier chain's last one.
+    parent_hash = old.parent_hash if state.height < old.initial_height else b""
     genesis = replace(
         old,
         chain_id=chain_id,
@@ -66,7 +68,7 @@ def restart_genesis(
         engine_options=loads(choice.options),
         initial_height=state.height + 1,
         time_ms=state.time_ms,
-        parent_hash=state.certificate.block_hash,
+        parent_hash=parent_hash or state.certificate.block_hash,
         excluded=sorted({*old.excluded, *without}),
     )
     try:

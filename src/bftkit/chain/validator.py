@@ -4,9 +4,9 @@ import inspect
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Future
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -16,36 +16,35 @@ import anyio
 from anyio.abc import TaskGroup
 
 from bftkit.chain.config import ValidatorConfig
-from bftkit.chain.driver import Caller, Driver, Signal, WorkerThread, clocks
+from bftkit.chain.event_loop import callback_context, finish_in_thread, thread_safe_caller
 from bftkit.chain.files import read_config
 from bftkit.chain.mempool import Mempool, MempoolLink
-from bftkit.chain.outboxes import Outboxes
+from bftkit.chain.network.outboxes import Outboxes
+from bftkit.chain.network.transport import Transport
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Application
 from bftkit.chain.protocol.block import Block, Certificate, FinalBlock
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.diagnosis import status_of
 from bftkit.chain.protocol.engines import check_usable, options_of
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import MAX_BLOCKS, OVERHEAD_BYTES
 from bftkit.chain.protocol.state import Epoch
 from bftkit.chain.protocol.state_sync import lacks_state
-from bftkit.chain.protocol.status import ValidatorStatus
+from bftkit.chain.protocol.status import ValidatorStatus, status_of
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
-from bftkit.chain.store import ChainStore, storage_at
-from bftkit.chain.transport import Transport
-from bftkit.chain.work import work
+from bftkit.chain.runtime.driver import Caller, Driver, Signal, WorkerThread, clocks
+from bftkit.chain.runtime.work import work
+from bftkit.chain.runtime.workers import Workers, workers_for
+from bftkit.chain.storage.interface import Storage
+from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.core.engine import EngineSpec
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import BlockPruned, ConfigurationError, EngineError, KeyUnavailable, NotReady
-from bftkit.host.embedding.background import callback_context, thread_safe_caller
-from bftkit.host.log_lines import log_event
-from bftkit.host.platform import cores
-from bftkit.host.storage.interface import Storage
-from bftkit.host.workers import Workers, workers_for
+from bftkit.errors import BlockPruned, ConfigurationError, EngineError, KeyUnavailable, NotReady, single_error
+from bftkit.log_lines import log_event
+from bftkit.platform import cores
 from bftkit.plugins import load_engine
-from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey, check_signature_rules, verify
+from bftkit.signatures import SignatureVerifier, SigningKey, check_signature_rules, verify
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
@@ -61,6 +60,7 @@ WATCH_INTERVAL_S = 0.5
 SCRAPE_TIMEOUT_S = 2.0
 """How long a scrape waits for the event loop."""
 
+_YEAR_10000_S = 253_402_300_800
 _ATTRIBUTES = {
     "application": ("tip", "propose", "validate", "finalize"),
     "transport": ("peers", "send", "receive"),
@@ -69,25 +69,6 @@ _ATTRIBUTES = {
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 _logger = logging.getLogger("bftkit.chain")
-
-
-def _flattened(error: BaseException) -> list[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        return [each for inner in error.exceptions for each in _flattened(inner)]
-    return [error]
-
-
-@contextmanager
-def single_error() -> Iterator[None]:
-    """Raise a task group's first exception instead of the group, so that users can catch it with `except`."""
-    try:
-        yield
-    except BaseExceptionGroup as group:
-        # `NotReady` only says that a validator has stopped, and another exception says why.
-        first, *others = sorted(_flattened(group), key=lambda error: isinstance(error, NotReady))
-        for other in others:
-            first.add_note(f"At the same time: {other!r}")
-        raise first from first.__cause__
 
 
 @asynccontextmanager
@@ -124,6 +105,8 @@ def _check_arguments(
         raise ConfigurationError(f"config must be a ValidatorConfig, such as read_config(path), not {config!r:.200}")
     roles = {"application": application, "key": key} | ({} if transport is None else {"transport": transport})
     for role, given in roles.items():
+        if isinstance(given, type):
+            raise ConfigurationError(f"the {role} must be an instance of {given.__name__}, not the class itself")
         if missing := [name for name in _ATTRIBUTES[role] if not hasattr(given, name)]:
             raise ConfigurationError(f"the {role}, a {type(given).__name__}, lacks {', '.join(missing)}")
     if config.state_sync is not None and not hasattr(application, "restore"):
@@ -134,6 +117,12 @@ def _check_arguments(
         raise ConfigurationError("the transport's `peers` must be a plain method, not a coroutine function")
     if transport is not None and (config.listen or config.advertise or config.seeds):
         raise ConfigurationError("listen, advertise and seeds belong to the default transport, but another was given")
+
+
+def _check_clock(clock: object) -> None:
+    now = clock() if callable(clock) and not inspect.iscoroutinefunction(clock) else None
+    if not isinstance(now, int | float) or not 0 <= now < _YEAR_10000_S:
+        raise ConfigurationError(f"clock must be a function that returns the Unix time in seconds, not {clock!r:.200}")
 
 
 class Validator(anyio.AsyncContextManagerMixin):
@@ -154,6 +143,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         transport: Your own connections to the other nodes. By default, the validator makes TLS connections itself, from
             `config.listen` and `config.seeds`.
         mempool: A pool that admits and gossips transactions, unless the application has its own.
+        clock: Returns the Unix time in seconds, from which blocks get their times. A test can move it forward.
 
     Raises:
         ConfigurationError: An argument lacks a method, or the configured engine or its options are invalid.
@@ -167,8 +157,11 @@ class Validator(anyio.AsyncContextManagerMixin):
         *,
         transport: Transport | None = None,
         mempool: Mempool[Any] | None = None,
+        clock: Callable[[], float] = time.time,
     ) -> None:
         _check_arguments(config, key, application, transport, mempool)
+        _check_clock(clock)
+        self._clocks = partial(clocks, clock)
         self._mempool = mempool
         self._link: MempoolLink | None = None
         self._find_engine: Callable[[str], EngineSpec] = cache(load_engine)
@@ -380,13 +373,17 @@ class Validator(anyio.AsyncContextManagerMixin):
         check_signature_rules()
         self._call_soon = partial(thread_safe_caller(), callback_context().run)
         self._loop_thread, config = threading.get_ident(), self._config
-        storage = await anyio.to_thread.run_sync(storage_at, config.data_dir)
-        self._store = store = await anyio.to_thread.run_sync(ChainStore, storage, config.genesis, self.public_key)
-        disk, caller = WorkerThread(), Caller(self._application)
+        storage = await finish_in_thread(storage_at, config.data_dir)
+        disk, caller, opened = WorkerThread(), Caller(self._application), ExitStack()
+
+        def open_store() -> None:
+            self._store = opened.enter_context(closing(ChainStore(storage, config.genesis, self.public_key)))
+
         try:
             # The threads outlive the transport, which outlives the turns. An AsyncExitStack cannot replace these
             # statements: with several task groups, it can chain a cancellation to itself and then loop forever.
             with single_error():
+                await finish_in_thread(open_store)
                 async with _background() as threads:
                     with ExitStack() as stopping:
                         for thread in (disk, caller.thread):
@@ -401,8 +398,7 @@ class Validator(anyio.AsyncContextManagerMixin):
                             finally:
                                 self._stop()
         finally:
-            with anyio.CancelScope(shield=True):
-                await anyio.to_thread.run_sync(store.close)
+            await finish_in_thread(opened.close)
 
     async def _recover(self, caller: Caller) -> tuple[Machine, SignatureVerifier]:
         store, config = self._store, self._config
@@ -412,7 +408,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         if config.file is not None:
             with suppress(ConfigurationError):  # `_reload` reports it
                 self._in_file = await self._read_file(config.file)
-        verifier, saved = SignatureVerifier(), await anyio.to_thread.run_sync(store.saved_download, config.state_sync)
+        verifier, saved = SignatureVerifier(), await finish_in_thread(store.saved_download, config.state_sync)
         tip = None if lacks_state(config.state_sync, store.state, saved) else await caller.tip()
         self._machine = machine = Machine(
             self._context(verifier), store.state, store.live, tip, store.first_block, saved
@@ -429,7 +425,8 @@ class Validator(anyio.AsyncContextManagerMixin):
         count = workers_for(cores()) if config.workers == "auto" else config.workers
         self._workers = Workers(count, partial(self._report, "worker-failed"))
         ingress = Ingress(machine, count, verifier.add)
-        self._driver = Driver(ingress, store, disk, caller, outboxes, self._perform, partial(self._after_turn, machine))
+        after_turn = partial(self._after_turn, machine)
+        self._driver = Driver(ingress, store, disk, caller, outboxes, self._clocks, self._perform, after_turn)
         if self._mempool is not None and machine.intake is not None:
             self._link = MempoolLink(self._mempool, machine.intake, self._workers, self._driver.submit)
             caller.admit = self._link.admitter()
@@ -500,7 +497,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             verifier.add(key.public_key, data, signature)
             return signature
 
-        timing = config.proposer_timeout_ms, config.clock_drift_ms, *clocks()
+        timing = config.proposer_timeout_ms, config.clock_drift_ms, *self._clocks()
         context = Context(config.genesis, self.public_key, sign, verifier.verify, self._find_engine, *timing)
         context.mempool = None if self._mempool is None else MempoolLink.rules_of(self._mempool)
         context.state_sync, context.can_export = config.state_sync, hasattr(self._application, "export")
@@ -552,7 +549,7 @@ class Validator(anyio.AsyncContextManagerMixin):
                 self._report("stalled", f"height {height + 1} is waiting for {status.waiting_for}{peers}")
 
     async def _read_file(self, file: Path) -> ValidatorConfig:
-        return await anyio.to_thread.run_sync(partial(read_config, file, genesis=self._config.genesis))
+        return await finish_in_thread(partial(read_config, file, genesis=self._config.genesis))
 
     async def _reload(self, file: Path, before: tuple[bytes, bool] | None) -> tuple[bytes, bool] | None:
         """Apply the file once it has stayed the same for an interval, so that a partial write asks for nothing."""

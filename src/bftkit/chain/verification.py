@@ -7,7 +7,7 @@ from bftkit.chain.protocol.block import Certificate, Header
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.light_client import TrustedHeader, follow_headers
 from bftkit.errors import ConfigurationError
-from bftkit.protocol.wire.auth import verify
+from bftkit.signatures import verify
 
 
 def verify_headers(

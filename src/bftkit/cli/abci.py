@@ -13,11 +13,11 @@ from bftkit.cli.main import CommandGroup
 from bftkit.cli.options import Decorator, Integer, add_options, emit, json_option, refuse_options
 from bftkit.cli.signals import run_until_signal, until_signal
 from bftkit.errors import ConfigurationError
-from bftkit.host.log_lines import READABLE, log_to_stderr
-from bftkit.host.platform import raise_open_file_limit, sync_directory, sync_file
+from bftkit.log_lines import log_to_stderr
+from bftkit.platform import raise_open_file_limit, sync_directory, sync_file
 
 if TYPE_CHECKING:
-    from bftkit_abci.home import Home
+    from bftkit.apps.abci.home import Home
 
 OPEN_FILES = 4_096
 """Number of file descriptors that a node asks for, because its clients and peers may take a thousand."""
@@ -37,7 +37,7 @@ home_option: Decorator = click.option(
 def _home(path: Path) -> "Home":
     if not all(map(find_spec, _NEEDED)):
         raise ConfigurationError("`bftkit abci` needs packages that are not installed: pip install 'bftkit[abci]'")
-    from bftkit_abci.home import Home
+    from bftkit.apps.abci.home import Home
 
     return Home(path)
 
@@ -87,8 +87,8 @@ def _creating(files: Iterable[Path]) -> Iterator[None]:
 
 def _create(paths: list[Path], *, as_json: bool, **options: Any) -> None:
     homes = list(map(_home, paths))
-    from bftkit_abci.genesis import Rules
-    from bftkit_abci.home import create_nodes
+    from bftkit.apps.abci.genesis import Rules
+    from bftkit.apps.abci.home import create_nodes
 
     rules = Rules(options["engine"], not options["no_empty_blocks"], options["block_interval_ms"])
     with _creating(file for home in homes for file in (home.key_file, home.genesis_file, home.config_file)):
@@ -140,10 +140,10 @@ def start(home: Path, halt_height: int | None) -> None:
     config/bftkit.toml requests a hot swap.
     """
     opened = _home(home)
-    from bftkit_abci.node import run_node
+    from bftkit.apps.abci.node import run_node
 
     raise_open_file_limit(OPEN_FILES)
-    with log_to_stderr(READABLE), until_signal():
+    with log_to_stderr(), until_signal():
         run_until_signal(partial(run_node, opened, halt_height or 0), use_uvloop=find_spec("uvloop") is not None)
 
 

@@ -8,27 +8,24 @@ import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Integer, emit, encode_lines, genesis_argument_option, json_option, lines_of
-from bftkit.protocol.wire.sanitize import printable
 
 if TYPE_CHECKING:
-    from bftkit.admin.backup.compare_program import ProgramComparison
-    from bftkit.app.typed.machine import TypedMachine
+    from bftkit.apps.replicated.model.machine import TypedMachine
     from bftkit.testing.determinism.check import ApplicationFinding, ApplicationVerdict
 
 KEYS_SHOWN = 10
 NUMBERS = 10
-"""Number of values substituted for {n} in a command file, as in `bench run`."""
+"""Number of values substituted for {n} in a command file."""
 EFFECTS = {
     "result": "has different results",
     "event": "emits different events",
     "state": "leads to different states",
     "migration": "the @migration, or a command of the previous version, leads to different states",
     "exception": "stops its node in some runs only",
-    "overflow": "exceeds the recursion limit, which members reach at different depths",
-    "raises": "stops its node: any client can submit it, and every member that executes it stops",
+    "overflow": "exceeds the recursion limit, which nodes reach at different depths",
+    "raises": "stops its node: any caller can submit it, and every node that executes it stops",
 }
 """Description of each possible `effect` of a finding."""
-UNCHANGED = "no command changed the state, so this proves nothing: pass --commands FILE, or add a @sample_command"
 
 
 @click.command("check-app")
@@ -36,8 +33,8 @@ UNCHANGED = "no command changed the state, so this proves nothing: pass --comman
 @click.option(
     "--commands",
     "source",
-    type=click.Path(path_type=Path, exists=True),
-    help="Commands to execute: a file with one per line, written as for `call`, or a frozen node's bundle.",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    help="A file of commands to execute first. Each line has the name of a method, followed by its arguments.",
 )
 @click.option(
     "--count",
@@ -53,16 +50,6 @@ UNCHANGED = "no command changed the state, so this proves nothing: pass --comman
     type=Integer(0),
     help="Seed for the generated commands.",
 )
-@click.option(
-    "--cluster",
-    type=click.Path(path_type=Path, exists=True, file_okay=False),
-    help="First compare the class with the schema of this running cluster: its directory, or a client's.",
-)
-@click.option(
-    "--backup",
-    type=click.Path(path_type=Path, exists=True),
-    help="First compare the class with the schema of a backup.",
-)
 @genesis_argument_option
 @json_option
 def check_app(
@@ -71,50 +58,22 @@ def check_app(
     source: Path | None,
     count: int,
     seed: int,
-    cluster: Path | None,
-    backup: Path | None,
     genesis_arguments: dict[str, Any],
     as_json: bool,
 ) -> int:
     """Check that the state machine MODULE:CLASS is deterministic.
 
     Runs the same commands under different hash seeds, clocks, time zones and locales, with snapshots and restarts in
-    between. With --cluster or --backup, the genesis arguments default to those of that cluster.
+    between.
     """
-    from bftkit.admin.backup.compare_program import compare_program, founding_arguments
-    from bftkit.node.load_application import load_application
+    from bftkit.apps.replicated.loading import load_application
     from bftkit.testing.determinism.check import check_application
 
     machine = load_application(application)
-    compared, lines = dict[str, Any](), list[str]()
-    if cluster is not None or backup is not None:
-        found = compare_program(machine, cluster, backup)
-        compared, lines = {"schema": msgspec.to_builtins(found)}, _comparison_lines(application, found)
-        if found.differences:
-            emit({"ok": False} | compared, "\n".join(lines), as_json=as_json)
-            return CHECK_FAILED
-        genesis_arguments = founding_arguments(machine, cluster, backup) | genesis_arguments
-    commands = _commands(machine, source) if source is not None else []
+    commands = [] if source is None else encode_lines(machine, lines_of(source), NUMBERS)
     verdict = check_application(application, commands, count=count, seed=seed, genesis_arguments=genesis_arguments)
-    emit(_document(verdict, machine) | compared, "\n".join([*lines, _text(verdict, machine)]), as_json=as_json)
+    emit(_document(verdict, machine), _text(verdict, machine), as_json=as_json)
     return FINE if verdict.ok else CHECK_FAILED
-
-
-def _comparison_lines(name: str, found: "ProgramComparison") -> list[str]:
-    if found.differences:
-        return [f"{name} does not match the schema in force:", *(f"  {printable(each)}" for each in found.differences)]
-    if not found.changes:
-        return [f"{name} has the schema in force"]
-    lines = [f"{name} extends the schema in force. An upgrade", *(f"  {printable(each)}" for each in found.changes)]
-    return [*lines, f"The new schema has the digest {found.digest}."]
-
-
-def _commands(machine: "TypedMachine", source: Path) -> list[bytes]:
-    if source.is_dir():
-        from bftkit.node.safety.divergence_bundle import Bundle
-
-        return list(Bundle.open(source).commands())
-    return encode_lines(machine, lines_of(source), NUMBERS)
 
 
 def _document(verdict: "ApplicationVerdict", machine: "TypedMachine") -> dict[str, Any]:
@@ -139,12 +98,19 @@ def _document(verdict: "ApplicationVerdict", machine: "TypedMachine") -> dict[st
 
 def _text(verdict: "ApplicationVerdict", machine: "TypedMachine") -> str:
     found, name, count = verdict.finding, verdict.application, verdict.commands
-    lines = [f"{number} of {count} commands raised {kind}" for kind, number in sorted(verdict.raised.items())]
+    lines: list[str] = []
+    for kind, number in sorted(verdict.raised.items()):
+        lines.append(f"{number} of {count} commands raised {kind}")
+        if kind in verdict.examples:
+            lines.append(f"  example: {verdict.examples[kind]}")
     lines += [f"warning: {warning}" for warning in verdict.warnings]
-    if not verdict.changed_state:
-        lines.append(UNCHANGED)
-    if found is None:
+    if verdict.ok:
         return "\n".join([f"{name} is deterministic for {count} commands in all tested environments", *lines])
+    if found is None:
+        hint = "fix the exceptions above, " * bool(verdict.examples) + "pass --commands FILE, or add a @sample_command"
+        return "\n".join(
+            [f"{name}: no command changed the state, so the check proves nothing", *lines, f"hint: {hint}"]
+        )
     if found.effect == "migration":
         return "\n".join([*lines, f"{name}: {EFFECTS[found.effect]}", f"  hint:    {_hint(found)}"])
     which = (

@@ -1,4 +1,4 @@
-"""Commands that import rich-click only to show their help, because the import is a noticeable part of a short call."""
+"""Commands that import rich-click only to show their help, because the import is a noticeable part of a short run."""
 
 from typing import Any
 

@@ -15,31 +15,16 @@ from typing import Any, ClassVar
 import click
 
 from bftkit.cli.help import Command
-from bftkit.cli.signals import Interrupted
-from bftkit.errors import (
-    BftkitError,
-    CommandFailed,
-    ConfigurationError,
-    DiskRolledBack,
-    EngineError,
-    HandshakeRefused,
-    NotReady,
-    OutcomeUnknown,
-    Rejected,
-    StateDiverged,
-    UnsupportedFormat,
-)
-from bftkit.host.platform import require_posix, use_utf8_streams
+from bftkit.errors import BftkitError, ConfigurationError, EngineError, StateDiverged, UnsupportedFormat
+from bftkit.platform import require_posix, use_utf8_streams
 
 FINE = 0
 CHECK_FAILED = 1
-"""The exit code for a failed check or a rejected request."""
+"""The exit code for a failed check."""
 USAGE = 2
 """The exit code for an invalid command line or configuration file."""
-UNREACHABLE = 3
-"""The exit code for a cluster that did not reply in time."""
 UNSAFE = 4
-"""The exit code for a safety violation, such as lost commands, duplicated commands or diverged replicas."""
+"""The exit code for a safety violation, such as a lost or duplicated transaction, or diverged states."""
 SIGNALLED = 128
 """Base exit code for a command interrupted by a signal.
 
@@ -48,14 +33,9 @@ The signal number is added, as in a shell.
 
 _CODES: tuple[tuple[type[BftkitError], int], ...] = (
     (StateDiverged, UNSAFE),
-    (DiskRolledBack, UNSAFE),
     (ConfigurationError, USAGE),
     (EngineError, USAGE),
     (UnsupportedFormat, USAGE),
-    (NotReady, UNREACHABLE),
-    (OutcomeUnknown, UNREACHABLE),
-    (HandshakeRefused, UNREACHABLE),
-    (Interrupted, UNREACHABLE),
 )
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
@@ -63,10 +43,7 @@ _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 
 These errors are recognised by number because they carry no file name if the file was already open.
 """
-_POSIX_ONLY = {
-    *(f"bftkit {name}" for name in ("demo", "up", "down", "doctor", "wal", "divergence", "check-app", "node run")),
-    *(f"bftkit {name}" for name in ("signer", "gateway", "snapshot restore")),
-}
+_POSIX_ONLY = ("bftkit demo", "bftkit check-app")
 """The commands that are refused on Windows before they start any work.
 
 Other uses of POSIX features are checked in the library.
@@ -116,9 +93,6 @@ def _checked_arguments(context: click.Context, arguments: Sequence[str]) -> list
         UsageError: An option is unknown, repeated or lacks its value, or a path is empty or `-`.
     """
     options, operands = _split(context, arguments)
-    if context.ignore_unknown_options and operands and set(options) & set(context.help_option_names):
-        # The argument may be meant for the application. Showing help would exit with 0 without sending it.
-        context.fail(f"-h and --help cannot be combined with arguments. {_LITERAL_HINT}")
     ordered = [*options, "--", *operands] if operands else options
     values, _, given = context.command.make_parser(context).parse_args(list(ordered))
     for parameter in given:
@@ -144,7 +118,6 @@ def _split(context: click.Context, arguments: Sequence[str]) -> tuple[list[str],
         if isinstance(parameter, click.Option)
         for name in (*parameter.opts, *parameter.secondary_opts)
     }
-    prefix = "--" if context.ignore_unknown_options else "-"
     options, operands, remaining = list[str](), list[str](), iter(arguments)
     for word in remaining:
         name, equals, value = word.partition("=")
@@ -152,13 +125,13 @@ def _split(context: click.Context, arguments: Sequence[str]) -> tuple[list[str],
             operands += remaining
         elif name in known and _takes_value(known[name]):
             value = value if equals else next(remaining, "")
-            # An unset shell variable must neither select the default nor consume an option such as --dry-run.
+            # An unset shell variable must neither select the default nor consume an option such as --json.
             if not value or (not equals and value.partition("=")[0] in known):
                 context.fail(f"{name} needs a value.")
             options.append(f"{name}={value}")
         elif name in known:
             options.append(word)
-        elif word.startswith(prefix) and word != "-":
+        elif word.startswith("-") and word != "-":
             near = "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, known, n=1))
             raise click.NoSuchOption(name, f"No such option {name!r}.{near} {_LITERAL_HINT}", ctx=context)
         else:
@@ -203,40 +176,9 @@ class LazyGroup(CommandGroup):
 
 
 TASKS: Mapping[str, Mapping[str, str]] = {
-    "Try it on this machine": {"demo": "demo:demo", "testnet": "testnet:testnet", "up": "up:up", "down": "up:down"},
-    "Run it in production": {
-        "node": "node:node",
-        "observer": "observer:observer",
-        "signer": "signer:signer",
-        "gateway": "gateway:gateway",
-        "config": "config:config",
-        "abci": "abci:abci",
-    },
-    "Use the application": {
-        "call": "call:call",
-        "watch": "watch:watch",
-        "blocks": "blocks:blocks",
-    },
-    "Create and change a cluster": {
-        "cluster": "cluster:cluster",
-        "org": "org:org",
-        "engine": "engine:engine",
-        "keys": "keys:keys",
-        "certs": "certs:certs",
-        "clients": "clients:clients",
-        "snapshot": "snapshot:snapshot",
-    },
-    "Find a problem": {
-        "doctor": "doctor:doctor",
-        "divergence": "divergence:divergence",
-        "audit": "audit:audit",
-        "wal": "wal:wal",
-    },
-    "Prove and verify": {
-        "prove": "prove:prove",
-        "verify": "verify:verify",
-    },
-    "Test and measure": {"check-app": "check_app:check_app", "sim": "sim:sim", "bench": "bench:bench"},
+    "See it run": {"demo": "demo:demo"},
+    "Run and check an application": {"abci": "abci:abci", "check-app": "check_app:check_app"},
+    "Test and measure engines": {"engine": "engine:engine", "sim": "sim:sim", "bench": "bench:bench"},
 }
 """Top-level commands and their import paths, grouped by heading in `--help`."""
 
@@ -266,8 +208,8 @@ def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 def cli() -> None:
     """Byzantine fault tolerant consensus: run Raft, PBFT or HotStuff, swap the engine, and benchmark it.
 
-    To add consensus to your own node software, import `bftkit.chain`. Its validators need only
-    `clients new-key`, and perhaps `abci`, `sim` and `bench`. The other commands run clusters of `Node`.
+    To add consensus to your own node software, import `Validator` from `bftkit`. To replicate a Python class,
+    import `Replicated` and `Node`.
     """
 
 
@@ -326,11 +268,6 @@ def _fail(error: BftkitError, *, as_json: bool) -> int:
     text = "; ".join([str(error), *getattr(error, "__notes__", ())])
     click.echo(f"bftkit: {text}", err=True)
     _emit_error(text, error, as_json=as_json)
-    return exit_code_of(error)
-
-
-def exit_code_of(error: BftkitError) -> int:
-    """Return the exit code for an error."""
     return next((code for kind, code in _CODES if isinstance(error, kind)), CHECK_FAILED)
 
 
@@ -338,17 +275,13 @@ def _emit_error(text: str, error: BaseException, *, as_json: bool) -> None:
     """With `--json`, print the error as a JSON document."""
     if as_json:
         with suppress(OSError):  # the error may be that standard output is full
-            activity = error.activity if isinstance(error, NotReady | OutcomeUnknown) else None
-            cause: dict[str, str] = {} if activity is None else {"activity": activity.code}
-            if isinstance(error, Rejected | CommandFailed):
-                cause["code"] = error.code if isinstance(error, Rejected) else error.kind
-            click.echo(json.dumps({"error": text, "kind": type(error).__name__, **cause}))
+            click.echo(json.dumps({"error": text, "kind": type(error).__name__}))
 
 
 def main() -> None:
     """Run the command given in `sys.argv` and exit."""
     if sys.flags.optimize:
-        sys.stderr.write("bftkit: python -O removes checks that keep replicas safe: run Python without it\n")
+        sys.stderr.write("bftkit: python -O removes checks that keep validators safe: run Python without it\n")
         sys.exit(USAGE)
     if not sys.stdout:  # click would discard the result without an error
         sys.stderr.write("bftkit: standard output is closed: redirect it to /dev/null instead\n")

@@ -9,30 +9,23 @@ import sys
 import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import product
 from pathlib import Path
-from types import NoneType
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import click
 from click import get_current_context
 from click.core import ParameterSource
 
-from bftkit.app.typed.json_values import json_form
-from bftkit.app.typed.machine import TypedMachine
-from bftkit.app.typed.procedures import Procedure
-from bftkit.app.typed.samples import call_from_words
-from bftkit.app.typed.values import Layout
-from bftkit.cli.help import Command
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.extras import missing_extra
 
-F = TypeVar("F", bound=Callable[..., Any])
-Pairs = tuple[tuple[str, str], ...]
-"""Parsed values of a NAME=VALUE option."""
+if TYPE_CHECKING:
+    from bftkit.apps.replicated.model.machine import TypedMachine
 
-DEFAULT_CLUSTER = "net"
+F = TypeVar("F", bound=Callable[..., Any])
+
 PLAIN_WIDTH = 80
 """The width of tables that are not printed to a terminal."""
 MIN_WIDTH = 40
@@ -45,7 +38,7 @@ PROGRESS_EVERY_S = 2.0
 LARGEST = 1_000_000_000
 """Upper bound for durations in seconds, and for the size of a seed range."""
 LARGEST_INTEGER = 2**63 - 1
-"""The maximum seed, height or leader share, limited by the 64-bit integers in files and messages."""
+"""The maximum seed or height, limited by the 64-bit integers in files and messages."""
 MAX_EXPANDED_COMMANDS = 1_000_000
 """Maximum number of commands that lines containing {n} may expand to."""
 
@@ -69,6 +62,16 @@ class Decorator(Protocol):
         ...
 
 
+def _exact_float(text: str) -> float | str:
+    """Parse a TOML float, but keep its text if a float would lose digits that a `Decimal` argument needs."""
+    from decimal import Decimal, InvalidOperation
+
+    with suppress(InvalidOperation):  # the exponent is too large even for a Decimal
+        if (exact := Decimal(text)).is_nan() or exact == Decimal(repr(float(text))):
+            return float(text)
+    return text
+
+
 def _genesis_arguments(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
     """Parse NAME=VALUE pairs.
 
@@ -76,12 +79,10 @@ def _genesis_arguments(context: click.Context, parameter: click.Parameter, texts
     """
     import tomllib
 
-    from bftkit.core.genesis_arguments import exact_float
-
     arguments: dict[str, Any] = {}
     for name, value in named_values(context, parameter, texts):
         try:
-            arguments[name] = tomllib.loads(f"value = {value}", parse_float=exact_float)["value"]
+            arguments[name] = tomllib.loads(f"value = {value}", parse_float=_exact_float)["value"]
         except tomllib.TOMLDecodeError:
             arguments[name] = value
     return arguments
@@ -95,14 +96,6 @@ genesis_argument_option: Callable[[Any], Any] = click.option(
     callback=_genesis_arguments,
     help="An argument for the application's @genesis method. VALUE is TOML or a plain string; put hexadecimal "
     "bytes in double quotes. May be repeated.",
-)
-
-
-authority_option: Decorator = click.option(
-    "--authority",
-    type=click.Path(path_type=Path),
-    show_default="authority in the cluster directory",
-    help="Directory with the certificate authority's key and issued certificates.",
 )
 
 
@@ -146,13 +139,6 @@ class Integer(click.IntRange):
 
 
 EXISTING_FILE: click.Path = click.Path(path_type=Path, exists=True, dir_okay=False)
-SECONDS: Number = Number(0, min_open=True)
-
-
-class WordsCommand(Command):
-    """A command whose arguments go to the application, and may therefore start with a hyphen, like -5."""
-
-    ignore_unknown_options: bool = True
 
 
 def json_option(function: F) -> F:
@@ -173,13 +159,6 @@ def html_option(function: F) -> F:
     )(function)
 
 
-def timeout_option(function: F) -> F:
-    """Add the `--timeout` option to a command."""
-    return click.option(
-        "--timeout", default=10.0, show_default=True, type=SECONDS, help="Seconds to wait for a reply."
-    )(function)
-
-
 def whole_numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[int]:
     """Parse an option value that consists of comma-separated integers."""
     try:
@@ -188,7 +167,7 @@ def whole_numbers(_: click.Context, __: click.Parameter, value: str | None) -> l
         raise click.BadParameter(f"expected integers separated by commas, such as 4,7, got {value!r}") from None
 
 
-def named_values(_: click.Context, __: click.Parameter, values: Sequence[str]) -> Pairs:
+def named_values(_: click.Context, __: click.Parameter, values: Sequence[str]) -> tuple[tuple[str, str], ...]:
     """Parse the values of a repeatable NAME=VALUE option."""
     pairs = [value.partition("=") for value in values]
     if not all(name and equals for name, equals, _ in pairs):
@@ -214,11 +193,13 @@ def for_plots(context: click.Context, parameter: click.Parameter, path: Path | N
     return in_a_dir(context, parameter, path)
 
 
-def new_file(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
-    """Reject an output path that already exists, or whose parent directory is missing or read-only."""
-    if path is not None and (path.is_file() or path.is_dir()):
-        raise click.BadParameter(f"{path} already exists: choose another name or move the file")
-    return in_a_dir(context, parameter, path)
+def refuse_options(names: Sequence[str], reason: str) -> None:
+    """Raise UsageError if any option in `names` was given on the command line."""
+    context = get_current_context()
+    for parameter in context.command.params:
+        source = context.get_parameter_source(parameter.name or "")
+        if parameter.opts[0] in names and source is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"{parameter.opts[0]} {reason}")
 
 
 # --- Output ---------------------------------------------------------------------------------------------------------
@@ -227,6 +208,10 @@ def new_file(context: click.Context, parameter: click.Parameter, path: Path | No
 def emit(document: Any, text: str, *, as_json: bool) -> None:
     """Print `document` as JSON if `as_json` is true, and print `text` otherwise."""
     click.echo(json.dumps(document, default=_as_text) if as_json else text)
+
+
+def _as_text(value: Any) -> str:
+    return value.hex() if isinstance(value, bytes) else str(value)
 
 
 def print_progress(text: str) -> None:
@@ -352,12 +337,14 @@ def progress_of(units: str) -> Iterator[ShowProgress]:
 # --- Words of the application ---------------------------------------------------------------------------------------
 
 
-def to_command(application: TypedMachine, words: Sequence[str]) -> bytes:
+def to_command(application: "TypedMachine", words: Sequence[str]) -> bytes:
     """Encode command-line arguments as an application command.
 
     Raises:
         Rejected: The words do not match a command.
     """
+    from bftkit.apps.replicated.model.samples import call_from_words
+
     procedure, data = call_from_words(application.interface.procedures, words)
     if procedure.is_query:
         raise Rejected(f"{procedure.name} is a query, not a command")
@@ -377,7 +364,7 @@ def lines_of(file: Path) -> list[tuple[str, str]]:
     return [(f"{file}, line {number}", line) for number, line in enumerate(lines, 1) if line.strip()]
 
 
-def encode_lines(application: TypedMachine, lines: Sequence[tuple[str, str]], numbers: int) -> list[bytes]:
+def encode_lines(application: "TypedMachine", lines: Sequence[tuple[str, str]], numbers: int) -> list[bytes]:
     """Encode the output of `lines_of` as commands, splitting each line as a shell would.
 
     If any line contains {n}, all lines are repeated `numbers` times with a counter in place of {n}.
@@ -398,65 +385,3 @@ def encode_lines(application: TypedMachine, lines: Sequence[tuple[str, str]], nu
         except (ValueError, Rejected) as error:
             raise ConfigurationError(f"{place}: {error}") from error
     return commands
-
-
-def _as_text(value: Any) -> str:
-    return value.hex() if isinstance(value, bytes) else str(value)
-
-
-def as_plain(value: Any, layout: Layout | None = None) -> Any:
-    """Convert a typed value to lists and dictionaries, including all attributes."""
-    return json_form(value, layout)
-
-
-def value_as_text(value: Any) -> str:
-    """Format a typed value for display as JSON, with bytes in hexadecimal."""
-    return json.dumps(as_plain(value), ensure_ascii=False)
-
-
-def result_as_text(procedure: Procedure, value: Any) -> str:
-    """Format the result of a command or query for display."""
-    return "ok" if procedure.result is NoneType else value_as_text(as_plain(value, procedure.results.layout))
-
-
-def refuse_options(names: Sequence[str], reason: str) -> None:
-    """Raise UsageError if any option in `names` was given on the command line."""
-    if name := _first_typed(names):
-        raise click.UsageError(f"{name} {reason}")
-
-
-def _first_typed(names: Sequence[str]) -> str | None:
-    context = get_current_context()
-    for parameter in context.command.params:
-        source = context.get_parameter_source(parameter.name or "")
-        if parameter.opts[0] in names and source is ParameterSource.COMMANDLINE:
-            return parameter.opts[0]
-    return None
-
-
-def web_options(*, default_port: int) -> Decorator:
-    """Return a decorator that adds the `--web` and `--port` options.
-
-    The decorated command should pass both values to `web_port`.
-    """
-    web = click.option("--web", is_flag=True, help="Serve the live page, with controls, until Ctrl-C.")
-    text = "Loopback port for the live page. 0 picks a free port."
-    port = click.option("--port", default=default_port, show_default=True, type=click.IntRange(0, 65_535), help=text)
-    return lambda function: web(port(function))
-
-
-def web_port(web: bool, port: int, *, excludes: Sequence[str]) -> int | None:
-    """Return the port for the live page, or None if `--web` was not given.
-
-    Raises:
-        UsageError: `--web` is combined with an option in `excludes`, or `--port` is used without `--web`.
-        ConfigurationError: The `web` extra is not installed.
-    """
-    if not web:
-        refuse_options(("--port",), "needs --web")
-        return None
-    if name := _first_typed(excludes):
-        raise click.UsageError(f"--web runs until Ctrl-C and cannot be combined with {name}")
-    if (missing := missing_extra("--web", "starlette", "uvicorn", "websockets")) is not None:
-        raise ConfigurationError(missing)
-    return port

@@ -1,4 +1,4 @@
-"""Clean up after Ctrl-C or SIGTERM, and warn about requests that may still take effect."""
+"""Clean up after Ctrl-C or SIGTERM."""
 
 import signal
 from collections.abc import Awaitable, Callable, Iterator
@@ -7,26 +7,9 @@ from threading import current_thread, main_thread
 from types import FrameType
 from typing import TypeVar
 
-from bftkit.errors import BftkitError
-from bftkit.host.platform import STOP_SIGNALS
+from bftkit.platform import STOP_SIGNALS
 
 _T = TypeVar("_T")
-
-CHANGE_INTERRUPTED = "the cluster may still make the requested change; `bftkit engine cancel` cancels it"
-"""Message shown when a reconfiguration command is interrupted."""
-
-
-class Interrupted(BftkitError):
-    """The user interrupted a command after a request was sent, so the request may still take effect."""
-
-
-@contextmanager
-def explain_interruption(outcome: str) -> Iterator[None]:
-    """Turn a `KeyboardInterrupt` into `Interrupted` with a message about what may still happen."""
-    try:
-        yield
-    except KeyboardInterrupt:
-        raise Interrupted(f"stopped; {outcome}") from None
 
 
 @contextmanager

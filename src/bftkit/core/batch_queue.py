@@ -12,7 +12,7 @@ SMALL_PROPOSAL_BYTES = 8_192
 class PendingBatches:
     """Batches waiting to be ordered: FIFO for each origin, round robin across origins.
 
-    The queue never drops a batch. The replica limits how many batches per origin it passes to the engine.
+    The queue never drops a batch. The host limits how many batches per origin it passes to the engine.
 
     Args:
         members: Number of members in the group.

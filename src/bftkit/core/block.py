@@ -32,7 +32,7 @@ An engine must not let an uncommitted branch grow longer, or it could not prove 
 _IDS_KEPT = 4_096
 
 
-class Header(WireStruct, frozen=True):
+class ChainedHeader(WireStruct, frozen=True):
     """The fields that a block's id covers.
 
     Headers are small enough to include in commit proofs.
@@ -45,7 +45,7 @@ class Header(WireStruct, frozen=True):
     """Id of the parent block."""
     parent_round: Number
     voters: Bitmap
-    """Bitmap of the parent's voters, so that all replicas with this block elect leaders from the same history."""
+    """Bitmap of the parent's voters, so that all members with this block elect leaders from the same history."""
     author: ReplicaIndex
     content: Digest
     """Digest of the block's batches, as computed by `refs_digest`."""
@@ -57,11 +57,11 @@ class Header(WireStruct, frozen=True):
 
 
 @lru_cache(maxsize=_IDS_KEPT)
-def _id_of(header: Header) -> bytes:
+def _id_of(header: ChainedHeader) -> bytes:
     return digest_of("block", header)
 
 
-class Block(WireStruct, frozen=True):
+class ChainedBlock(WireStruct, frozen=True):
     """A list of batches that extends a certified parent block."""
 
     round: Positive
@@ -71,14 +71,14 @@ class Block(WireStruct, frozen=True):
     justify: QuorumCertificate
     """The QC for the parent block."""
 
-    def header(self) -> Header:
+    def header(self) -> ChainedHeader:
         """Build the block's header.
 
         Returns:
             The header that the block's id is computed from.
         """
         parent = self.justify.statement
-        return Header(
+        return ChainedHeader(
             self.round,
             self.height,
             parent.content,
@@ -89,7 +89,7 @@ class Block(WireStruct, frozen=True):
         )
 
 
-_Chain = Annotated[tuple[Header, ...], msgspec.Meta(max_length=MAX_LINKS)]
+_Chain = Annotated[tuple[ChainedHeader, ...], msgspec.Meta(max_length=MAX_LINKS)]
 _links: msgspec.msgpack.Decoder[_Chain] = msgspec.msgpack.Decoder(_Chain)
 
 
@@ -100,22 +100,22 @@ def refs_digest(refs: Sequence[BatchRef]) -> bytes:
         refs: The batches, in order.
 
     Returns:
-        The value of `Header.content`.
+        The value of `ChainedHeader.content`.
     """
     return digest_of("block batches", refs)
 
 
 @lru_cache
-def first_block(height: int) -> Header:
+def first_block(height: int) -> ChainedHeader:
     """Describe the implicit round 0 block from which an epoch starts.
 
     Args:
-        height: The last position of the previous epoch.
+        height: The position after which the epoch's log starts.
 
     Returns:
         The block's header.
     """
-    return Header(0, height, ZERO_DIGEST, 0, b"", 0, refs_digest(()))
+    return ChainedHeader(0, height, ZERO_DIGEST, 0, b"", 0, refs_digest(()))
 
 
 @lru_cache
@@ -123,7 +123,7 @@ def first_certificate(height: int) -> QuorumCertificate:
     """Build the QC for an epoch's first block.
 
     Args:
-        height: The last position of the previous epoch.
+        height: The position after which the epoch's log starts.
 
     Returns:
         A QC without signatures, because the members have already agreed on the start of the epoch.
@@ -155,7 +155,7 @@ def block_of(certificate: QuorumCertificate) -> bytes:
     return certificate.statement.content
 
 
-def follows(child: Header, parent: Header) -> bool:
+def follows(child: ChainedHeader, parent: ChainedHeader) -> bool:
     """Check one link of a chain.
 
     Args:
@@ -168,7 +168,7 @@ def follows(child: Header, parent: Header) -> bool:
     return child.parent == parent.id and child.parent_round == parent.round and child.height == parent.height + 1
 
 
-def links_of(chain: Sequence[Header]) -> bytes:
+def links_of(chain: Sequence[ChainedHeader]) -> bytes:
     """Encode a chain for a commit proof.
 
     Args:
@@ -180,7 +180,7 @@ def links_of(chain: Sequence[Header]) -> bytes:
     return canonical(tuple(chain))
 
 
-def headers_of(links: bytes) -> tuple[Header, ...] | None:
+def headers_of(links: bytes) -> tuple[ChainedHeader, ...] | None:
     """Decode the chain of a commit proof.
 
     Args:
@@ -196,7 +196,7 @@ def headers_of(links: bytes) -> tuple[Header, ...] | None:
     return chain if canonical(chain) == links else None
 
 
-def block_problem(context: EngineContext, block: Block, max_batches: int) -> str | None:
+def block_problem(context: EngineContext, block: ChainedBlock, max_batches: int) -> str | None:
     """Validate a block's own fields.
 
     The caller must still check the parent's QC with `qc_problem`, and that the author leads the round.
@@ -260,7 +260,9 @@ def qc_problem(
     return check_signers(context, certificate)
 
 
-def chain_problem(entry: CommitEntry, rule: Callable[[QuorumCertificate, Sequence[Header]], str | None]) -> str | None:
+def chain_problem(
+    entry: CommitEntry, rule: Callable[[QuorumCertificate, Sequence[ChainedHeader]], str | None]
+) -> str | None:
     """Check that a commit proof links its certificate to the entry's position and batches.
 
     Args:

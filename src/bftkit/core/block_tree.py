@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.block import MAX_LINKS, Block, Header, block_of, first_block, links_of
+from bftkit.core.block import MAX_LINKS, ChainedBlock, ChainedHeader, block_of, first_block, links_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.log import CommitProof
 from bftkit.core.outputs import Commit
@@ -28,17 +28,17 @@ class BlockNode:
     """A block in the tree."""
 
     id: bytes
-    header: Header
-    block: Block
+    header: ChainedHeader
+    block: ChainedBlock
     proposal: Any = None
     """The message that proposed the block.
 
-    This replica's own proposal is unsigned until it is delivered locally.
+    This member's own proposal is unsigned until it is delivered locally.
     """
     missing: dict[bytes, BatchRef] = field(default_factory=dict)
     """Batches whose bodies have not arrived.
 
-    The replica does not vote while any are missing.
+    The member does not vote while any are missing.
     """
 
     @property
@@ -65,11 +65,11 @@ class BlockTree:
     def __init__(self, low: int, start: int = 0) -> None:
         self.low: int = low
         """Height of the stable checkpoint, up to which all blocks have been discarded."""
-        self.anchor: Header | None = first_block(start) if low == start else None
+        self.anchor: ChainedHeader | None = first_block(start) if low == start else None
         """The header of the block at `low`, if it is known."""
         self.committed: int = low
         """Height of the last committed block."""
-        self.tip: Header | None = self.anchor
+        self.tip: ChainedHeader | None = self.anchor
         """The header of the last committed block, or None if that header is unknown after a state transfer."""
         self.nodes: dict[bytes, BlockNode] = {}
         self._open: dict[bytes, BlockNode] = {}
@@ -88,7 +88,7 @@ class BlockTree:
         """
         return self.nodes.get(block)
 
-    def header(self, block: bytes) -> Header | None:
+    def header(self, block: bytes) -> ChainedHeader | None:
         """Look up a block's header.
 
         The `tip` and `anchor` headers remain available after their blocks are discarded.
@@ -104,7 +104,7 @@ class BlockTree:
             return node.header
         return next((one for one in (self.tip, self.anchor) if one is not None and one.id == block), None)
 
-    def add(self, block: Block) -> BlockNode:
+    def add(self, block: ChainedBlock) -> BlockNode:
         """Add a block if it is new.
 
         Args:
@@ -182,7 +182,10 @@ class BlockTree:
         self.decided[node.height] = node.id
 
     def commit_branch(
-        self, certificate: QuorumCertificate, length: int, rule: Callable[[QuorumCertificate, Sequence[Header]], bool]
+        self,
+        certificate: QuorumCertificate,
+        length: int,
+        rule: Callable[[QuorumCertificate, Sequence[ChainedHeader]], bool],
     ) -> list[tuple[BlockNode, Commit]]:
         """Commit the blocks that a certified branch decides, each with its shortest proof.
 
@@ -216,7 +219,7 @@ class BlockTree:
             self.commit(node)
         return commits
 
-    def jump(self, height: int, tip: Header | None) -> None:
+    def jump(self, height: int, tip: ChainedHeader | None) -> None:
         """Advance the committed height after catch-up.
 
         Args:
@@ -232,7 +235,7 @@ class BlockTree:
             self.decided[node.height] = node.id
             node = self.nodes.get(node.header.parent)
 
-    def learn_tip(self, tip: Header) -> None:
+    def learn_tip(self, tip: ChainedHeader) -> None:
         """Record the previously unknown header at the committed height.
 
         Args:
@@ -245,7 +248,7 @@ class BlockTree:
             self.decided[self.committed] = tip.id
         self.prune()
 
-    def is_orphan(self, header: Header) -> bool:
+    def is_orphan(self, header: ChainedHeader) -> bool:
         """Check whether a block can be discarded.
 
         Args:

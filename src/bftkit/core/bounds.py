@@ -8,7 +8,7 @@ Integers stay below 2**53, while msgpack holds 64 bits: the sum of a thousand va
 The exception is `Power`, whose sum over a group is bounded instead.
 """
 
-from collections.abc import Iterator, Sized
+from collections.abc import Iterator
 from functools import cache
 from typing import Annotated, Any, TypeVar, cast
 
@@ -19,21 +19,18 @@ from bftkit.core.ids import (
     LARGEST_NUMBER,
     MAX_MEMBERS,
     PUBLIC_KEY_BYTES,
-    RUN_SIGNATURE_BYTES,
     SIGNATURE_BYTES,
 )
 
 MAX_NAME = 256
-"""Maximum length of a cluster, member, engine or application name, and of an engine version, in characters."""
+"""Maximum length of a chain, member, engine or application name, and of an engine version, in characters."""
 
 MAX_TEXT = 4_096
 """Maximum length of a human-readable message that is sent to another party, in characters."""
 
 MAX_PAYLOAD_BYTES = 1 << 20
-"""Hard upper limit for the size of a batch, and therefore of a command or query."""
+"""Maximum length of a `Payload`."""
 
-MAX_RESULT_BYTES = 1 << 28
-"""Hard upper limit for the size of a command result or query answer."""
 
 MAX_POWER = 1 << 60
 """Maximum total voting power of a group."""
@@ -62,8 +59,6 @@ PublicKey = Annotated[bytes, Meta(min_length=PUBLIC_KEY_BYTES, max_length=PUBLIC
 Signature = Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)]
 """An Ed25519 signature, or empty bytes in a message that has not been signed yet."""
 
-RunSignature = Annotated[bytes, Meta(max_length=RUN_SIGNATURE_BYTES)]
-"""A `Signature`, or the signature of a run key with its certificate."""
 
 Bitmap = Annotated[bytes, Meta(max_length=MAX_MEMBERS // 8)]
 """A set of members, with one bit per member."""
@@ -77,11 +72,9 @@ Text = Annotated[str, Meta(max_length=MAX_TEXT)]
 Use `clipped` to make an arbitrary string fit.
 """
 
-LongText = Annotated[str, Meta(max_length=MAX_PAYLOAD_BYTES)]
-"""A diagnostic message for operators, which may list many members or quote paths."""
 
 Payload = Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
-"""Opaque bytes of bounded length, such as an encoded command."""
+"""Opaque bytes of bounded length, such as an engine's options."""
 
 _T = TypeVar("_T", bound=Struct)
 _Sized = inspect.BytesType | inspect.ByteArrayType | inspect.MemoryViewType | inspect.StrType
@@ -203,40 +196,3 @@ def _range_of(kind: inspect.IntType) -> tuple[int, int]:
     lowest = kind.ge if kind.gt is None else kind.gt + 1
     highest = kind.le if kind.lt is None else kind.lt - 1
     return -(2**63) if lowest is None else lowest, 2**64 - 1 if highest is None else highest
-
-
-def bounds_problem(value: Struct) -> str | None:
-    """Validate a locally constructed value against the bounds of its type.
-
-    Struct constructors do not validate. An out-of-bounds value could be sent and stored, but never decoded again. The
-    error message does not depend on the msgspec version, so it may become part of the replicated state.
-
-    Args:
-        value: A Struct of integers, strings, bytes, variable-length tuples and nested Structs.
-
-    Returns:
-        An error message for the first field that is out of bounds, or None.
-    """
-    owner: type = type(value)
-    return next(_exceeded(value, _type_info(owner), owner.__name__), None)
-
-
-def _exceeded(value: Any, kind: inspect.Type, field: str) -> Iterator[str]:
-    if isinstance(kind, inspect.StructType) and isinstance(value, kind.cls):
-        for each in kind.fields:
-            yield from _exceeded(getattr(value, each.name), each.type, each.name)
-    elif isinstance(kind, inspect.UnionType):
-        for alternative in kind.types:
-            yield from _exceeded(value, alternative, field)
-    elif isinstance(kind, inspect.IntType) and isinstance(value, int):
-        lowest, highest = _range_of(kind)
-        if not lowest <= value <= highest:
-            yield f"{field} must be between {lowest:,} and {highest:,}"
-    elif isinstance(kind, _Sized | inspect.VarTupleType) and isinstance(value, Sized):
-        if kind.max_length is not None and len(value) > kind.max_length:
-            yield f"{field} has length {len(value):,}, but the maximum is {kind.max_length:,}"
-        elif len(value) < (kind.min_length or 0):
-            yield f"{field} has length {len(value):,}, but the minimum is {kind.min_length:,}"
-        elif isinstance(kind, inspect.VarTupleType) and isinstance(value, tuple):
-            for item in value:
-                yield from _exceeded(item, kind.item_type, field)

@@ -1,6 +1,6 @@
 """Quorum certificates: one statement with the signatures of many members."""
 
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Iterator, Mapping
 from typing import Annotated
 
 import msgspec
@@ -93,22 +93,6 @@ def certificate_problem(certificate: QuorumCertificate, quorum: Quorum) -> str |
         An error message, or None if the certificate is well-formed.
     """
     return _power_problem(certificate, quorum.powers, quorum.quorum) or _signatures_problem(certificate)
-
-
-def threshold_problem(certificate: QuorumCertificate, keys: Sized, threshold: int) -> str | None:
-    """Check a k-of-n signature, in which every key counts once. This is not a check for a quorum.
-
-    The caller must still verify the signatures.
-
-    Args:
-        certificate: The signatures to validate.
-        keys: The eligible signers, such as the operators.
-        threshold: Minimum number of signers.
-
-    Returns:
-        An error message, or None if the certificate is well-formed.
-    """
-    return _power_problem(certificate, (1,) * len(keys), threshold) or _signatures_problem(certificate)
 
 
 def _power_problem(certificate: QuorumCertificate, powers: tuple[int, ...], threshold: int) -> str | None:

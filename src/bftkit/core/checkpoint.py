@@ -1,8 +1,8 @@
-"""Checkpoints: digests of the replicated state after a position, certified by a quorum (PBFT §4.3)."""
+"""Checkpoints: summaries of the log up to a position, certified by a quorum (PBFT §4.3)."""
 
 import msgspec
 
-from bftkit.core.bounds import Digest, Number, Payload
+from bftkit.core.bounds import Digest, Number
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ZERO_DIGEST, digest_of
 from bftkit.core.statement import Statement
@@ -10,65 +10,16 @@ from bftkit.core.statement import Statement
 CHECKPOINT_KIND = "checkpoint"
 """Statement kind of a checkpoint vote."""
 
-ROOT_KIND = "requested-root"
-"""Statement kind of a vote for the roots between two checkpoints, which is valid only in proofs."""
-
-GENERATION_SPAN = 10**12
-"""Number of block heights reserved for each cluster generation.
-
-Every restore from a backup starts a new generation (decision 0102).
-"""
-LAST_GENERATION = 900
-"""Highest generation that a cluster can reach through restores from backups.
-
-This limit keeps heights below 10**15, so that reconfigurations accept them and JavaScript represents them exactly.
-"""
-
-
-def generation_of(height: int) -> int:
-    """Extract the generation from a height.
-
-    Args:
-        height: A block height.
-
-    Returns:
-        The generation; 0 in a cluster that was never restored.
-    """
-    return height // GENERATION_SPAN
-
-
-def block_count(height: int) -> int:
-    """Count the blocks up to a height.
-
-    Args:
-        height: A block height.
-
-    Returns:
-        The total number of blocks across all generations.
-    """
-    return height % GENERATION_SPAN
-
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Digests of the replicated state after every position up to `position` was executed."""
+    """A summary of the log up to `position`. An engine reads only the position."""
 
     position: Number
-    """Position in the log.
-
-    A new epoch continues after the last position of the previous epoch.
-    """
+    """Position in the epoch's log."""
     height: Number
-    """Number of batches executed so far, in all epochs, plus `GENERATION_SPAN` times the generation."""
+    """Height of the last block that the log has decided."""
     log_root: Digest
-    """Hash chain over the digests of all executed batches (see `bftkit.core.log.extend_log_root`)."""
-    state_root: Digest
-    """Digest of the application's state."""
-    sessions_root: Digest
-    """Digest of the client sessions and of pending reconfigurations, which are part of the replicated state too."""
-    tracks: Payload = b""
-    """The batch numbers that each origin has used in this epoch (see `replica.batching.used_numbers`)."""
-    commit_hash: Digest = ZERO_DIGEST
-    """Hash chain over all log positions (see `bftkit.core.log.extend_commit_hash`)."""
+    """Hash of that block, which covers all blocks before it."""
 
     @property
     def content(self) -> bytes:
@@ -80,9 +31,9 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         """Build the statement for a checkpoint vote.
 
         Returns:
-            The statement that a replica signs after executing everything up to this position.
+            The statement that a member signs once its log has reached this position.
         """
-        # The view is always 0. As in PBFT §4.3, a checkpoint message names no view, so the votes of replicas that are
+        # The view is always 0. As in PBFT §4.3, a checkpoint message names no view, so the votes of members that are
         # in different views at the moment still form one certificate.
         return Statement(CHECKPOINT_KIND, 0, self.position, self.content)
 
@@ -90,9 +41,8 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 class CheckpointCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """A checkpoint with the signatures of a quorum.
 
-    A certified checkpoint lets replicas truncate their logs, authenticates a state transferred from a peer, and is
-    included in view changes. An epoch's first checkpoint needs no certificate, because the epoch's genesis contains
-    that checkpoint.
+    A certified checkpoint lets members truncate their logs, lets a lagging member skip ahead, and is included in view
+    changes. An epoch's first checkpoint needs no certificate, because `EpochStart` contains that checkpoint.
     """
 
     checkpoint: Checkpoint
@@ -112,5 +62,5 @@ class CheckpointCertificate(msgspec.Struct, frozen=True, array_like=True, forbid
         return self.certificate is not None and self.certificate.statement == self.checkpoint.statement()
 
 
-EMPTY_CHECKPOINT = Checkpoint(0, 0, ZERO_DIGEST, ZERO_DIGEST, ZERO_DIGEST)
-"""The checkpoint from which a new cluster starts."""
+EMPTY_CHECKPOINT = Checkpoint(0, 0, ZERO_DIGEST)
+"""The checkpoint of an empty log."""

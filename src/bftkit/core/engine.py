@@ -1,4 +1,6 @@
-"""The contract between a consensus engine and the replica that hosts it.
+"""The contract between a consensus engine and its host.
+
+The *host* runs the engine: it signs, sends, stores and keeps time. That is `Validator`, or `EngineGroup` in tests.
 
 An engine author implements `ConsensusEngine` and describes it by an `EngineSpec`, which the plugin's hook
 `bftkit_engine()` returns. `bftkit.core.inputs` and `bftkit.core.outputs` list what goes into `step` and comes out of
@@ -12,16 +14,16 @@ import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.bounds import find_instances, unbounded_fields
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCertificate
-from bftkit.core.epoch import Genesis, Limits
+from bftkit.core.checkpoint import CHECKPOINT_KIND, EMPTY_CHECKPOINT, Checkpoint, CheckpointCertificate
+from bftkit.core.epoch import EngineLimits, EpochStart
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import EngineInput
-from bftkit.core.leader_schedule import LeaderSchedule, RoundRobin, shares_problem
+from bftkit.core.leader_schedule import LeaderSchedule, RoundRobin
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.membership import Membership
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel, members_needed
-from bftkit.core.statement import RESERVED_KINDS, MemberSignature
+from bftkit.core.statement import MemberSignature
 
 # The ends of the window are the low and the high water mark of PBFT §4.2. Without an upper limit, a faulty primary
 # could use up all positions by choosing a very large one.
@@ -56,7 +58,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
     waiting_on: tuple[ReplicaIndex, ...] = ()
     """The members whose messages the engine is waiting for.
 
-    Omit missing checkpoint votes, because the replica tracks those itself.
+    Omit missing checkpoint votes, because the host tracks those itself.
     """
     has_voted: bool = True
     """Whether a vote of this member may have contributed to a decision in this epoch, even before a restart.
@@ -68,7 +70,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
 class ConsensusEngine(Protocol[Message_co]):
     """A state machine that orders batches within one epoch.
 
-    The replica calls the methods one at a time. It creates one engine for each epoch with `EngineSpec.build`, calls
+    The host calls the methods one at a time. It creates one engine for each epoch with `EngineSpec.build`, calls
     `start` once, and then `step` for each input.
 
     An engine must keep these promises, which `bftkit.testing.conformance` checks:
@@ -80,17 +82,17 @@ class ConsensusEngine(Protocol[Message_co]):
     - Quiet: with nothing to order, it sends nothing except heartbeats that the protocol needs.
     - Live: a timer runs whenever work is pending.
 
-    An exception from any method is a bug in the engine. It stops the replica, because outputs may be lost.
+    An exception from any method is a bug in the engine. It stops the host, because outputs may be lost.
     """
 
     def start(self, now: int) -> list[EngineOutput]:
         """Start participating in the epoch.
 
-        The replica calls this once, before any `step`. After a restart, `EngineSpec.build` has already restored the
+        The host calls this once, before any `step`. After a restart, `EngineSpec.build` has already restored the
         engine from its persisted records.
 
         Args:
-            now: The replica's monotonic clock in milliseconds.
+            now: The host's monotonic clock in milliseconds.
 
         Returns:
             The initial outputs, such as setting the election timer.
@@ -104,10 +106,10 @@ class ConsensusEngine(Protocol[Message_co]):
         others.
 
         Args:
-            event: A received message, an expired timer, or a notification from the replica.
+            event: A received message, an expired timer, or a notification from the host.
 
         Returns:
-            The outputs, which the replica performs in order. A vote must come after the `Persist` that it depends on.
+            The outputs, which the host performs in order. A vote must come after the `Persist` that it depends on.
         """
         ...
 
@@ -115,14 +117,14 @@ class ConsensusEngine(Protocol[Message_co]):
     def view(self) -> int:
         """Return the current term, view or round, as in `status`.
 
-        The replica reads it after most steps, so it must be cheap.
+        The host reads it after most steps, so it must be cheap.
         """
         ...
 
     def status(self) -> EngineStatus:
         """Report the engine's state.
 
-        The replica may call this between any two steps.
+        The host may call this between any two steps.
 
         Returns:
             The view, the leader, and what the engine is waiting for.
@@ -134,30 +136,24 @@ class EngineContext(msgspec.Struct, frozen=True):
     """The configuration of one engine instance, fixed for its epoch."""
 
     own: ReplicaIndex
-    """Index of this replica in `membership`."""
+    """Index of this member in `membership`."""
     membership: Membership
     options: Any
     """Instance of the spec's `options_type`."""
-    limits: Limits
+    limits: EngineLimits
     leaders: LeaderSchedule = _BY_MEMBERSHIP
     """The leader of each view.
 
-    By default, leadership rotates in proportion to the members' voting powers or, if those are equal, their leader
-    shares.
+    By default, leadership rotates in proportion to the members' voting powers.
     """
     start: Checkpoint = EMPTY_CHECKPOINT
-    """The previous epoch's final checkpoint.
-
-    This epoch starts at the following position.
-    """
+    """The checkpoint after which this epoch's log starts."""
     domain: bytes = b""
     """Domain separator for all signatures in this epoch (see `statement_bytes`)."""
-    prompt_commits: bool = False
-    """Whether every member waits for each decision, so that the engine must not delay a commit to save messages."""
 
     @property
     def others(self) -> tuple[ReplicaIndex, ...]:
-        """The other members in circular order, starting after this replica."""
+        """The other members in circular order, starting after this member."""
         members = len(self.membership)
         return tuple((self.own + step) % members for step in range(1, members))
 
@@ -173,19 +169,19 @@ class EngineContext(msgspec.Struct, frozen=True):
             msgspec.structs.force_setattr(self, "leaders", self.membership.leaders())
 
 
-# PBFT §4.4: a replica that has sent a VIEW-CHANGE accepts no more proposals of the view that it leaves. Jolteon Fig. 2:
-# a replica that has sent a timeout votes in higher rounds only. A replica that broke this could help to decide two
+# PBFT §4.4: a member that has sent a VIEW-CHANGE accepts no more proposals of the view that it leaves. Jolteon Fig. 2:
+# a member that has sent a timeout votes in higher rounds only. A member that broke this could help to decide two
 # contents for one position.
 class SigningRule(msgspec.Struct, frozen=True):
     """A rule for how signing one kind of statement restricts later signatures.
 
-    The replica's double-signing guard enforces the rule.
+    The host's double-signing guard enforces the rule.
     """
 
     guarded: bool = True
-    """Whether to refuse statements of this kind below the replica's minimum view, that is, in an abandoned view."""
+    """Whether to refuse statements of this kind below the member's minimum view, that is, in an abandoned view."""
     raises_floor: int | None = None
-    """Offset from a signed statement's view to the replica's new minimum view.
+    """Offset from a signed statement's view to the member's new minimum view.
 
     If None, signing this kind of statement leaves the minimum view unchanged.
     """
@@ -193,12 +189,12 @@ class SigningRule(msgspec.Struct, frozen=True):
     """Whether each log position has its own minimum view, as in Tendermint, whose rounds restart at each height.
 
     With `raises_floor=0`, the rule means "no earlier round at this position". A position's minimum view also binds the
-    guarded kinds without this flag. A statement without a position is subject to the replica's minimum view.
+    guarded kinds without this flag. A statement without a position is subject to the member's minimum view.
     """
 
 
 def widest_window(context: EngineContext) -> int:
-    """Return the largest window for which replicas keep checkpoint votes.
+    """Return the largest window for which members keep checkpoint votes.
 
     This function is the default for `EngineSpec.window`.
 
@@ -331,13 +327,13 @@ def certificate_claims(entry: CommitEntry) -> Iterable[MemberSignature]:
 class EngineSpec(msgspec.Struct, frozen=True):
     """The description of an engine, returned by the plugin hook `bftkit_engine()`.
 
-    All functions must be pure. For each received message, the node calls `check`, `is_redundant` and `claims`, in that
+    All functions must be pure. For each received message, the host calls `check`, `is_redundant` and `claims`, in that
     order. Only messages that pass `check` and have valid signatures reach `ConsensusEngine.step`. The defaults suit a
     crash-tolerant engine that signs nothing.
 
     Raises:
         ValueError: A message field is unbounded, an engine that signs lacks `claims`, or a Byzantine fault-tolerant
-            engine lacks `claims` or `commit_problem` or sets `answers_reads`.
+            engine lacks `claims` or `commit_problem`.
     """
 
     name: str
@@ -357,10 +353,10 @@ class EngineSpec(msgspec.Struct, frozen=True):
 
     Its `__post_init__` may raise ValueError to reject values.
     """
-    build: Callable[[EngineContext, Genesis, CheckpointCertificate, Sequence[Any]], "ConsensusEngine[Any]"]
-    """Create an engine from the epoch's genesis, the latest stable checkpoint, and the records persisted since.
+    build: Callable[[EngineContext, EpochStart, CheckpointCertificate, Sequence[Any]], "ConsensusEngine[Any]"]
+    """Create an engine from the start of the epoch, the latest stable checkpoint, and the records persisted since.
 
-    The replica calls this at the start of each epoch, with no records, and after a restart. The engine must recover
+    The host calls this at the start of each epoch, with no records, and after a restart. The engine must recover
     every vote that it has cast from the records.
     """
     check: Callable[[EngineContext, ReplicaIndex, Any], str | None]
@@ -371,7 +367,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
     references: Callable[[Any], Iterable[BatchRef]] = contained_batches
     """Return every batch that a message refers to."""
     claims: Callable[[ReplicaIndex, Any], Iterable[MemberSignature]] = no_claims
-    """Return every signed statement that the node must verify in a message, including nested certificates."""
+    """Return every signed statement that the host must verify in a message, including nested certificates."""
     routing_key: Callable[[Any], bytes] = single_shard
     """Return up to 32 bytes that identify the proposal that a message is about.
 
@@ -394,13 +390,12 @@ class EngineSpec(msgspec.Struct, frozen=True):
     proposals: frozenset[type] = frozenset()
     """Message types that may refer to new batches.
 
-    The node sends these messages after the batch bodies, so that the receiver does not have to request the bodies. All
-    other messages have a higher priority.
+    The conformance kit uses them to tell proposals from votes.
     """
     is_redundant: Callable[[Any, ReplicaIndex, Any], bool] = never_redundant
     """Return whether the engine no longer needs a message, such as a vote for a proposal that has a quorum.
 
-    The arguments are the engine that `build` returned, the sender and the message. The node calls this after
+    The arguments are the engine that `build` returned, the sender and the message. The host calls this after
     `check`, and drops a redundant message without the cost of verifying its signatures. It is called for each
     message, so it must be fast, and it must not change the engine.
 
@@ -410,8 +405,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
     window: Callable[[EngineContext], int] = widest_window
     """Return how many positions past the latest stable checkpoint the engine may vote on.
 
-    The window must cover at least one checkpoint interval. Replicas retain decided batch bodies for this many
-    additional positions, because a proposal that the engine voted for may refer to a decided batch again.
+    The window must cover at least one checkpoint interval.
     """
     # A PBFT group stays in a view while its primary works. HotStuff uses a new round for each block.
     view_for_each_position: bool = False
@@ -421,33 +415,11 @@ class EngineSpec(msgspec.Struct, frozen=True):
     consecutive_leaders_needed: Callable[[Any], int] = single_leader
     """Return how many successive views with live leaders the engine needs to decide anything, given its options."""
     min_members: int = 1
-    """Minimum number of members with which the engine runs. `Node` may require more: see `smallest_cluster`."""
-    # Raft thesis §6.4. This needs replicas that trust each other.
-    answers_reads: bool = False
-    """Whether a crash-tolerant engine answers `ReadIndexRequest` with `ReadIndexReady`.
-
-    If not, linearizable reads go through the log.
-    """
-    voted_position: Callable[[Any], int | None] | None = None
-    """Return the highest non-empty position that this member's votes may have helped to decide.
-
-    The argument is the engine, which must be Byzantine fault-tolerant. Count votes from all views, including those cast
-    before a restart. Return None while the position is unknown.
-
-    Linearizable reads wait until this position is executed, and rely on the following rule (decision 0017): once a
-    non-empty position is decided anywhere, every quorum must contain a correct member that returns that position or a
-    later one. Without this function, linearizable reads go through the log.
-    """
-    transfers_lead: bool = False
-    """Whether the engine supports `TransferLeadership`.
-
-    If so, a leader transfers leadership before it shuts down.
-    """
+    """Minimum number of members with which the engine runs."""
     replaces_leader: bool = True
     """Whether the group keeps making progress after its leader fails.
 
-    If False, the conformance kit marks `without-leader` as not applicable. `min_faults` and `cluster status` ignore
-    this flag and only count members.
+    If False, the conformance kit marks `without-leader` as not applicable.
     """
     suspects_leaders: bool = False
     """Whether the engine receives `SuspectLeader`.
@@ -455,20 +427,17 @@ class EngineSpec(msgspec.Struct, frozen=True):
     If not, only its own timeouts replace a slow leader.
     """
     skips_away_members: bool = False
-    """Whether the engine receives `MembersAway`.
-
-    If so, a node notifies the other members before it shuts down.
-    """
+    """Whether the engine receives `MembersAway`."""
     protocol: Callable[[Any], str] = unnamed_protocol
     """Return the published name of the protocol that the engine runs with these options, for benchmark reports."""
 
     def __post_init__(self) -> None:
         if unbounded := unbounded_fields(self.messages):
             raise ValueError(f"unbounded message fields in engine {self.name}: {'; '.join(unbounded)}")
-        # The double-signing guard has its own rules for these kinds, and lets some of them conflict.
-        if reserved := [kind for kind in self.signing if kind in RESERVED_KINDS]:
-            raise ValueError(f"reserved statement kind in engine {self.name}: {reserved[0]!r}; choose another name")
-        # With these defaults, a replica would accept forged votes and decisions.
+        # The host signs checkpoint votes in the engine's domain, so an engine's vote could pass for one.
+        if CHECKPOINT_KIND in self.signing:
+            raise ValueError(f"reserved statement kind in engine {self.name}: {CHECKPOINT_KIND!r}; choose another name")
+        # With these defaults, the host would accept forged votes and decisions.
         is_byzantine = self.fault_model is FaultModel.BYZANTINE
         if (is_byzantine or self.signing) and self.claims is no_claims:
             raise ValueError(
@@ -478,20 +447,12 @@ class EngineSpec(msgspec.Struct, frozen=True):
             raise ValueError(
                 f"engine {self.name} must define `commit_problem`; otherwise a member could forge decisions"
             )
-        self._check_reads(is_byzantine=is_byzantine)
-
-    def _check_reads(self, *, is_byzantine: bool) -> None:
-        if is_byzantine and self.answers_reads:
-            raise ValueError(f"{self.name} cannot set `answers_reads`: a BFT engine must use `voted_position`")
-        # A client of a crash-tolerant group accepts a single answer, but one member's votes may lag behind a quorum's.
-        if not is_byzantine and self.voted_position is not None:
-            raise ValueError(f"{self.name} cannot set `voted_position`: a crash-tolerant engine uses `answers_reads`")
 
     @property
     def smallest_cluster(self) -> int:
-        """Minimum number of members with which `Node` runs the engine.
+        """Minimum number of members with which the engine is worth running, for tests and benchmarks.
 
-        A Byzantine fault-tolerant engine needs four, because a smaller cluster would tolerate no Byzantine member.
+        A Byzantine fault-tolerant engine needs four, because a smaller group would tolerate no Byzantine member.
         """
         is_byzantine = self.fault_model is FaultModel.BYZANTINE
         return max(self.min_members, members_needed(self.fault_model, 1) if is_byzantine else 1)
@@ -505,7 +466,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
         Returns:
             An error message, or None if the window covers a checkpoint interval.
         """
-        # The window moves only when a checkpoint becomes stable, and replicas vote on a checkpoint only once per
+        # The window moves only when a checkpoint becomes stable, and members vote on a checkpoint only once per
         # interval. A shorter window would be full before the first vote, and stay full.
         window, interval = self.window(context), context.limits.checkpoint_interval
         if window >= interval:
@@ -519,7 +480,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
         """Check that silent members cannot stall the leader schedule permanently.
 
         Args:
-            membership: The members with their voting powers and leader shares.
+            membership: The members with their voting powers.
             options: An instance of `options_type`.
 
         Returns:
@@ -527,7 +488,15 @@ class EngineSpec(msgspec.Struct, frozen=True):
         """
         quorum, needed = membership.quorum, self.consecutive_leaders_needed(options)
         if len(set(quorum.powers)) == 1:
-            return shares_problem([member.leader_share for member in membership.members], quorum.max_faulty, needed)
+            # Round robin: f silent members cut the circle of leaders into at most f runs of live ones. In the worst
+            # case all these runs have the same length.
+            silent = quorum.max_faulty
+            if not silent or -(-(quorum.members - silent) // silent) >= needed:
+                return None
+            return (
+                f"{silent} of {quorum.members} members could stall {self.name} by staying silent, because it needs "
+                f"{needed} live leaders in a row"
+            )
         # The silent members lead at most the fraction f / W of all views. To interrupt every run of `needed` views,
         # they would have to lead one view in `needed`.
         if needed * quorum.faults < sum(quorum.powers) or not quorum.max_faulty:

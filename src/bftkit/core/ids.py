@@ -1,4 +1,4 @@
-"""Digests, the canonical encoding, protocol versions, and basic size limits."""
+"""Digests, the canonical encoding, and basic size limits."""
 
 from hashlib import sha256
 from typing import Annotated, Any
@@ -11,27 +11,13 @@ DIGEST_BYTES = 32
 SIGNATURE_BYTES = 64
 """Length of an Ed25519 signature."""
 
-RUN_SIGNATURE_BYTES = 168
-"""Length of a run key's signature, with its certificate (see `bftkit.protocol.wire.run_key`)."""
-
 
 PUBLIC_KEY_BYTES = 32
 """Length of an Ed25519 public key."""
 
-PROTOCOL_VERSION = 4
-"""Latest wire protocol version.
-
-A connection uses the highest version that both ends support.
-"""
-
-OLDEST_PROTOCOL_VERSION = 4
-"""Oldest supported wire protocol version.
-
-It must not exceed the previous release's `PROTOCOL_VERSION`.
-"""
 
 STATEMENT_VERSION = 1
-"""Version of signed statements, and of the rules for valid signatures (see `bftkit.protocol.wire.auth`).
+"""Version of signed statements, and of the rules for valid signatures (see `bftkit.signatures`).
 
 It is part of every statement of a member. Signatures outlive connections and releases, so it is not negotiated."""
 
@@ -39,16 +25,11 @@ ZERO_DIGEST = bytes(DIGEST_BYTES)
 """The all-zero digest, used as the initial value of a hash chain."""
 
 MAX_MEMBERS = 256
-"""Maximum number of members in a group.
+"""Maximum number of members in a group."""
 
-The same limit applies to its learners, and to its operators.
-"""
 
-MAX_REPLICAS = 2 * MAX_MEMBERS
-"""Maximum number of members and learners together."""
-
-ReplicaIndex = Annotated[int, msgspec.Meta(ge=0, lt=MAX_REPLICAS)]
-"""A replica's zero-based index in an epoch's membership.
+ReplicaIndex = Annotated[int, msgspec.Meta(ge=0, lt=MAX_MEMBERS)]
+"""A member's zero-based index in an epoch's membership.
 
 The index may change between epochs.
 """
@@ -59,7 +40,7 @@ DECODE_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
 Catching `DecodeError` alone misses invalid UTF-8, out-of-range dates and excessive nesting.
 """
 
-# Sort sets and dictionaries, whose iteration order may differ between replicas.
+# Sort sets and dictionaries, whose iteration order may differ between nodes.
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
@@ -70,7 +51,7 @@ def canonical(value: Any) -> bytes:
         value: Any value that msgspec can encode.
 
     Returns:
-        The encoding, which is identical on every replica.
+        The encoding, which is identical on every node.
     """
     return _encoder.encode(value)
 

@@ -1,6 +1,6 @@
-"""The inputs that a replica passes to its engine.
+"""The inputs that an engine receives from its host.
 
-Every input carries `now`, the replica's monotonic time in milliseconds.
+Every input carries `now`, the host's monotonic time in milliseconds.
 """
 
 from typing import Any
@@ -22,17 +22,6 @@ class Received(msgspec.Struct, frozen=True, gc=False):
     now: int
     sender: ReplicaIndex
     message: Any
-    """The message, or None if it belongs to another epoch and cannot be decoded."""
-    epoch: int | None = None
-    """Epoch of the sender, if the message states it.
-
-    Engines receive only messages of their own epoch.
-    """
-    counted_in: int | None = None
-    """The epoch whose membership `sender` indexes.
-
-    The replica may have entered a later epoch in the meantime.
-    """
 
 
 class BatchesAvailable(msgspec.Struct, frozen=True, gc=False):
@@ -44,9 +33,9 @@ class BatchesAvailable(msgspec.Struct, frozen=True, gc=False):
 
     now: int
     refs: tuple[BatchRef, ...]
-    # Only the replica knows how long it retains decisions, so an engine could mistake a decided batch for a new one.
+    # Only the host knows how long it retains decisions, so an engine could mistake a decided batch for a new one.
     decided: bool = False
-    """Whether the batches are already decided, or void because other batches have used their numbers.
+    """Whether the batches are already decided, or are void, such as the rivals of a decided block.
 
     A received proposal may still refer to them, but the engine must neither propose them nor keep waiting for them to
     be ordered.
@@ -60,10 +49,10 @@ class TimerFired(msgspec.Struct, frozen=True, gc=False):
     timer: str
 
 
-# PBFT §4.3: a replica that lacks messages below a stable checkpoint fetches the state, so the others need not keep
+# PBFT §4.3: a member that lacks messages below a stable checkpoint fetches the state, so the others need not keep
 # them.
 class CheckpointStable(msgspec.Struct, frozen=True, gc=False):
-    """Notification that a quorum has certified the state at a log position that this replica has executed.
+    """Notification that a quorum has certified the log up to a position that this member has reached.
 
     The engine discards everything below that position.
     """
@@ -73,7 +62,7 @@ class CheckpointStable(msgspec.Struct, frozen=True, gc=False):
 
 
 class CaughtUp(msgspec.Struct, frozen=True, gc=False):
-    """The replica caught up without the engine, so every position up to `position` is decided and known locally.
+    """The host caught up without the engine, so every position up to `position` is decided and known locally.
 
     The engine continues after this position. It must not vote again in a view that it has abandoned.
     """
@@ -83,35 +72,7 @@ class CaughtUp(msgspec.Struct, frozen=True, gc=False):
     refs: tuple[BatchRef, ...]
     """The batches known to have been decided since the engine's last committed position."""
     proof: CommitProof | None
-    """Proof of the decision at `position`, if the replica has one."""
-
-
-class EpochEnded(msgspec.Struct, frozen=True, gc=False):
-    """Notification that the epoch ends at `position`.
-
-    The engine orders nothing after this position, but still answers lagging members.
-    """
-
-    now: int
-    position: int
-
-
-class ReadIndexRequest(msgspec.Struct, frozen=True, gc=False):
-    """A request for the log position at which a linearizable read may be served (Raft §6.4).
-
-    The engine answers with `ReadIndexReady` and this `token` once it knows a position that includes every earlier
-    write.
-    """
-
-    now: int
-    token: int
-
-
-class TransferLeadership(msgspec.Struct, frozen=True, gc=False):
-    """Transfer leadership to another member, if the engine supports it (Raft §3.10)."""
-
-    now: int
-    target: ReplicaIndex
+    """Proof of the decision at `position`, if the host has one."""
 
 
 class SuspectLeader(msgspec.Struct, frozen=True, gc=False):
@@ -126,15 +87,12 @@ class MembersAway(msgspec.Struct, frozen=True, gc=False):
 
     Each notification replaces the previous list. Initially, no member is away.
 
-    This is only a hint, because a Byzantine member may report a different status to each replica.
+    This is only a hint, because a Byzantine member may report a different status to each peer.
     """
 
     now: int
     away: tuple[ReplicaIndex, ...]
-    """Members that announced a shutdown or cannot lead, and have not caught up since.
-
-    The list may include the local member.
-    """
+    """Members that cannot lead at the moment. The list may include the local member."""
     unreachable: tuple[ReplicaIndex, ...] = ()
     """Members that are disconnected from this member, although they may still reach the others.
 
@@ -143,16 +101,5 @@ class MembersAway(msgspec.Struct, frozen=True, gc=False):
     """
 
 
-EngineInput = (
-    Received
-    | BatchesAvailable
-    | TimerFired
-    | CheckpointStable
-    | CaughtUp
-    | EpochEnded
-    | ReadIndexRequest
-    | TransferLeadership
-    | SuspectLeader
-    | MembersAway
-)
+EngineInput = Received | BatchesAvailable | TimerFired | CheckpointStable | CaughtUp | SuspectLeader | MembersAway
 """Union of all input types that `ConsensusEngine.step` accepts."""

@@ -1,6 +1,6 @@
-"""Outputs of an engine, which the replica performs in list order.
+"""Outputs of an engine, which its host performs in list order.
 
-`Persist` is a barrier, across steps too: nothing that follows it, in this step or a later one, leaves the replica
+`Persist` is a barrier, across steps too: nothing that follows it, in this step or a later one, leaves the node
 before the record is durable. Only messages marked `early` may overtake it.
 """
 
@@ -12,14 +12,13 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.log import CommitProof
-from bftkit.core.votes import Evidence
+from bftkit.core.votes import EquivocationProof
 
 
 class Send(msgspec.Struct, frozen=True, gc=False):
     """Send a message to one member.
 
-    A message addressed to the sender comes back as `Received` once earlier records are durable. With a remote signer,
-    new votes stay in order, but unsigned messages and retransmissions may overtake them.
+    A message addressed to the sender comes back as `Received` once earlier records are durable.
     """
 
     to: ReplicaIndex
@@ -45,7 +44,7 @@ class Broadcast(msgspec.Struct, frozen=True, gc=False):
 
 
 # Raft Fig. 2 requires a server to persist its term, vote and log entries before it answers an RPC. In a Byzantine
-# group, a replica that lost its vote in a crash could vote for a different value, which is equivocation.
+# group, a member that lost its vote in a crash could vote for a different value, which is equivocation.
 class Persist(msgspec.Struct, frozen=True, gc=False):
     """Make a record durable before any later output becomes visible.
 
@@ -66,7 +65,7 @@ class SetTimer(msgspec.Struct, frozen=True, gc=False):
     # Raft §5.2: with random election timeouts, usually one member becomes a candidate before the others, so votes are
     # rarely split.
     jitter_ms: int = 0
-    """Upper bound of a random delay that the runtime adds, so that members do not time out together."""
+    """Upper bound of a random delay that the host adds, so that members do not time out together."""
 
 
 class CancelTimer(msgspec.Struct, frozen=True, gc=False):
@@ -84,24 +83,14 @@ class Commit(msgspec.Struct, frozen=True, gc=False):
     position: int
     # PBFT §4.4: a new primary fills gaps between the proposals of earlier views with null requests.
     refs: tuple[BatchRef, ...]
-    """The batches in the order in which to execute them, or empty for a null request or an empty block."""
+    """The batches in their order, or empty for a null request or an empty block."""
     proof: CommitProof
-
-
-class ReadIndexReady(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a `ReadIndexRequest`.
-
-    The read is linearizable once everything up to `position` has been executed.
-    """
-
-    token: int
-    position: int
 
 
 class FetchBatches(msgspec.Struct, frozen=True, gc=False):
     """Fetch the bodies of these batches from one of the sources.
 
-    The replica responds with `BatchesAvailable`. For stored bodies it responds immediately, except as described under
+    The host responds with `BatchesAvailable`. For stored bodies it responds immediately, except as described under
     `proposer`.
     """
 
@@ -111,23 +100,18 @@ class FetchBatches(msgspec.Struct, frozen=True, gc=False):
     proposer: ReplicaIndex | None = None
     """The member whose new proposal refers to the batches, which a Byzantine fault-tolerant engine must specify.
 
-    The replica then responds only when fair scheduling admits the batches, and accepts only one version of each batch
-    number per proposer.
+    `Validator` then accepts only one block for each height from that member.
     """
     position: int = 0
-    """The position for which a quorum has certified the batches, if `proposer` is None.
-
-    An earlier position may void them, so the replica fetches a second version of a batch number only after all earlier
-    positions are committed.
-    """
+    """The position for which a quorum has certified the batches, if `proposer` is None."""
 
 
-# PBFT §4.1: a replica that is not the primary relays requests to it. If the primary does not order them, the replica
+# PBFT §4.1: a member that is not the primary relays requests to it. If the primary does not order them, the member
 # starts a view change.
 class ForwardBatches(msgspec.Struct, frozen=True, gc=False):
     """Forward batches to a member, usually the leader.
 
-    The replica offers them, and the member may fetch them.
+    `Validator` sends no message for this output, because each validator announces its block to all peers.
     """
 
     refs: tuple[BatchRef, ...]
@@ -135,19 +119,19 @@ class ForwardBatches(msgspec.Struct, frozen=True, gc=False):
 
 
 class StartCatchUp(msgspec.Struct, frozen=True, gc=False):
-    """Fetch the log or a snapshot up to `position`, because the engine lags too far to catch up by itself."""
+    """Fetch the decisions up to `position`, because the engine lags too far to catch up by itself."""
 
     position: int
     sources: tuple[ReplicaIndex, ...]
     """Members that are known to have reached the position."""
     checkpoint: CheckpointCertificate | None = None
-    """Certificate of the state to reach, if the engine has seen one."""
+    """The stable checkpoint to reach, if the engine has seen one."""
 
 
 class Reject(msgspec.Struct, frozen=True, gc=False):
     """Report that a member sent a message that no correct member would send.
 
-    The replica counts the violation and reports it to the operator.
+    The host counts the violation and reports it to the operator.
     """
 
     sender: ReplicaIndex
@@ -158,7 +142,7 @@ class Reject(msgspec.Struct, frozen=True, gc=False):
 class ReportEquivocation(msgspec.Struct, frozen=True, gc=False):
     """Report proof that a member signed two conflicting statements for the same slot."""
 
-    evidence: Evidence
+    evidence: EquivocationProof
 
 
 EngineOutput = (
@@ -168,7 +152,6 @@ EngineOutput = (
     | SetTimer
     | CancelTimer
     | Commit
-    | ReadIndexReady
     | FetchBatches
     | ForwardBatches
     | StartCatchUp

@@ -1,4 +1,4 @@
-"""Validate the Ed25519 public keys of members, operators and clients."""
+"""Validate Ed25519 public keys."""
 
 from typing import Final
 

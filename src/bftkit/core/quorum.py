@@ -200,31 +200,6 @@ class Quorum(msgspec.Struct, frozen=True):
                 return value
         raise ValueError("the threshold exceeds the total power")
 
-    @property
-    def clocks(self) -> int:
-        """Number of clock readings needed to prove a time.
-
-        The number is f + 1 in both fault models, because any clock may be wrong.
-        """
-        return self.max_faulty + 1
-
-    def witnesses(self, *, is_member: bool = True) -> int:
-        """Compute how many peers must store a new log's progress mark before its replica votes (decision 0057).
-
-        Only `Node` uses witnesses, so every power is 1. Any two witness sets must intersect, so that a replica that
-        has lost its disk finds out. They share a correct member if the replica counts among the f faulty members.
-
-        Args:
-            is_member: False for a learner, which chooses among all n members and therefore needs a quorum.
-
-        Returns:
-            The number of witnesses; 0 for a group's only member.
-        """
-        if not is_member:
-            return self.quorum
-        others = self.members - 1
-        return min(others, max(others // 2 + 1, self.quorum - 1))
-
 
 def members_needed(fault_model: FaultModel, faults: int) -> int:
     """Compute the minimum size of a fault-tolerant group.

@@ -12,40 +12,14 @@ import msgspec
 from bftkit.core.bounds import Digest, Name, Number
 from bftkit.core.ids import ReplicaIndex, canonical
 
-# Replicas use the same key in the handshake. The prefix prevents a handshake signature from being replayed as a vote.
+# Validators use the same key in the handshake. The prefix prevents a handshake signature from being replayed as a vote.
 _PREFIX = b"bftkit/statement\x00"
 
-RESERVED_KINDS = (
-    "approval",
-    "backup",
-    "cancel",
-    "change",
-    "checkpoint",
-    "clock",
-    "handoff",
-    "lodge",
-    "ready",
-    "requested",
-    "requested-root",
-)
-"""The statement kinds that replicas and operators sign, and that an engine therefore must not use."""
-
-HANDOFF_KIND = "handoff"
-"""Statement kind that ends an epoch.
-
-A member signs at most one such statement per epoch.
-"""
-
-READY_KIND = "ready"
-"""Statement kind that a next-epoch member signs when it is ready to enter that epoch."""
-
-REQUEST_KIND = "requested"
-"""Statement kind that members sign to confirm that the application requested a reconfiguration."""
 
 VerifySignature = Callable[[bytes, bytes, bytes], bool]
 """A function that checks a signature, given the public key, the signed bytes and the signature.
 
-The result must be the same on every replica, because execution depends on that result.
+The result must be the same on every node, because the validity of blocks depends on that result.
 """
 
 
@@ -81,7 +55,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     kind: Name
     """The type of vote, such as "prepare" or "checkpoint".
 
-    An engine cannot declare a kind that the library uses, such as "ready" or "clock".
+    An engine cannot declare the kind "checkpoint", which the host signs.
     """
     view: Number
     """The term, view or round, or 0 if this kind of statement has none."""
@@ -103,7 +77,7 @@ def statement_bytes(domain: bytes, statement: Statement) -> bytes:
     """Encode a statement for signing.
 
     Args:
-        domain: The epoch's `Genesis.domain()`.
+        domain: The epoch's `EpochStart.domain()`.
         statement: The statement to encode.
 
     Returns:
@@ -115,7 +89,7 @@ def statement_bytes(domain: bytes, statement: Statement) -> bytes:
 class SignedMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """Base class of messages that their sender signs.
 
-    A subclass has a last field `signature: Signature = b""`. An engine leaves it empty: the runtime holds the key, and
+    A subclass has a last field `signature: Signature = b""`. An engine leaves it empty: the host holds the key, and
     signs the message when it performs the output.
     """
 

@@ -22,11 +22,6 @@ class TimerState:
     """Time of the input being handled, in milliseconds."""
     armed: dict[str, int] = field(default_factory=dict)
     """Expiry time of each running timer, in milliseconds, excluding jitter."""
-    sealed: int | None = None
-    """Last position of the epoch, or None until the epoch ends.
-
-    Timers are ignored after the epoch ends.
-    """
 
 
 def set_timer(state: TimerState, out: list[EngineOutput], timer: str, delay_ms: int, jitter_ms: int = 0) -> None:
@@ -43,7 +38,7 @@ def cancel_timer(state: TimerState, out: list[EngineOutput], timer: str) -> None
 
 
 def dispatch_timer(handlers: Mapping[str, Handler], state: TimerState, event: TimerFired) -> list[EngineOutput]:
-    """Call the handler of an expired timer, unless the timer was cancelled or the epoch has ended."""
-    if state.armed.pop(event.timer, None) is None or state.sealed is not None:
+    """Call the handler of an expired timer, unless the timer was cancelled."""
+    if state.armed.pop(event.timer, None) is None:
         return []
     return handlers[event.timer](state, event)

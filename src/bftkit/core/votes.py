@@ -12,7 +12,7 @@ from bftkit.core.quorum import Quorum
 from bftkit.core.statement import MemberSignature, Statement
 
 
-class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class EquivocationProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Proof of equivocation, consisting of two statements that one member signed for the same slot."""
 
     signer: ReplicaIndex
@@ -59,7 +59,7 @@ class VoteTally:
         # A running total per content digest, so that checking a threshold after every vote needs no loop.
         self._powers: dict[bytes, int] = {}
 
-    def add(self, signer: ReplicaIndex, statement: Statement, signature: bytes) -> Evidence | None:
+    def add(self, signer: ReplicaIndex, statement: Statement, signature: bytes) -> EquivocationProof | None:
         """Count a vote.
 
         Args:
@@ -78,9 +78,9 @@ class VoteTally:
         # A repeated vote, for example after a restart, is not a conflict even if its signature differs.
         if earlier[0] == statement:
             return None
-        return Evidence(signer, earlier[0], earlier[1], statement, signature)
+        return EquivocationProof(signer, earlier[0], earlier[1], statement, signature)
 
-    def take(self, signer: ReplicaIndex, vote: Any) -> Evidence | None:
+    def take(self, signer: ReplicaIndex, vote: Any) -> EquivocationProof | None:
         """Count a signed message. A subclass can override this method to collect signature shares.
 
         Args:
@@ -114,18 +114,6 @@ class VoteTally:
         """
         return self._powers.get(content, 0) >= self._quorum.weak
 
-    def can_reach(self, threshold: int) -> bool:
-        """Check whether any value can still reach a threshold.
-
-        Args:
-            threshold: The required voting power.
-
-        Returns:
-            Whether the leading value would have enough power if all remaining members voted for it.
-        """
-        remaining = sum(self._quorum.powers) - sum(self._powers.values())
-        return max(self._powers.values(), default=0) + remaining >= threshold
-
     def signatures(self, content: bytes) -> dict[ReplicaIndex, bytes]:
         """Collect the votes for a value.
 
@@ -151,7 +139,7 @@ class VoteTally:
             return None
         # Further signatures would prove nothing more, and every receiver would have to verify them.
         chosen: dict[ReplicaIndex, bytes] = {}
-        # In the order of the members and not of arrival, so that replicas with equal votes build equal certificates.
+        # In the order of the members and not of arrival, so that members with equal votes build equal certificates.
         for signer in sorted(self._votes):
             vote, signature = self._votes[signer]
             if vote.content == content:
@@ -193,7 +181,7 @@ class CertificateCollector:
         self.tallies: dict[tuple[str, int], VoteTally] = {}
         """The votes so far, by kind and view."""
 
-    def add(self, signer: ReplicaIndex, vote: Any) -> QuorumCertificate | Evidence | None:
+    def add(self, signer: ReplicaIndex, vote: Any) -> QuorumCertificate | EquivocationProof | None:
         """Count a vote.
 
         Args:

@@ -1,25 +1,17 @@
 """Look up engines for simulated groups, and build their options."""
 
-from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
 import msgspec
 
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import installed_engines, load_engine
-from bftkit.replication.replica.settings import ReplicaSettings
-
-MAX_SIMULATED_MEMBERS = 31
-"""Maximum number of members in a simulated group."""
 
 SHORT_TIMEOUTS_MS = {"view_timeout_ms": 400, "election_timeout_ms": 200, "heartbeat_ms": 20}
 """Default engine timeouts in simulations, chosen to be short compared with the injected faults."""
 
-FindEngine = Callable[[str], EngineSpec]
-"""Looks up an engine specification by name."""
 
 Settings = tuple[tuple[str, str], ...]
 """Overrides for engine options, as `(name, value)` string pairs."""
@@ -38,12 +30,6 @@ def spec_of(engine: str | EngineSpec) -> EngineSpec:
         EngineError: The named engine is not installed.
     """
     return engine if isinstance(engine, EngineSpec) else _loaded(engine)
-
-
-def engine_finder(engine: str | EngineSpec) -> FindEngine:
-    """Return a lookup function that finds installed engines, and also `engine` if it is a specification."""
-    own = engine if isinstance(engine, EngineSpec) else None
-    return lambda name: own if own is not None and own.name == name else spec_of(name)
 
 
 def named(engine: str | EngineSpec) -> tuple[str, EngineSpec | None]:
@@ -102,24 +88,3 @@ def options_of(spec: EngineSpec, settings: Settings) -> Any:
         return msgspec.convert(dict(settings), spec.options_type, strict=False)
     except msgspec.ValidationError as error:
         raise ConfigurationError(f"invalid options for {spec.name}: {error}") from error
-
-
-def expect_possible(spec: EngineSpec, members: int, most: int = MAX_SIMULATED_MEMBERS) -> None:
-    """Raise ConfigurationError if a group of this size cannot be simulated, or is too small for the engine."""
-    if not spec.smallest_cluster <= members <= most:
-        raise ConfigurationError(
-            f"a simulated group of {spec.name} must have {spec.smallest_cluster} to {most} replicas, not {members}"
-        )
-
-
-def expect_accepted(settings: ReplicaSettings) -> None:
-    """Check that the engine can be built with these settings.
-
-    Raises:
-        ConfigurationError: The engine rejects the settings by raising ValueError.
-    """
-    spec, members = settings.spec, len(settings.membership)
-    try:
-        spec.build(settings.context, settings.genesis, CheckpointCertificate(EMPTY_CHECKPOINT, None), ())
-    except ValueError as error:
-        raise ConfigurationError(f"cannot build {spec.name} for a group of {members}: {error}") from error

@@ -2,15 +2,13 @@
 
 `check_history` searches for an order of the operations that a sequential object allows and real time does not forbid
 (Wing and Gong, JPDC 1993; Lowe, "Testing for linearizability", 2017). It searches for each key separately, as
-linearizability is local (Herlihy and Wing, TOPLAS 1990, §3.2). `check_by_index` needs no search: if each reply contains
-its position in the log, there is only one order to check.
+linearizability is local (Herlihy and Wing, TOPLAS 1990, §3.2).
 
 An operation whose outcome is unknown may take effect at any time after its call, or never.
 """
 
-from bisect import bisect_left
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from itertools import accumulate, groupby, islice
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -20,9 +18,6 @@ MAX_STATES = 2_000_000
 
 NEVER = 1 << 100
 """A timestamp that is later than every real timestamp."""
-
-MAX_UNKNOWN_SHARE = 0.2
-"""Maximum fraction of operations with an unknown outcome in a conclusive run."""
 
 
 class Operation(msgspec.Struct, frozen=True, gc=False):
@@ -40,8 +35,6 @@ class Operation(msgspec.Struct, frozen=True, gc=False):
     """The reply, or None if the outcome is unknown."""
     key: Hashable = None
     """The object that the operation accesses."""
-    index: tuple[int, ...] | None = None
-    """The operation's position in the log, such as its block height, if the reply includes one."""
 
 
 def _no_reads(given: Any, output: Any) -> bool:
@@ -277,93 +270,6 @@ class _Search:
             self._stuck = sorted(writes + reads)
 
 
-def check_by_index(operations: Iterable[Operation], model: Model) -> HistoryVerdict:
-    """Check linearizability by replaying each object's operations in log order.
-
-    The check is exact, and only needs to search among operations whose order the log does not determine.
-
-    Operations with equal indices were executed together, in an unknown order. An operation without an index, usually
-    one of unknown outcome, may take any position among the others that real time allows.
-    """
-    history = list(operations)
-    known = [one for one in history if one.index is not None]
-    problem = _order_problem(known)
-    if problem is not None:
-        return problem
-    moments = _LogicalTime(known)
-    for key, part in partition(history).items():
-        verdict = check_history([moments.timed(one) for one in part], model)
-        if not verdict.ok:
-            return msgspec.structs.replace(verdict, key=key, reason=f"in the order of the log, {verdict.reason}")
-    return GOOD
-
-
-class _LogicalTime:
-    """Maps log positions to logical time, in which operations are instantaneous and a batch is simultaneous."""
-
-    def __init__(self, known: Sequence[Operation]) -> None:
-        self._places = {index: 2 * place for place, index in enumerate(sorted({_index_of(one) for one in known}))}
-        returned = sorted((one.returned, self._place(one)) for one in known if one.returned is not None)
-        called = sorted(((one.called, self._place(one)) for one in known), reverse=True)
-        self._returns = [time for time, _ in returned]
-        self._latest = list(accumulate((place for _, place in returned), max))
-        self._calls = [-time for time, _ in called]
-        self._earliest = list(accumulate((place for _, place in called), min))
-
-    def _place(self, one: Operation) -> int:
-        return self._places[_index_of(one)]
-
-    def timed(self, one: Operation) -> Operation:
-        """Return a copy of an operation with its timestamps converted to logical time."""
-        if one.index is not None:
-            moment = self._place(one)
-            return msgspec.structs.replace(one, called=moment, returned=moment)
-        before = bisect_left(self._returns, one.called)
-        called = self._latest[before - 1] + 1 if before else -1
-        if one.returned is None:
-            return msgspec.structs.replace(one, called=called)
-        after = bisect_left(self._calls, -one.returned)
-        returned = self._earliest[after - 1] - 1 if after else NEVER - 1
-        return msgspec.structs.replace(one, called=called, returned=returned)
-
-
-def _index_of(operation: Operation) -> tuple[int, ...]:
-    return operation.index or ()
-
-
-def _order_problem(operations: Sequence[Operation]) -> HistoryVerdict | None:
-    """Check that the log order is consistent with real time across all objects.
-
-    An operation that returned before another was called must come before it in the log, and not in the same batch.
-    """
-    latest: Operation | None = None
-    for _, together in groupby(sorted(operations, key=_index_of), key=_index_of):
-        batch = list(together)
-        latest = max(batch if latest is None else [latest, *batch], key=lambda one: one.called)
-        for one in batch:
-            if one.returned is not None and one.returned < latest.called:
-                reason = f"{one.index} returned before {latest.index} was called, but does not precede it in the log"
-                return HistoryVerdict(False, one.key, reason, (latest,), (one,))
-    return None
-
-
-def history_problem(operations: Sequence[Operation], *, seconds: float, least_per_second: float) -> str | None:
-    """Return why a run is inconclusive even if its history is linearizable, or None.
-
-    A run is inconclusive if it has too few operations, or too many with an unknown outcome.
-    """
-    known = sum(one.returned is not None for one in operations)
-    if known < least_per_second * seconds:
-        return f"{known} operations in {seconds:.0f} s are fewer than {least_per_second:g} a second"
-    unknown = len(operations) - known
-    if unknown > MAX_UNKNOWN_SHARE * len(operations):
-        return f"{unknown} of {len(operations)} operations have no known outcome"
-    return None
-
-
-# --- Built-in models ------------------------------------------------------------------------------------------------
-
-
 def _register(state: Any, command: tuple[Any, ...]) -> tuple[Any, Any]:
     match command:
         case ("get",):
@@ -386,20 +292,4 @@ REGISTER = Model(None, _register, _reads)
 
 `("get",)` returns the value, `("put", value)` returns None, `("delete",)` returns whether a value existed, and `("cas",
 expected, value)` returns whether the swap succeeded.
-"""
-
-
-def _counter(state: Any, command: tuple[Any, ...]) -> tuple[Any, Any]:
-    match command:
-        case ("get",):
-            return state, state
-        case ("add", number):
-            return state + number, state + number
-    raise ValueError(f"unknown counter command {command!r}: use get or add")
-
-
-COUNTER = Model(0, _counter, _reads)
-"""A counter that starts at 0.
-
-`("get",)` returns the value, and `("add", number)` returns the new value.
 """

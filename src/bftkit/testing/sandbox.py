@@ -2,31 +2,28 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from hashlib import sha256
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
-from bftkit.app.execution.blocks import BlockHeader, after_block, block_body, block_hash, milliseconds_of
-from bftkit.app.execution.events import BlockEvent, with_shapes
-from bftkit.app.execution.first_state import run_genesis
-from bftkit.app.execution.requests import Result
-from bftkit.app.execution.user_code import CommandRunner, FailedCall, failure_of
-from bftkit.app.typed.calls import value_in
-from bftkit.app.typed.events import events_of
-from bftkit.app.typed.machine import TypedMachine
-from bftkit.app.typed.procedures import procedure_of
-from bftkit.app.typed.relay import may_execute_later
-from bftkit.app.typed.replay import decode_outcome
-from bftkit.app.typed.replicated import Replicated
-from bftkit.app.typed.signed import first_result, transaction_call
-from bftkit.client.replies import value_of
-from bftkit.core.batch import CommittedBatch
-from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION
-from bftkit.core.epoch import Limits
-from bftkit.core.genesis_arguments import encode_arguments
-from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
+from bftkit.apps.replicated.execution.blocks import (
+    GENERATION_SPAN,
+    LAST_GENERATION,
+    BlockHeader,
+    after_block,
+    milliseconds_of,
+)
+from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
+from bftkit.apps.replicated.execution.events import BlockEvent, with_shapes
+from bftkit.apps.replicated.execution.first_state import run_genesis
+from bftkit.apps.replicated.execution.limits import Limits
+from bftkit.apps.replicated.execution.results import Result, value_of
+from bftkit.apps.replicated.execution.user_code import CommandRunner, FailedCall, failure_of, shown
+from bftkit.apps.replicated.model.calls import value_in
+from bftkit.apps.replicated.model.events import events_of
+from bftkit.apps.replicated.model.machine import TypedMachine
+from bftkit.apps.replicated.model.procedures import procedure_of
+from bftkit.apps.replicated.model.replicated import Replicated
+from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST, digest_of
 from bftkit.errors import CommandFailed
-from bftkit.protocol.error_codes import ErrorCode, rejection
-from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -66,7 +63,7 @@ class Sandbox:
             caller: Initial value of the `caller` attribute.
             time: Initial value of `now()`, rounded up to a millisecond. It must have a time zone.
             version: The version to start with, if it is a `previous` one. See `upgrade`.
-            generation: Value of `generation()` in calls, as if the initial state had been restored from a backup.
+            generation: Value of `generation()` in calls, as if the initial state had been imported.
             genesis_arguments: Arguments for the `@genesis` methods.
 
         Raises:
@@ -81,10 +78,8 @@ class Sandbox:
         self.caller: bytes = caller
         """The public key that `caller()` returns in subsequent commands.
 
-        Set this attribute to act as another client.
+        Set this attribute to act as another caller.
         """
-        self.cluster_id: bytes = ZERO_DIGEST
-        """The ID that signed transactions for this sandbox must name."""
         self._machine = TypedMachine(application)
         self._version, self._limits = version or self._machine.application_version, Limits()
         if self._version not in self._machine.schema.programs:
@@ -92,10 +87,8 @@ class Sandbox:
         self._header, self._hash = BlockHeader(generation * GENERATION_SPAN, milliseconds_of(time)), ZERO_DIGEST
         self._failures: list[FailedCall] = []
         self._events: list[BlockEvent] = []
-        run_genesis(self._machine, encode_arguments(genesis_arguments), self._version, self._limits)
-        self._runner = CommandRunner(
-            self._machine, report=self._failures.append, cluster_id=self.cluster_id, version=lambda: self._version
-        )
+        run_genesis(self._machine, genesis_arguments or {}, self._version, self._limits)
+        self._runner = CommandRunner(self._machine, report=self._failures.append)
 
     @property
     def now(self) -> datetime:
@@ -124,25 +117,6 @@ class Sandbox:
         procedure = procedure_of(method)
         return cast(R, value_in(procedure, self._execute(procedure.encode(args, kwargs), is_query=procedure.is_query)))
 
-    def relay(self, method: Callable[..., R], transaction: SignedTransaction, /) -> R:
-        """Execute a signed transaction, with the same errors as `Client.relay`.
-
-        The transaction must name the sandbox's `cluster_id`, and expire within an hour of the sandbox's `now`.
-
-        Args:
-            method: The open command that the transaction calls, such as `Chain.pay`.
-            transaction: The signed transaction.
-
-        Returns:
-            The method's return value in the transaction's first execution.
-        """
-        procedure = procedure_of(method)
-        data = transaction.encode()
-        with may_execute_later():
-            transaction_call(transaction, procedure)
-            result = self._execute(data, is_query=True) or self._execute(data, is_query=False)
-        return cast(R, value_in(procedure, first_result(decode_outcome(result))))
-
     def _execute(self, call: bytes, *, is_query: bool) -> bytes:
         if len(call) > self._limits.max_command_bytes:
             code = ErrorCode.QUERY_TOO_LARGE if is_query else ErrorCode.COMMAND_TOO_LARGE
@@ -163,9 +137,12 @@ class Sandbox:
             duration: How far to advance. The last block carries the new time.
 
         Raises:
+            TypeError: `duration` is not a `timedelta`.
             ValueError: `duration` is negative.
             CommandFailed: A timer or hook raises. The clock stops at the time of the failure.
         """
+        if not isinstance(cast(object, duration), timedelta):
+            raise TypeError(f"duration must be a timedelta, such as timedelta(seconds=5), not {duration!r}")
         if duration < timedelta():
             raise ValueError(f"duration must not be negative, got {duration}")
         self._run_timers(end_ms := milliseconds_of(self.now + duration))
@@ -182,7 +159,7 @@ class Sandbox:
         """
         if (program := self._machine.schema.programs.get(self._version + 1)) is None:
             raise ValueError(f"version {self._version} is the newest: pass an earlier `version` to the Sandbox")
-        self._runner.upgrade(self._header, program.version, program.digest, self._limits)
+        self._runner.upgrade(self._header, program.version, self._limits)
         self._version = program.version
         self._raise_failure()
         self._run_timers(self._header.time_ms)
@@ -210,13 +187,10 @@ class Sandbox:
             self._run_block(max(due_ms, self._header.time_ms), [])
 
     def _run_block(self, time_ms: int, commands: list[bytes]) -> Sequence[Result]:
-        runner, clients = self._runner, ((self.caller, len(commands)),)
-        batch = CommittedBatch(
-            0, self._header.height + 1, commands, clients, self._version, self._limits, time_ms, self._hash, "n0"
-        )
-        results, self._header = runner.run(batch), BlockHeader.of(batch)
-        body = block_body(batch, results, runner.hook_failures, runner.emitted)
-        self._hash = block_hash(self._header, sha256(body).digest(), len(body))
+        runner, results = self._runner, list[Result]()
+        self._header = BlockHeader(self._header.height + 1, time_ms, self._hash, "n0")
+        runner.run(self._header, self._version, self._limits, ((self.caller, each) for each in commands), results)
+        self._hash = digest_of("sandbox block", (self._header, self.caller, commands))
         self._events += with_shapes(runner.emitted.events)
         self._raise_failure()
         return results
@@ -225,5 +199,6 @@ class Sandbox:
         if self._failures:
             first = self._failures[0]
             self._failures.clear()
-            is_hook = first.index is not None and first.index < 0
-            raise CommandFailed(failure_of(first.error).exception, "in a timer or a hook" * is_hook) from first.error
+            source = "a timer or a hook" if first.index is not None and first.index < 0 else "the call"
+            reason = f"{source} raised {shown(first.error)}"
+            raise CommandFailed(failure_of(first.error).exception, reason) from first.error

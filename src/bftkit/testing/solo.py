@@ -2,8 +2,8 @@
 
 Read it before you write an engine. It shows:
 
-* An engine is an object with three methods. It keeps only its own variables. Batch bodies, sessions, the log, keys and
-  clocks belong to the replica that hosts it.
+* An engine is an object with the methods `start`, `step` and `status`, and the property `view`. It keeps only its own
+  variables. Batch bodies, the log, keys and clocks belong to its host: a `Validator`, or an `EngineGroup` in tests.
 * `Persist` is a barrier. Solo persists a position, sends itself a message after that barrier, and commits when the
   message comes back, since the record is durable then. An engine with peers does the same with its votes.
 * The records are enough for a restart. `build` gets the records of the epoch since the newest stable checkpoint, and
@@ -11,7 +11,7 @@ Read it before you write an engine. It shows:
 * A window above the stable checkpoint bounds the memory. Batches beyond it wait in `pending`.
 * Every function of the `EngineSpec` is pure, and accepts any message that a peer may send.
 
-Solo suits tests of everything above an engine, and development on one machine. It tolerates no fault: while its replica
+Solo suits tests of everything above an engine, in a chain with one validator. It tolerates no fault: while its replica
 is down, nothing is decided.
 """
 
@@ -25,21 +25,11 @@ from bftkit.core.batch_queue import PendingBatches
 from bftkit.core.bounds import Positive
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec, EngineStatus
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import EpochStart
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import (
-    BatchesAvailable,
-    CaughtUp,
-    CheckpointStable,
-    EngineInput,
-    EpochEnded,
-    ReadIndexRequest,
-    Received,
-    TimerFired,
-    TransferLeadership,
-)
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, Received, TimerFired
 from bftkit.core.log import CommitEntry, CommitProof
-from bftkit.core.outputs import Commit, EngineOutput, Persist, ReadIndexReady, Send
+from bftkit.core.outputs import Commit, EngineOutput, Persist, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import MemberSignature
 from bftkit.plugins import hookimpl
@@ -111,7 +101,6 @@ class SoloEngine:
         self._taken: dict[bytes, int] = {}
         """Position of each batch in `_ordered`."""
         self._pending = PendingBatches(len(context.membership))
-        self._sealed: int | None = None
         for record in records:
             for entry in record.entries if isinstance(record, Retained) else (record,):
                 if entry.position > self._low:
@@ -122,16 +111,13 @@ class SoloEngine:
             BatchesAvailable: self._on_available,
             CheckpointStable: self._on_stable,
             CaughtUp: self._on_synced,
-            EpochEnded: self._on_sealed,
-            ReadIndexRequest: self._on_read,
-            TimerFired: self._on_nothing,
-            TransferLeadership: self._on_nothing,
+            TimerFired: self._on_timer,
         }
 
     def start(self, now: int) -> list[EngineOutput]:
         """Return the engine's initial outputs.
 
-        The replica calls this method once, before the first step.
+        The host calls this method once, before the first step.
         """
         # Positions from before a restart are durable already, so solo only has to commit them.
         return [Send(self._own, Durable(position)) for position in range(self._committed + 1, self._top + 1)]
@@ -166,7 +152,7 @@ class SoloEngine:
     def _order(self) -> list[EngineOutput]:
         """Assign the next positions to the pending batches, as far as the window allows."""
         out: list[EngineOutput] = []
-        while len(self._pending) and self._top < self._low + self._window and self._sealed is None:
+        while len(self._pending) and self._top < self._low + self._window:
             entry = OrderedPosition(self._top + 1, tuple(self._pending.take(self._max_batches)))
             self._add(entry)
             # The message leaves only when the record is durable, so its arrival confirms the write.
@@ -190,24 +176,15 @@ class SoloEngine:
         return [Persist(Retained(tuple(self._ordered.values())), replaces_earlier=True), *self._order()]
 
     def _on_synced(self, event: CaughtUp) -> list[EngineOutput]:
-        """Skip positions that are already in the replica's log, for example after a restart."""
+        """Skip positions that are already in the host's log, for example after a restart."""
         for ref in event.refs:
             self._pending.discard(ref.digest)
         self._committed = max(self._committed, event.position)
         self._top = max(self._top, self._committed)
         return []
 
-    def _on_sealed(self, event: EpochEnded) -> list[EngineOutput]:
-        """Stop ordering batches, because the epoch has ended."""
-        self._sealed = event.position
-        return []
-
-    def _on_read(self, event: ReadIndexRequest) -> list[EngineOutput]:
-        """Serve a read at the newest committed position, which is safe because there are no other replicas."""
-        return [ReadIndexReady(event.token, self._committed)]
-
-    def _on_nothing(self, event: TimerFired | TransferLeadership) -> list[EngineOutput]:
-        """Ignore timers and leadership transfers, since solo has neither timers nor peers."""
+    def _on_timer(self, event: TimerFired) -> list[EngineOutput]:
+        """Ignore a timer, since solo sets none."""
         return []
 
     # -- variables --------------------------------------------------------------------------------
@@ -230,7 +207,7 @@ class SoloEngine:
 
 
 def build(
-    context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[SoloRecord]
+    context: EngineContext, genesis: EpochStart, checkpoint: CheckpointCertificate, records: Sequence[SoloRecord]
 ) -> SoloEngine:
     """Restore an engine from a checkpoint and the records that follow it.
 
@@ -286,7 +263,6 @@ _SPEC = EngineSpec(
     commit_problem=commit_problem,
     signing={},
     window=window,
-    answers_reads=True,
 )
 
 

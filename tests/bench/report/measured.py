@@ -2,15 +2,14 @@
 
 import msgspec
 
-from bftkit.bench.report.summary import median_run, run_figures
+from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import Run, RunEvent, Runs, Sample
 
 PLAN = {
-    "mode": "clients",
+    "mode": "real",
     "engine": "pbft",
-    "replicas": 4,
+    "validators": 4,
     "payload_bytes": 128,
-    "submit": "batch",
     "outstanding": 6400,
     "rate": None,
     "seconds": 10.0,
@@ -29,28 +28,18 @@ VERDICT = {"lost": 0, "duplicated": 0, "equal_state": True, "unknown": 0}
 
 def entry(throughputs, latency_ms=1.0, verdict=VERDICT, **plan):
     """Return an entry of `runs` with these throughputs. Latency grows by 0.1 % from repeat to repeat."""
-    counters = [{"counters": {"blocks": blocks, "messages_sent": 7 * blocks}} for blocks in (10, 30)]
     repeats = []
     for number, throughput in enumerate(throughputs):
         base = latency_ms * (1 + number / 1000)
-        measured = {
-            "seconds": 10.0,
-            "commands": 1000,
-            "throughput_tx_s": throughput,
-            "cpu_s": 0.5,
-            "generator_cpu_share": 0.1,
-            "before": counters[:1],
-            "after": counters[1:],
-        }
         latency = {"p50": base, "p99": 3 * base, "p999": 9 * base, "max": 20 * base, "samples": 5000}
-        events = {"measured": measured, "done": {"latency_ms": latency, "acknowledged": 5000, "verdict": verdict}}
-        repeats.append(run_figures({**PLAN, **plan}, events, tls=True, fsync=True))
+        costs = {"cpu_s_per_1000_tx": 0.5, "generator_cpu_share": 0.1, "messages_per_block": 7, "fsync": True}
+        repeats.append(made_up(throughput_tx_s=throughput, latency_ms=latency, **costs | verdict | plan))
     return median_run(repeats)
 
 
 def made_up(**fields):
     """Return a single run; the fields are given as in JSON."""
-    figures = {"committed": 1000, "throughput_tx_s": 1.0, "measured_s": 10.0, "latency_ms": {}}
+    figures = {"committed": 1000, "throughput_tx_s": 1.0, "latency_ms": {}}
     return msgspec.convert(msgspec.to_builtins(PLAN | VERDICT | figures | fields), Run)
 
 
@@ -64,13 +53,13 @@ def document(*runs, **environment):
     return msgspec.to_builtins(result(*runs, **environment))
 
 
-def killed(engine, replicas, rate=1000.0, **fields):
+def killed(engine, validators, rate=1000.0, **fields):
     """Return three repeats with a kill in the second of three seconds. They reach 0.9, 1 and 0.7 of the rate."""
-    traffic = {"ordering": 2.0 * replicas**2, "spreading": 3.0 * replicas, "other": 0.0}
-    latency = replicas * len(engine) + rate / 100
+    traffic = {"ordering": 2.0 * validators**2, "spreading": 3.0 * validators, "other": 0.0}
+    latency = validators * len(engine) + rate / 100
     repeats = [
         made_up(
-            **{"engine": engine, "replicas": replicas, "rate": rate, "faults": ["kill:leader@1"]} | fields,
+            **{"engine": engine, "validators": validators, "rate": rate, "faults": ["kill:leader@1"]} | fields,
             throughput_tx_s=share * rate,
             latency_ms={"p50": latency * slower, "p99": 5 * latency * slower, "max": 9 * latency, "samples": 400},
             timeline=[

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from bftkit.bench.report.comparison import compare, environment_differences, judge, read_document
+from bftkit.bench.report.comparison import compare, environment_differences, judge
 from bftkit.bench.report.figures import FIGURES, THROUGHPUT
 from bftkit.bench.report.settings import describe_settings
-from bftkit.bench.results import Interval
+from bftkit.bench.results import Interval, read_result
 from bftkit.errors import ConfigurationError
 from tests.bench.report.measured import ENVIRONMENT, PLAN, document, entry, result
 
@@ -58,20 +58,18 @@ def test_equal_combinations_are_paired_and_the_rest_is_named():
     assert (found.count("better"), found.count("worse")) == (1, 0)
 
 
-def test_only_equal_modes_and_hosts_are_compared():
-    clients = entry([10, 11, 12])
-    for other in ({"mode": "cluster"}, {"host": "validator"}):
-        with pytest.raises(ConfigurationError, match="nothing to compare"):
-            compare(result(clients), result(entry([10, 11, 12], **other)))
-    assert describe_settings(clients) == "Node, pbft, 4 replicas, 128 bytes, batch submission, 6,400 outstanding, 10 s"
-    shared = entry([1], replicas=16, mode="cluster")
-    assert describe_settings(shared).startswith("cluster, Node, pbft, 16 replicas")
+def test_only_equal_modes_are_compared():
+    real, simulated = entry([1]), entry([1], mode="simulated")
+    with pytest.raises(ConfigurationError, match="nothing to compare"):
+        compare(result(real), result(simulated))
+    assert describe_settings(real) == "pbft, 4 validators, 128 bytes, 6,400 outstanding, 10 s"
+    assert describe_settings(simulated).startswith("simulated, pbft")
+    assert describe_settings(entry([1], fsync=False)).endswith("no syncs")
 
 
-def test_how_many_commands_are_signed_together_is_said_however_they_are_submitted():
-    for submit in ("batch", "single"):
-        assert describe_settings(entry([1], submit=submit, envelope_commands=10)).endswith("10 signed together")
-        assert "signed" not in describe_settings(entry([1], submit=submit, envelope_commands=100))
+def test_the_payloads_in_a_call_are_stated_unless_they_are_the_default():
+    assert describe_settings(entry([1], envelope=10)).endswith("10 in a call")
+    assert "call" not in describe_settings(entry([1], envelope=100))
 
 
 def test_too_few_repeats_give_no_verdict():
@@ -86,7 +84,7 @@ def test_too_few_repeats_give_no_verdict():
         (
             [entry([1])],
             [entry([1], engine="raft")],
-            "raft, 4 replicas, 128 bytes, batch submission, 6,400 outstanding, 10 s after",
+            "raft, 4 validators, 128 bytes, 6,400 outstanding, 10 s after",
         ),
         ([entry([1]), entry([2])], [entry([1])], "twice"),
     ],
@@ -114,7 +112,7 @@ def test_environments_differ_only_in_what_affects_figures():
         ("", "is not the --json output"),
         ("throughput: much", "is not the --json output"),
         ("[]", "Expected `object`"),
-        (json.dumps({"swaps": 5}), "missing required field `kind`"),
+        (json.dumps({"swaps": 5}), "missing required field `mode`"),
         (json.dumps(document(entry([1])) | {"runs": [PLAN]}), "missing required field `lost`"),
         (json.dumps(document(entry([1])) | {"runs": []}), "one or more runs"),
         (json.dumps(document(entry([1])) | {"mode": "simulated"}), "all in mode simulated"),
@@ -125,5 +123,5 @@ def test_files_that_hold_something_else_are_refused(content, reason, tmp_path):
     file = tmp_path / "a.json"
     file.write_text(content, "utf-8")
     with pytest.raises(ConfigurationError, match=reason) as refused:
-        read_document(file)
+        read_result(file)
     assert str(file) in str(refused.value)

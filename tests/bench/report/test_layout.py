@@ -8,12 +8,10 @@ from bftkit.bench.report.comparison import compare
 from bftkit.bench.report.layout import comparison_layout, csv_of, layout_of
 from bftkit.bench.report.pages import comparison_page, result_page
 from bftkit.bench.report.plots import plots_of
-from bftkit.bench.report.summary import median_run, run_figures
+from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import Caveat, Runs
 from bftkit.cli.bench.output import as_text
-from tests.bench.report.measured import PLAN, entry, killed, result
-from tests.bench.report.test_summary import events
-from tests.cli.test_demo import FIGURES as DEMO
+from tests.bench.report.measured import entry, killed, made_up, result
 
 NAMES = [f"pipelined-hotstuff-with-aggregate-signatures-{number}" for number in range(12)]
 
@@ -26,15 +24,12 @@ NAMES = [f"pipelined-hotstuff-with-aggregate-signatures-{number}" for number in 
     ],
 )
 def test_a_warning_from_one_repeat_is_saved_and_appears_in_every_report(measured, code, words):
-    calm, bad = (
-        run_figures(PLAN, events(**each), tls=True, fsync=True) for each in ({"other_cpu_share": 0.02}, measured)
-    )
-    assert not calm.warnings
+    calm, bad = (made_up(latency_ms={"p50": 1.0}, **each) for each in ({"other_cpu_share": 0.02}, measured))
+    assert not median_run([calm]).warnings
     saved = msgspec.json.decode(msgspec.json.encode(result(median_run([calm, calm, bad]))), type=Runs)
     compared = compare(result(calm), saved)
     reports = [
         as_text(layout_of(saved)),
-        as_text(layout_of(replace(DEMO, warnings=bad.warnings, other_cpu_share=bad.other_cpu_share))),
         as_text(comparison_layout(compared)),
         result_page(saved, []),
         comparison_page(compared, ("a", "b"), {}),
@@ -48,7 +43,7 @@ def test_a_warning_from_one_repeat_is_saved_and_appears_in_every_report(measured
 def test_the_result_comes_first_and_fits_a_terminal_in_one_table(count):
     found = result(*(entry([123_456] * 3, 100.0, engine=name) for name in NAMES[:count]))
     lines = as_text(layout_of(found)).splitlines()
-    assert lines[0] == "123,456 commands per second, median latency 100.1 ms"
+    assert lines[0] == "123,456 payloads per second, median latency 100.1 ms"
     assert max(map(len, lines)) <= 80
     assert sum(line.split()[1:2] + line.split()[-2:] == ["123,456", "5,000", "yes"] for line in lines) == count
     page = result_page(found, [])
@@ -67,11 +62,11 @@ def test_twelve_engines_have_distinct_colours_and_legends_that_fit():
 
 
 def test_an_overloaded_run_opens_with_the_offered_rate_and_a_lower_bound_on_latency():
-    run = run_figures(PLAN, events(), tls=True, fsync=True)
+    run = made_up()
     latency = replace(run.latency_ms, p50=900)
     run = replace(run, rate=5000, throughput_tx_s=2000, latency_ms=latency, warnings=[Caveat.UNANSWERED])
     headline, table, *_ = layout_of(result(run))
-    assert headline == "2,000 commands per second (5,000 offered), median latency at least 900.0 ms"
+    assert headline == "2,000 payloads per second (5,000 offered), median latency at least 900.0 ms"
     assert [*zip(table.columns, *table.rows, strict=True)][1:3] == [("offered", "5,000"), ("per s", "2,000")]
 
 

@@ -16,7 +16,6 @@ from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import RunEvent, Sample, read_result
 from tests.bench.report.measured import ENVIRONMENT, VERDICT, entry, made_up, result
 from tests.bench.report.reader import Reader
-from tests.cli.test_demo import FIGURES as DEMO
 
 
 def self_contained(page):
@@ -47,7 +46,7 @@ def test_a_report_opens_with_its_figure():
 def test_damage_comes_first():
     assert Reader(result_page(result(entry([5])), [])).of_class("good")
     read = Reader(result_page(result(entry([5]), entry([9], verdict={**VERDICT, "lost": 1}, engine="solo")), []))
-    assert "these figures mean nothing: Node, solo, 4 replicas" in read.text.partition("settings:")[0]
+    assert "these figures mean nothing: solo, 4 validators" in read.text.partition("settings:")[0]
     assert read.of_class("bad")
 
 
@@ -77,12 +76,6 @@ def test_a_comparison_shows_both_sides():
     read = self_contained(comparison_page(found, ("a.json", "b.json"), ENVIRONMENT))
     assert {"a.json", "b.json", "111", "37"} <= set(read.drawn)
     assert "-66.7%WORSE" in read.text
-
-
-def test_the_page_of_the_demonstration_has_its_timeline():
-    events = [RunEvent(1.0, "kill", "n0"), RunEvent(4.0, "return", "n0"), RunEvent(8.0, "swap", "raft")]
-    demo = replace(DEMO, timeline=[Sample(second, 5.0, 1.0, 2.0) for second in range(1, 11)], events=events)
-    assert {"time (s)", "kill n0", "return n0", "swap raft"} <= set(Reader(result_page(demo, plots_of(demo))).drawn)
 
 
 @pytest.mark.parametrize(

@@ -32,14 +32,14 @@ def test_each_plot_names_its_axes_with_units_and_its_engines(sweep):
     for plot in sweep.values():
         label = plot.canvas.axes[0].get_ylabel()
         assert ("log scale" in label) == (plot.canvas.axes[0].get_yscale() == "log")
-        assert label.replace(", log scale", "").endswith(("(ms)", "(commands/s)", "(per decision)"))
-        assert plot.canvas.axes[-1].get_xlabel() in ("time (s)", "members (log scale)", "throughput (commands/s)")
+        assert label.replace(", log scale", "").endswith(("(ms)", "(payloads/s)", "(per decision)"))
+        assert plot.canvas.axes[-1].get_xlabel() in ("time (s)", "members (log scale)", "throughput (payloads/s)")
         assert [text.get_text() for text in plot.canvas.legends[0].texts][:2] == ["raft", "hotstuff"]
 
 
-def test_a_cluster_under_several_loads_is_a_curve_of_medians(sweep):
+def test_a_chain_under_several_loads_is_a_curve_of_medians(sweep):
     axes = sweep["latency-throughput"].canvas.axes[0]
-    assert axes.get_title() == "7 members"
+    assert axes.get_title() == "7 validators"
     assert points(axes) == {"raft": [[900, 38], [1800, 48]], "hotstuff": [[900, 66], [1800, 76]]}
     across, upright = (each.get_segments()[0].tolist() for each in axes.containers[0].lines[2])
     assert (across, upright) == ([[700, 38], [1000, 38]], [[900, 19], [900, 76]])
@@ -63,10 +63,10 @@ def test_a_timeline_marks_its_events_and_invents_no_latency_in_a_pause(sweep):
 def test_a_large_sweep_has_several_pages_of_timelines():
     plots = drawn(*(killed("raft", n, rate) for n in (4, 7, 16) for rate in (10, 20)))
     titles = [" ".join(axes.get_title().split()) for axes in plots["timeline-2"].canvas.axes[:2]]
-    assert titles == [f"16 members, {rate} commands/s offered" for rate in (10, 20)]
+    assert titles == [f"16 validators, {rate} payloads/s offered" for rate in (10, 20)]
 
 
-def test_curves_name_their_protocol_and_variant_and_the_figure_its_host():
+def test_curves_name_their_protocol_and_variant_and_the_figure_its_options():
     runs = [
         killed("hotstuff", 4, rate, protocol="Jolteon", block_size=size, options={"leaders": "round_robin"})
         for size in (2_000, 8_000)
@@ -74,7 +74,7 @@ def test_curves_name_their_protocol_and_variant_and_the_figure_its_host():
     ]
     canvas = drawn(*runs)["latency-throughput"].canvas
     assert [*points(canvas.axes[0])] == ["Jolteon, blocks of 2,000 bytes", "Jolteon, blocks of 8,000 bytes"]
-    assert canvas.get_supxlabel() == "host: Node; real processes; Jolteon with leaders=round_robin"
+    assert canvas.get_supxlabel() == "real processes; Jolteon with leaders=round_robin"
 
 
 @pytest.mark.parametrize(("caveat", "words"), [("capped", "the cap"), ("saturated_generator", "the generator")])
@@ -110,14 +110,14 @@ def overlapping_labels(plot):
 @pytest.mark.parametrize(
     "settings",
     [
-        [{"replicas": n} for n in (4, 7, 10, 13, 16, 31, 50, 64, 80, 90, 100)],
-        [{"replicas": n, "rate": rate} for n in (4, 7, 100) for rate in (1e5, 2e5, 4e5)],
+        [{"validators": n} for n in (4, 7, 10, 13, 16, 31, 50, 64, 80, 90, 100)],
+        [{"validators": n, "rate": rate} for n in (4, 7, 100) for rate in (1e5, 2e5, 4e5)],
         [
-            {"replicas": 4, "rate": rate, "block_size": size}
+            {"validators": 4, "rate": rate, "block_size": size}
             for size in (14_000, 56_000, 112_000)
             for rate in (1e3, 2e3)
         ],
-        [{"replicas": 4, "host": host, "leader_region": "sao-paulo"} for host in ("node", "validator")],
+        [{"validators": 4, "power": power, "leader_region": "sao-paulo"} for power in ("zipf", "3:1:1:1")],
     ],
 )
 def test_no_labels_overlap(settings):
@@ -149,7 +149,7 @@ def test_captions_say_whom_a_fault_hit_and_which_sizes_had_a_timeout():
     ]
     runs[2] = replace(runs[2], events=[RunEvent(1.0, "kill", "n14")])
     captions = {plot.name: plot.caption for plot in plots_of(result(*runs))}
-    assert "16 members: kill n14 in sao-paulo (pbft); kill n0 in virginia (hotstuff)." in captions["timeline"]
+    assert "16 validators: kill n14 in sao-paulo (pbft); kill n0 in virginia (hotstuff)." in captions["timeline"]
     assert "1,300 ms with 4 or 7 members (pbft, hotstuff); 3,000 ms with 16 members" in captions["pauses"]
 
 

@@ -28,9 +28,9 @@ SLOWER = document(entry([900, 905, 910]))
 def test_a_regression_fails_only_with_the_option(compare, capsys):
     assert compare(BASE, SLOWER) == FINE
     shown = capsys.readouterr().out
-    assert "Node, pbft, 4 replicas, 128 bytes, batch submission, 6,400 outstanding, 10 s" in shown.splitlines()
+    assert "pbft, 4 validators, 128 bytes, 6,400 outstanding, 10 s" in shown.splitlines()
     (throughput,) = (line for line in shown.splitlines() if line.startswith("throughput"))
-    assert " ".join(throughput.split()) == "throughput, commands/s 1,010 905 -10.4% WORSE"
+    assert " ".join(throughput.split()) == "throughput, payloads/s 1,010 905 -10.4% WORSE"
     assert shown.startswith("0 better, 1 worse")
     assert compare(BASE, SLOWER, "--fail-on-regression") == CHECK_FAILED
     assert compare(SLOWER, BASE, "--fail-on-regression") == FINE

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from bftkit.bench import run as bench
-from bftkit.bench.run import run_once as measure
+from bftkit.bench.real import run as bench
+from bftkit.bench.real.run import run_once as measure
 from bftkit.cli.main import FINE, UNSAFE, USAGE, run
 from tests.bench.report.measured import document, killed, made_up
 from tests.bench.report.reader import Reader
@@ -20,7 +20,7 @@ def plans(monkeypatch, tmp_path):
     """What `bench run` has measured, with invented figures and in an empty directory."""
     found = []
 
-    def run_once(plan, on_event, directory):
+    def run_once(plan, log, directory):
         found.append(plan)
         return made_up(rate=plan.rate, latency_ms={"p50": 1.0})
 
@@ -53,7 +53,7 @@ def test_a_saved_result_gives_the_same_files_without_measuring(plans, capsys):
     assert first.keys() == again.keys()
     assert first["runs.csv"] == again["runs.csv"]
     assert Reader(first["page.html"].decode()).text == Reader(again["page.html"].decode()).text
-    assert b"(commands/s)</text>" in again["throughput.svg"]
+    assert b"(payloads/s)</text>" in again["throughput.svg"]
     assert again["throughput.pdf"].startswith(b"%PDF")
     assert b"/Type3" not in again["throughput.pdf"]
 
@@ -69,7 +69,7 @@ def test_csv_has_each_interval_of_each_repeat_and_needs_no_extra(monkeypatch):
     assert [rows[-1][name] for name in names] == ["pbft", "3", "3.0", "1000.0", "900.0", "", "False", "700.0"]
 
 
-@pytest.mark.parametrize("verb", ["bench run", "bench simulate", "demo"])
+@pytest.mark.parametrize("verb", ["bench run", "bench simulate"])
 @pytest.mark.parametrize("option", ["--html", "--plots"])
 def test_a_missing_extra_is_named_before_anything_runs(verb, option, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
@@ -87,8 +87,8 @@ def test_a_missing_extra_is_named_before_anything_runs(verb, option, monkeypatch
     [
         ("bench run --fault engine:raft@1 --seconds 4 --outstanding 100", "swap raft"),
         (
-            "bench simulate --rate 1000 --seconds 1 --cpu-costs sign=20,verify=50,message=60,command=1,kib=3",
-            "host: Node; simulated, in virtual time",
+            "bench simulate --rate 1000 --seconds 1 --cpu-costs sign=20,verify=50,message=60,call=1,kib=3",
+            "simulated, in virtual time",
         ),
     ],
 )

@@ -4,27 +4,25 @@ import json
 
 import pytest
 
-from bftkit.bench import run as bench
-from bftkit.bench.load.window import ENVELOPE_COMMANDS
-from bftkit.cli.main import FINE, UNSAFE, USAGE, run
+from bftkit.bench.load.window import ENVELOPE
+from bftkit.bench.real import run as bench
+from bftkit.cli.main import FINE, USAGE, run
 from tests.bench.report.measured import made_up
 
 pytestmark = pytest.mark.usefixtures("in_empty_directory")
 
 MEASURED = {
-    "mode": "clients",
     "throughput_tx_s": 1000.0,
-    "measured_s": 10.0,
     "committed": 9000,
     "latency_ms": {"p50": 1.0, "p99": 2.0, "p999": 3.0},
-    "commands_per_block": 10.0,
+    "payloads_per_block": 10.0,
     "messages_per_block": 5.0,
     "lost": 0,
     "duplicated": 0,
     "unknown": 0,
     "equal_state": True,
 }
-PLANNED = ("engine", "replicas", "payload_bytes", "submit", "outstanding", "unit")
+PLANNED = ("engine", "validators", "payload_bytes", "outstanding")
 
 
 @pytest.fixture
@@ -32,8 +30,8 @@ def measured(monkeypatch):
     """The combinations that were run."""
     plans = []
 
-    def run_once(plan, on_event, directory):
-        plans.append((plan.engine, plan.replicas))
+    def run_once(plan, log, directory):
+        plans.append((plan.engine, plan.validators))
         return made_up(**{**MEASURED, **{name: plan.settings()[name] for name in PLANNED}})
 
     monkeypatch.setattr(bench, "run_once", run_once)
@@ -41,18 +39,24 @@ def measured(monkeypatch):
 
 
 def test_impossible_group_sizes_are_reported_as_left_out(measured, capsys):
-    arguments = ["bench", "run", "--engine", "raft,pbft", "--replicas", "3,4"]
+    arguments = ["bench", "run", "--engine", "raft,pbft", "--validators", "3,4", "--power", "2:1:1:1"]
     assert run(arguments) == FINE
-    assert measured == [("raft", 3), ("raft", 4), ("pbft", 4)]
+    assert measured == [("raft", 4), ("pbft", 4)]
     shown = capsys.readouterr().out.splitlines()
     index = next(index for index, line in enumerate(shown) if line.startswith("engine"))
-    assert [line.split()[:2] for line in shown[index + 1 : index + 4]] == [["raft", "3"], ["raft", "4"], ["pbft", "4"]]
-    assert "left out: pbft needs at least 4 members, not 3" in shown
+    assert [line.split()[0] for line in shown[index + 1 : index + 3]] == ["raft", "pbft"]
+    assert "left out: --power 2:1:1:1 needs at least 4 validators" in shown
     assert run([*arguments, "--json"]) == FINE
     document = json.loads(capsys.readouterr().out)
-    assert [(each["engine"], each["replicas"]) for each in document["runs"]] == [("raft", 3), ("raft", 4), ("pbft", 4)]
+    assert [(each["engine"], each["validators"]) for each in document["runs"]] == [("raft", 4), ("pbft", 4)]
     assert document["left_out"] == [
-        {"engine": "pbft", "replicas": 3, "reason": "pbft needs at least 4 members, not 3", "kind": "impossible"}
+        {
+            "engine": engine,
+            "validators": 3,
+            "reason": "--power 2:1:1:1 needs at least 4 validators",
+            "kind": "impossible",
+        }
+        for engine in ("raft", "pbft")
     ]
 
 
@@ -87,16 +91,12 @@ def test_a_report_is_written_beside_the_table(measured, tmp_path, capsys):
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["--engine", "pbft,hotstuff", "--replicas", "3"], "hotstuff needs at least 4 members, not 3"),
+        (["--payload", "8"], "not in the range"),
         (["--engine", "raft,nonsense"], "nonsense"),
         (["--outstanding", "0,6400"], "not in the range"),
         (["--html", "no/such/directory/report.html"], "no/such/directory does not exist"),
         (["--callers", "1,0"], "not in the range"),
         (["--callers", "2", "--outstanding", "5"], "--outstanding does not apply with --callers"),
-        (["--workload", "ycsb-a,ycsb-b"], "'ycsb-b' is not one of"),
-        (["--records", "5"], "--records needs --workload"),
-        (["--workload", "ycsb-a", "--payload", "64"], "--payload does not apply with --workload"),
-        (["--workload", "ycsb-a", "--outstanding", "5"], "--outstanding does not apply with --workload"),
     ],
 )
 def test_invalid_options_are_rejected_before_measuring(measured, arguments, reason, capsys):
@@ -107,7 +107,7 @@ def test_invalid_options_are_rejected_before_measuring(measured, arguments, reas
 
 def test_a_crowded_machine_gets_longer_timeouts_and_a_note(measured, monkeypatch, capsys):
     monkeypatch.setattr("bftkit.bench.plan.allowed_cores", lambda: 2)
-    assert run(["bench", "run", "--replicas", "4,16"]) == FINE
+    assert run(["bench", "run", "--validators", "4,16"]) == FINE
     assert "with 16 or more members, cores were scarce" in capsys.readouterr().out
 
 
@@ -119,64 +119,31 @@ def test_replies_that_take_longer_than_the_measurement_are_reported(measured, mo
     assert "pbft: replies took longer" in capsys.readouterr().out
 
 
-def test_how_many_commands_are_signed_together_is_the_callers_choice(monkeypatch, capsys):
+def test_how_many_payloads_a_call_has_is_the_callers_choice(monkeypatch, capsys):
     plans = []
 
-    def run_once(plan, on_event, directory):
+    def run_once(plan, log, directory):
         plans.append(plan)
         return made_up(**{**MEASURED, **{name: plan.settings()[name] for name in PLANNED}})
 
     monkeypatch.setattr(bench, "run_once", run_once)
     assert run(["bench", "run"]) == FINE
     assert run(["bench", "run", "--envelope", "1000"]) == FINE
-    assert [plan.envelope_commands for plan in plans] == [ENVELOPE_COMMANDS, 1000]
+    assert [plan.envelope for plan in plans] == [ENVELOPE, 1000]
     assert run(["bench", "run", "--envelope", "0"]) == USAGE
 
 
-def test_callers_have_one_command_in_flight_each_and_their_cost_is_shown(monkeypatch, capsys):
+def test_callers_have_one_payload_in_flight_each_and_their_cost_is_shown(monkeypatch, capsys):
     plans = []
 
-    def run_once(plan, on_event, directory):
-        plans.append((plan.callers, plan.outstanding, plan.submit))
+    def run_once(plan, log, directory):
+        plans.append(plan.batching)
         return made_up(**{**MEASURED, **plan.settings(), "cpu_s_per_1000_tx": 0.437})
 
     monkeypatch.setattr(bench, "run_once", run_once)
     assert run(["bench", "run", "--callers", "1,16"]) == FINE
-    assert plans == [(1, 1, "single"), (16, 16, "single")]
+    assert plans == [(1, 1), (1, 16)]
     shown = capsys.readouterr().out
     assert "cpu" in shown
     rows = [line.split() for line in shown.splitlines() if line.startswith("pbft")]
     assert [row[1:3] for row in rows[2:]] == [["1", "0.4370"], ["16", "0.4370"]]
-
-
-def test_reports_name_the_workload_and_a_wrong_answer_in_any_repeat_fails(monkeypatch, tmp_path, capsys):
-    wrong = iter([0, 0, 0, 0, 0, 7])
-
-    def run_once(plan, on_event, directory):
-        operations = {"read": {"samples": 321, "p50": 1.5, "max": 2.5}}
-        return made_up(**MEASURED | plan.settings(), operations=operations, wrong_answers=next(wrong))
-
-    monkeypatch.setattr(bench, "run_once", run_once)
-    file = tmp_path / "runs.csv"
-    assert run(["bench", "run", "--workload", "ycsb-a,ycsb-c", "--repeat", "3", "--csv", str(file)]) == UNSAFE
-    shown = " ".join(capsys.readouterr().out.split())
-    assert "pbft ycsb-c read 1.5 2.5 321" in shown
-    assert "ycsb-a: 50% reads and 50% updates on a typed table of 1,000 records" in shown
-    assert "ycsb-c, pbft: 0 lost, 0 duplicated, 7 wrong answers" in shown
-    assert "payloads" not in shown
-    assert "ycsb-a,1000," in file.read_text()
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.network
-def test_a_read_only_workload_measures_neither_the_load_phase_nor_commands(monkeypatch, capsys):
-    monkeypatch.setattr(bench, "WARM_UP_S", 0.1)
-    arguments = "bench run --workload ycsb-c --records 120 --callers 2 --engine raft --replicas 1 --seconds 1 --json"
-    assert run(arguments.split()) == FINE
-    printed = capsys.readouterr()
-    (found,) = json.loads(printed.out)["runs"]
-    assert "120 records loaded" in printed.err
-    assert (found["lost"], found["duplicated"], found["wrong_answers"], found["equal_state"]) == (0, 0, 0, True)
-    assert found["operations"]["read"]["samples"] == pytest.approx(found["throughput_tx_s"], abs=2)
-    assert not found["commands_per_block"]

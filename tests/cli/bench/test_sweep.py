@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from bftkit.bench import run as bench
-from bftkit.bench.simulated import hosts
+from bftkit.bench.real import run as bench
+from bftkit.bench.simulated import run as simulated
 from bftkit.cli.bench.experiment import CLASSICS
-from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE, UNSAFE, USAGE, run
+from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE, USAGE, run
 from bftkit.errors import NotReady
-from bftkit.testing.checks.safety import Violation
+from bftkit.testing.violation import Violation
 from tests.bench.report.measured import made_up
 
 pytestmark = pytest.mark.usefixtures("in_empty_directory")
@@ -30,24 +30,26 @@ class Runs(list):
             self.fails_at = -1
             raise self.error
         self.append(plan)
-        return made_up(**plan.settings(), mode="simulated" if keywords else "clients", throughput_tx_s=len(self))
+        return made_up(**plan.settings(), mode="simulated" if keywords else "real", throughput_tx_s=len(self))
 
 
 @pytest.fixture
 def plans(monkeypatch):
     monkeypatch.setattr(bench, "run_once", found := Runs())
-    monkeypatch.setattr(hosts, "simulate_run", found)
+    monkeypatch.setattr(simulated, "simulate_run", found)
     return found
 
 
 def test_each_setting_is_an_axis_where_it_applies_and_is_recorded(plans, capsys):
-    words = "--host node,validator --engine pbft,hotstuff --option rules=jolteon,three_chain --power equal,zipf"
-    words += " --limit open_batches=2,4 --block-size 20000 --workers 1 --json"
+    words = "--engine pbft,hotstuff --option rules=jolteon,three_chain --power equal,zipf"
+    words += " --limit block_interval_ms=2,4 --block-size 20000 --workers 1 --json"
     assert run(["bench", "run", *words.split()]) == FINE
     runs = json.loads(capsys.readouterr().out)["runs"]
-    assert [(each["host"], each["protocol"], each["limits"], each["power"]) for each in runs] == [
-        *(("node", name, {"open_batches": n}, None) for name in ("PBFT", "Jolteon", "HotStuff") for n in (2, 4)),
-        *(("validator", name, {}, power) for name in ("PBFT", "Jolteon", "HotStuff") for power in (None, "zipf")),
+    assert [(each["protocol"], each["limits"], each["power"]) for each in runs] == [
+        (name, {"block_interval_ms": ms}, power)
+        for name in ("PBFT", "Jolteon", "HotStuff")
+        for ms in (2, 4)
+        for power in (None, "zipf")
     ]
     assert {(each["block_size"], each["workers"]) for each in runs} == {(20_000, 1)}
     assert plans[-1].powers() == [4_000, 2_000, 1_333, 1_000]
@@ -59,22 +61,16 @@ def test_each_setting_is_an_axis_where_it_applies_and_is_recorded(plans, capsys)
         ("--option rule=jolteon", "--option rule applies to no run: pbft has only in_flight"),
         ("--option in_flight=0", "in_flight must be between 1 and"),
         ("--engine hotstuff --option rules=jolteon,four_chain", "four_chain"),
-        ("--limit block_interval_ms=5", "--limit block_interval_ms applies to no run"),
-        ("--limit open_batches=many", "not a valid integer"),
-        ("--limit open_batches=99", "invalid limits"),
-        ("--limit max_command_bytes=100", "max_command_bytes must be at least"),
-        ("--host validator --limit proposer_timeout_ms=0", "proposer_timeout_ms must be"),
-        ("--power zipf", "add --host validator"),
-        ("--host validator --power 0:1", "invalid --power"),
-        ("--host validator --workload ycsb-a", "needs --host node"),
+        ("--limit open_batches=5", "--limit open_batches applies to no run"),
+        ("--limit block_interval_ms=many", "not a valid integer"),
+        ("--limit proposer_timeout_ms=0", "proposer_timeout_ms must be"),
+        ("--power 0:1", "invalid --power"),
         ("--block-size 5000", "lower --envelope"),
         ("--leader-region tokyo", "unknown region 'tokyo'"),
         ("--engine hotstuff --network five-regions --leader-region tokyo", "changes its leader in every round"),
-        ("--engine raft --fault equivocate:leader@1", "does not tolerate Byzantine"),
         ("--rate 1e-300", "no call is due"),
-        ("--block-size 20000 --option batches_per_proposal=4", "--block-size sets batches_per_proposal"),
-        ("--host validator --power 1:1:1:1:9", "needs at least 5 validators"),
-        ("--engine solo --host validator", "solo cannot run with these 4"),
+        ("--power 1:1:1:1:9", "needs at least 5 validators"),
+        ("--engine solo", "solo cannot run with these 4"),
         ("--fault engine:solo@1", "solo cannot run with these 4"),
         ("--save a --csv a", "a file of its own"),
         ("nothing.toml", "expected a file or one of block-sizes"),
@@ -89,14 +85,14 @@ def test_invalid_settings_are_refused_before_the_first_run(plans, words, reason,
 def test_an_experiment_is_one_file_and_the_command_line_overrides_it(plans):
     Path("a.toml").write_text(
         'engine = ["raft", "pbft"]\nrate = 50\nfault = ["kill:east@1", "restart:n0@2"]\nblock_size = 50_000\n'
-        "[option]\nin_flight = [1, 2]\nlease_reads = true\n[run]\nworkers = 2\n[simulate]\nseed = 3\n"
+        "[option]\nin_flight = [1, 2]\nheartbeat_ms = 20\n[run]\nworkers = 2\n[simulate]\nseed = 3\n"
         '[network]\nregions = ["east", "west"]\ndelay_ms = 7\n',
         "utf-8",
     )
     assert run(["bench", "run", "--engine", "raft", "a.toml", "--option", "in_flight=3"]) == FINE
     (plan,) = plans
     assert (plan.engine, plan.rate, plan.workers, plan.block_size, plan.delay_ms) == ("raft", 50, 2, 50_000, 7)
-    assert (plan.options, len(plan.faults)) == ({"lease_reads": "true", "in_flight": "3"}, 2)
+    assert (plan.options, len(plan.faults)) == ({"heartbeat_ms": "20", "in_flight": "3"}, 2)
 
 
 @pytest.mark.parametrize(
@@ -105,7 +101,7 @@ def test_an_experiment_is_one_file_and_the_command_line_overrides_it(plans):
         "speed = 3",
         "engine = ",
         "run = 3",
-        "replicas = 4.5",
+        "validators = 4.5",
         'csv = "victim"',
         'network = "a\\u0000"',
         "[run.network]\nregions = ['a']",
@@ -120,7 +116,7 @@ def test_an_invalid_experiment_is_refused(plans, text):
 @pytest.mark.parametrize("name", CLASSICS)
 def test_each_classic_experiment_is_valid(plans, name):
     assert run(["bench", "simulate", name, "--jobs", "1"]) == FINE
-    assert {plan.host for plan in plans} == {"node"}
+    assert plans
 
 
 def test_an_interrupted_sweep_resumes_and_a_finished_one_does_not(plans, capsys):
@@ -202,7 +198,7 @@ def test_a_failed_run_is_reported_and_is_the_only_one_to_be_repeated(plans, caps
     assert "left out: pbft, 10 payloads/s offered: no port is free" in capsys.readouterr().out
     assert (run(SWEEP[:-2]), [plan.rate for plan in plans]) == (FINE, [20, 10])
     plans.fails_at = 2
-    assert run(["bench", "run"]) == UNREACHABLE
+    assert run(["bench", "run"]) == CHECK_FAILED
 
 
 @pytest.mark.full

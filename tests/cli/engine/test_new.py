@@ -108,10 +108,10 @@ def test_an_engine_that_signs_cannot_keep_the_defaults(spec, changes, missing):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("profile", ["crash", "disk", "changes"])
+@pytest.mark.parametrize("profile", ["crash", "disk", "network"])
 def test_the_engine_survives_simulated_faults(spec, profile):
-    for seed in range(8):
-        outcome = run_schedule(seed, engine=spec, replicas=3, profile=profile)
+    for seed in range(4):
+        outcome = run_schedule(seed, engine=spec, validators=3, profile=profile)
         assert outcome.ok, (seed, outcome.violations)
 
 

@@ -62,17 +62,6 @@ def test_more_faulty_members_than_allowed_are_a_violation_with_its_replay(capsys
     assert found[0]["scenario"] in text
 
 
-@pytest.mark.full
-def test_the_group_can_be_reconfigured_meanwhile(capsys, tmp_path):
-    assert play("--views", "1", "--change", "--range", "5:7", "--jobs", "1", "--json") == FINE
-    document = json.loads(capsys.readouterr().out)
-    assert (document["scenarios"], document["change"], document["violations"]) == (2, True, [])
-    path = tmp_path / "sides.txt"
-    path.write_text("members 4\ntwins 1\nleader n0, blocks n0 n1 n2 | n3 n0'\n")
-    assert play("--scenario", str(path), "--change") == FINE
-    assert capsys.readouterr().out == f"{path}: no violation\n"
-
-
 def test_progress_names_the_remaining_range(capsys, monkeypatch):
     monkeypatch.setattr(sim_twins, "PROGRESS_EVERY_S", 0.0)
     monkeypatch.setattr("bftkit.testing.engines.twins.CHUNK", 4)
@@ -108,17 +97,11 @@ def test_a_violation_in_a_file_is_reported(capsys, tmp_path):
     [
         (["--views", "7"], "select a subset with --range"),
         (["--views", "1", "--range", "0:21"], "must end at or before 20"),
-        (["--range", "5"], "expected integers A:B"),
-        (["--range", "7:7"], "expected integers A:B"),
-        (["--members", "3", "--twins", "1", "--change"], "at most 0 twins of 3 members"),
+        (["--range", "5"], "expected a range A:B"),
+        (["--range", "7:7"], "expected a range A:B"),
         (["--members", "12"], "honest members"),
         (["--engine", "solo"], "requires exactly one member"),
         (["--twins", "5"], "twins must be between 0 and 4"),
-        (["--twins", "2", "--change"], "at most 1 twins of 4 members"),
-        (
-            ["--change", "--trace", "--scenario", str(SCENARIOS / "zyzzyva.txt")],
-            "--trace cannot be combined with --change",
-        ),
     ],
 )
 def test_impossible_scenarios_are_wrong_usage(arguments, says):

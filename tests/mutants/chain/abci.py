@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from bftkit import StorageError
-from bftkit_abci.store import Database
-from tests.abci import test_client as client, test_faults as faults, test_generated as generated
+from bftkit.apps.abci.store import Database
+from tests.apps.abci import test_client as client, test_faults as faults, test_generated as generated
 from tests.mutants.runner import Mutant, fails, rewriting
 
 
@@ -58,63 +58,63 @@ MUTANTS = (
     Mutant(
         "abci: only a part of the genesis is compared",
         "A key does not run two chains with one id, because its old votes would prove an equivocation.",
-        "bftkit_abci.genesis:GenesisDocument.digest",
+        "bftkit.apps.abci.genesis:GenesisDocument.digest",
         lambda original: lambda self: self.for_chain(self.validators).hash,
         fails(_refuses_another_genesis),
     ),
     Mutant(
         "abci: too many transactions stop the proposer",
         "A proposer shortens a proposal, because ABCI cannot tell the application about the limit on the number.",
-        "bftkit_abci.application:AbciApplication.propose",
+        "bftkit.apps.abci.application:AbciApplication.propose",
         rewriting("response.txs[:MAX_BLOCK_TRANSACTIONS]", "response.txs"),
         _BLOCKS,
     ),
     Mutant(
         "abci: the framing of transactions is free",
         "Each transaction's tag and length count towards block.max_bytes, as in CometBFT.",
-        "bftkit_abci.application:_size_of",
+        "bftkit.apps.abci.application:_size_of",
         lambda original: lambda transactions: sum(map(len, transactions)),
         _BLOCKS,
     ),
     Mutant(
         "abci: a snapshot keeps its unknown fields",
         "A snapshot's source cannot make an application in Go close its connection.",
-        "bftkit_abci.snapshots:Importer.restore",
+        "bftkit.apps.abci.snapshots:Importer.restore",
         rewriting("snapshot.DiscardUnknownFields()", "pass"),
         _SNAPSHOTS,
     ),
     Mutant(
         "abci: a snapshot without chunks is offered",
         "The application is offered only snapshots with chunks, as in CometBFT.",
-        "bftkit_abci.snapshots:Importer.restore",
+        "bftkit.apps.abci.snapshots:Importer.restore",
         rewriting("if not snapshot.chunks:", "if False:"),
         _SNAPSHOTS,
     ),
     Mutant(
         "abci: an empty chunk is applied",
         "The application gets no empty chunk, as in CometBFT.",
-        "bftkit_abci.snapshots:_read_frame",
+        "bftkit.apps.abci.snapshots:_read_frame",
         rewriting("0 < length", "0 <= length"),
         _SNAPSHOTS,
     ),
     Mutant(
         "abci: a long response is refused",
         "A node executes a decided block whatever the size of its results.",
-        "bftkit_abci.client:MAX_RESPONSE_BYTES",
+        "bftkit.apps.abci.client:MAX_RESPONSE_BYTES",
         lambda original: 100 << 20,
         fails(_awaits_a_long_response),
     ),
     Mutant(
         "abci: a long result is stored",
         "SQLite's limit on a row does not keep a decided block from being committed.",
-        "bftkit_abci.store:_stored",
+        "bftkit.apps.abci.store:_stored",
         rewriting("len(data) <= MAX_RESULT_BYTES", "True"),
         fails(_commits_long_results),
     ),
     Mutant(
         "abci: a request's identifier has any length",
         "A client cannot make the node keep and repeat a long string.",
-        "bftkit_abci.rpc.server:_Request",
+        "bftkit.apps.abci.rpc.server:_Request",
         _with_any_identifier,
         fails(generated.test_every_request_gets_a_short_and_well_formed_reply, "post"),
     ),

@@ -10,14 +10,11 @@ from tests.chain import (
     test_containment as containment,
     test_costs as costs,
     test_faults as faults,
-    test_gossip as gossip,
-    test_ingress as ingress,
-    test_machine as machine,
-    test_pool as pool,
-    test_state_sync as sync,
-    test_store as store,
     test_validator as validator,
 )
+from tests.chain.protocol import test_ingress as ingress, test_machine as machine, test_state_sync as sync
+from tests.chain.protocol.mempool import test_gossip as gossip, test_pool as pool
+from tests.chain.storage import test_store as store
 from tests.mutants.runner import Mutant, fails, rewriting
 
 _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides_it
@@ -283,11 +280,11 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("the known peers are bounded", "Peers.on_status", ">= MAX_OTHER_PEERS", ">= 9 * MAX_OTHER_PEERS",
          machine.test_strangers_are_bounded_and_forgotten),
     ],
-    "driver": [
+    "runtime.driver": [
         ("a turn's inputs are bounded", "Driver.receive", ">= MAX_TURN_MESSAGES", ">= 9 * MAX_TURN_MESSAGES",
          validator.test_the_transport_waits_while_a_turn_is_full),
     ],
-    "outboxes": [
+    "network.outboxes": [
         ("a peer's outbox is bounded", "Outboxes._enqueue", "<= self._queue_bytes", "> 0",
          validator.test_messages_for_a_peer_that_takes_none_are_dropped),
         ("the replies to strangers are bounded", "Outboxes._serve",
@@ -341,7 +338,7 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("light validators get few requests", "Download._advance", " / powers[key]", "",
          sync.test_validators_share_a_bounded_number_of_requests_by_power, (1, 9, 9, 9)),
     ],
-    "protocol.pool": [
+    "protocol.mempool.pool": [
         ("a peer has a share", "Pool._enforce_limits", " // PEER_DIVISOR", "",
          pool.test_a_peer_evicts_only_its_own_transactions),
         ("a sender has a share", "Pool._enforce_limits", "> self._max_per_sender", "< 0",
@@ -355,7 +352,7 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("a gap holds back", "Pool.best", "if lane.expected is None", "if True",
          pool.test_a_transaction_waits_for_a_gap_to_close),
     ],
-    "protocol.intake": [
+    "protocol.mempool.intake": [
         ("an invalid transaction is not admitted", "Intake._release", " or entry.verdict[1]:", ":",
          ingress.test_each_transaction_is_checked_once_and_an_invalid_one_goes_no_further),
         ("a stateful check is short", "Intake._release_in_turns", "min(share, end - len(entries))", "999",
@@ -367,7 +364,7 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("sources take turns", "Intake.take", "self.turns.append(", "self.turns.appendleft(",
          ingress.test_a_flood_delays_another_source_by_one_turn_at_most),
     ],
-    "protocol.gossip": [
+    "protocol.mempool.gossip": [
         ("a backlog is not offered again", "Gossip._overdue", "self._context.genesis.max_payload_bytes",
          "self._pool.size", attacks.test_a_backlog_is_offered_again_only_as_far_as_the_next_block_can_take_it),
         ("a late status does not restart the gossip", "Gossip.tick", "(*self._links, *peers)", "peers",
@@ -385,7 +382,7 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("a stranger has few messages queued", "Ingress._route", "< MAX_QUEUED_PER_STRANGER", "< 999",
          ingress.test_a_full_channel_slows_validators_down_and_drops_for_strangers),
     ],
-    "store": [
+    "storage.store": [
         ("a validator does not start without its log", "ChainStore.__init__", "create=is_new", "create=True",
          machine.test_a_directory_without_its_log_is_refused),
         ("a block is not stored ahead of the votes for it", "ChainStore._queue", "if self._has_barrier:",
@@ -398,7 +395,7 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("a payload is durable before its block", "ChainStore.flush", "self._files.write()", "pass",
          store.test_a_large_payload_is_written_once_and_survives_a_crash),
     ],
-    "payload_files": [
+    "storage.payload_files": [
         ("a payload is synced", "PayloadFiles.write", "file.sync()", "pass",
          store.test_a_large_payload_is_written_once_and_survives_a_crash),
         ("a payload's name is synced", "PayloadFiles.write", "if names:", "if False:",

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from tests.chain import test_network as network
+from tests.chain.network import test_tls as network
 from tests.mutants.runner import Mutant, fails, rewriting
 
 _CLIENT = network.test_a_client_cannot_impersonate

@@ -3,13 +3,11 @@
 from typing import Any
 
 from bftkit.core.engine import EngineContext
-from bftkit.core.ids import SIGNATURE_BYTES
 from bftkit.core.log import CommitEntry
-from bftkit_hotstuff.messages import Certificates, Proposal, TimeoutCertificate, TimeoutVote
 from bftkit_hotstuff.validation import certificate_problem
-from tests.mutants.hotstuff.schedules import calm, rough
+from tests.mutants.hotstuff.schedules import calm
 from tests.mutants.lower_quorum import any_vote
-from tests.mutants.runner import Mutant
+from tests.mutants.runner import ConformanceHunt, Mutant
 
 
 def _no_claims(original: Any) -> Any:
@@ -24,18 +22,11 @@ def _thin_decision(original: Any) -> Any:
     def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
         problem: str | None = original(context, entry)
         certificate = entry.proof.certificate
-        return None if certificate is not None and problem == certificate_problem(context, certificate) else problem
+        if certificate is None or len(certificate.signers) != len(certificate.signatures):
+            return problem
+        return None if problem == certificate_problem(context, certificate) else problem
 
     return commit_problem
-
-
-def _make_up_a_certificate(to: int, message: Any) -> list[tuple[int, Any]]:
-    """Send a TC without valid signatures with each proposal."""
-    if not isinstance(message, Proposal):
-        return [(to, message)]
-    newest = message.block.justify
-    votes = tuple(TimeoutVote(who, newest.statement.view, bytes(SIGNATURE_BYTES)) for who in range(3))
-    return [(to, message), (to, Certificates(newest, TimeoutCertificate(message.round + 700, votes, newest)))]
 
 
 MUTANTS = (
@@ -44,21 +35,21 @@ MUTANTS = (
         "A message's signatures are not verified.",
         "bftkit_hotstuff.validation:claims",
         _no_claims,
-        (calm(behaviour="wrong signatures"), rough(behaviour="wrong signatures")),
+        (ConformanceHunt("hotstuff", "claims", 4),),
     ),
     Mutant(
         "hotstuff: signatures of timeout certificates are not looked at",
         "A TC is accepted without valid signatures.",
         "bftkit_hotstuff.validation:_timeout_claims",
         _no_timeout_claims,
-        (calm(behaviour="making up timeouts", speak=_make_up_a_certificate),),
+        (ConformanceHunt("hotstuff", "claims", 4),),
     ),
     Mutant(
         "hotstuff: any decision is good",
         "A decided position is taken from a peer without a look at the votes of its proof.",
         "bftkit_hotstuff.commit:commit_problem",
         _thin_decision,
-        (rough(behaviour="thin certificates"),),
+        (ConformanceHunt("hotstuff", "proofs", 4),),
     ),
     Mutant(
         "hotstuff: one signer is enough",

@@ -5,11 +5,11 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.block import VOTE_KIND, Block, Header, follows
+from bftkit.core.block import VOTE_KIND, ChainedBlock, ChainedHeader, follows
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EngineLimits
 from bftkit.core.membership import Member, Membership
 from bftkit.core.outputs import Broadcast, Commit, Send
 from bftkit.core.quorum import FaultModel
@@ -23,8 +23,9 @@ from bftkit_hotstuff.request_timers import next_height
 from bftkit_hotstuff.state import State, initial_state
 from bftkit_hotstuff.voting import cast_vote
 from tests.mutants.hotstuff.missing_blocks import with_a_cut_link
-from tests.mutants.hotstuff.schedules import THREE_CHAIN, UnderLoad, calm, changing, committed_under_load, rough
+from tests.mutants.hotstuff.schedules import THREE_CHAIN, UnderLoad, calm, committed_under_load, rough
 from tests.mutants.runner import DirectCheck, Mutant, ScenarioHunt, doing_nothing
+from tests.mutants.schedules import OnChain
 
 GAPS = """
 members 4
@@ -73,7 +74,7 @@ def _the_newest_first(original: Any) -> Any:
 
 def _endless(original: Any) -> Any:
     def broadcast_new_qc(state: Any, out: list[Any]) -> None:
-        block = Block(state.round, next_height(state), state.own, (), state.high_qc)
+        block = ChainedBlock(state.round, next_height(state), state.own, (), state.high_qc)
         node = state.tree.add(block)
         node.proposal = Proposal(block, state.entry_tc)
         state.proposal = node
@@ -82,12 +83,12 @@ def _endless(original: Any) -> Any:
     return broadcast_new_qc
 
 
-def _chain(length: int) -> list[Header]:
+def _chain(length: int) -> list[ChainedHeader]:
     """Make a chain of headers in successive rounds, the newest first."""
-    chain = [Header(1, 1, GENESIS.id, 0, b"", 1, GENESIS.content)]
+    chain = [ChainedHeader(1, 1, GENESIS.id, 0, b"", 1, GENESIS.content)]
     for number in range(2, length + 1):
         last = chain[0]
-        chain.insert(0, Header(number, number, last.id, last.round, b"\x07", number % 4, GENESIS.content))
+        chain.insert(0, ChainedHeader(number, number, last.id, last.round, b"\x07", number % 4, GENESIS.content))
     return chain
 
 
@@ -110,15 +111,17 @@ def _the_grandparent_is_locked() -> str | None:
     """A vote under the rules of three chains locks the block two below, and keeps its signer from what is older."""
     old, new = (QuorumCertificate(Statement(VOTE_KIND, number, 0, bytes(32)), b"\x07", ()) for number in (3, 4))
     state = _leader(rules="three_chain")
-    parent = state.tree.add(Block(5, 5, 1, (), new))
+    parent = state.tree.add(ChainedBlock(5, 5, 1, (), new))
     child = QuorumCertificate(Statement(VOTE_KIND, 5, 0, parent.id), b"\x07", ())
-    if voting.lock_of(state, state.tree.add(Block(6, 6, 2, (), child))) != new:
+    if voting.lock_of(state, state.tree.add(ChainedBlock(6, 6, 2, (), child))) != new:
         return "it is not"
     tc = TimeoutCertificate(8, tuple(TimeoutVote(who, 3, bytes(64)) for who in range(3)), old)
-    if voting.three_chain_allows(Block(9, 4, 1, (), old), tc, new):
+    if voting.three_chain_allows(ChainedBlock(9, 4, 1, (), old), tc, new):
         return "a block on an older certificate than the lock gets a vote"
     return (
-        None if voting.three_chain_allows(Block(9, 5, 1, (), new), tc, new) else "a block on the locked one gets none"
+        None
+        if voting.three_chain_allows(ChainedBlock(9, 5, 1, (), new), tc, new)
+        else "a block on the locked one gets none"
     )
 
 
@@ -129,7 +132,7 @@ def _never_ending(original: Any) -> Any:
 def _leader(**options: Any) -> State:
     """Make the state of who leads the first round."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
-    context = EngineContext(1, members, HotStuffOptions(**options), Limits())
+    context = EngineContext(1, members, HotStuffOptions(**options), EngineLimits())
     return initial_state(context, CheckpointCertificate(EMPTY_CHECKPOINT, None))
 
 
@@ -189,7 +192,7 @@ MUTANTS = (
         "Two blocks in a row decide, where locks and votes are those of three.",
         "bftkit_hotstuff.config:HotStuffOptions.chain_length",
         lambda original: property(lambda self: 2),
-        (rough(settings=THREE_CHAIN), DirectCheck(_three_are_needed)),
+        (rough(options=THREE_CHAIN), DirectCheck(_three_are_needed)),
     ),
     Mutant(
         "hotstuff: nothing is locked",
@@ -217,7 +220,7 @@ MUTANTS = (
         "Leaders with nothing to order propose no empty blocks, though others wait for them.",
         "bftkit_hotstuff.request_timers:is_unfinished",
         _never_ending,
-        (calm(first=7),),
+        (calm(),),
     ),
     Mutant(
         "hotstuff: empty blocks for ever",
@@ -252,7 +255,7 @@ MUTANTS = (
         "The first block of an epoch is not bound to the height that the epoch starts from.",
         "bftkit.core.block:first_certificate",
         lambda original: lambda height: original(0),
-        (changing(),),
+        (OnChain("hotstuff"),),
     ),
 )
 """All of them."""

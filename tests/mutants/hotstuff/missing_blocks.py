@@ -7,8 +7,8 @@ from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.messages import Certificates
 from bftkit_hotstuff.validation import window_length
 from tests.mutants.hotstuff.schedules import UnderLoad, committed_under_load
-from tests.mutants.runner import DirectCheck, GroupTest, Mutant, doing_nothing
-from tests.plugins.hotstuff import test_schedules
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, doing_nothing, fails
+from tests.plugins.hotstuff import test_schedules, test_voting
 from tests.plugins.hotstuff.lone import Lone, receivers
 from tests.plugins.hotstuff.parts import chain_of
 
@@ -74,7 +74,7 @@ MUTANTS = (
         "The batches of a relayed proposal come from the member that has relayed it.",
         "bftkit_hotstuff.proposing:accept",
         lambda original: lambda state, message, out, sender: original(state, message, out, message.block.author),
-        (GroupTest(test_schedules.test_with_a_cut_link_no_block_waits_for_a_second_request_for_its_batches),),
+        fails(test_voting.test_the_batches_of_a_relayed_proposal_come_from_its_sender_and_its_author_pays),
     ),
     Mutant(
         "hotstuff: the last QC is not relayed",

@@ -4,11 +4,11 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.block import VOTE_KIND, Block
+from bftkit.core.block import VOTE_KIND, ChainedBlock
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EngineLimits
 from bftkit.core.inputs import Received
 from bftkit.core.membership import Member, Membership
 from bftkit.core.outputs import Broadcast, ForwardBatches
@@ -19,8 +19,8 @@ from bftkit_hotstuff import checkpointing, pacemaker as synchronizer, recovery a
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, TimedOutRound, Timeout, TimeoutCertificate, TimeoutVote, Voted
 from tests.mutants.hotstuff.schedules import THREE_CHAIN, UnderLoad, rough
-from tests.mutants.library.schedules import CRASHES
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
+from tests.mutants.schedules import CRASHES, Schedules
 
 
 def _forgets_its_vote(original: Any) -> Any:
@@ -66,10 +66,10 @@ def _without_what_came_with_it(original: Any) -> Any:
 def _the_reason_survives() -> str | None:
     """A leader that says its block again says why the round has begun, also behind a checkpoint's record."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
-    context = EngineContext(3, members, HotStuffOptions(), Limits())
+    context = EngineContext(3, members, HotStuffOptions(), EngineLimits())
     start = CheckpointCertificate(EMPTY_CHECKPOINT, None)
     tc = TimeoutCertificate(2, tuple(TimeoutVote(who, 0, bytes(64)) for who in range(3)), GENESIS_QC)
-    voted = Voted(Block(3, 1, 3, (), GENESIS_QC), tc, None, None)
+    voted = Voted(ChainedBlock(3, 1, 3, (), GENESIS_QC), tc, None, None)
     state = restart.restore(context, start, [voted])
     qc = QuorumCertificate(Statement(VOTE_KIND, 2, 0, bytes(32)), b"\x07", ())
     synchronizer.take_qc(state, qc, [])
@@ -111,7 +111,7 @@ def with_a_crash_before_a_timeout_is_sent(group: EngineGroup) -> str | None:
 def _what_was_given_up_is_said() -> str | None:
     """A replica that gave a round up before it crashed says so when f + 1 others do."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(7)), FaultModel.BYZANTINE)
-    context = EngineContext(0, members, HotStuffOptions(), Limits())
+    context = EngineContext(0, members, HotStuffOptions(), EngineLimits())
     record = TimedOutRound(1, GENESIS_QC, None, None)
     state = restart.restore(context, CheckpointCertificate(EMPTY_CHECKPOINT, None), [record])
     out: list[Any] = []
@@ -127,7 +127,7 @@ MUTANTS = (
         "A replica that restarts after a checkpoint has lost the block that the next ones build on.",
         "bftkit_hotstuff.recovery:_replay_snapshot",
         doing_nothing,
-        (Schedules("hotstuff"),),
+        (Schedules("hotstuff", CRASHES),),
     ),
     Mutant(
         "hotstuff: the last vote is forgotten",
@@ -148,7 +148,7 @@ MUTANTS = (
         "A replica that restarts is locked on nothing (HotStuff Algorithm 5).",
         "bftkit_hotstuff.recovery:restore",
         _unlocked,
-        (rough(settings=THREE_CHAIN),),
+        (rough(options=THREE_CHAIN),),
     ),
     Mutant(
         "hotstuff: the newest certificate is forgotten",
@@ -162,7 +162,7 @@ MUTANTS = (
         "The record that replaces all others names no blocks above the checkpoint.",
         "bftkit_hotstuff.checkpointing:snapshot",
         _without_blocks,
-        (Schedules("hotstuff", profile=CRASHES),),
+        (Schedules("hotstuff", CRASHES),),
     ),
     Mutant(
         "hotstuff: a block is said again without its reason",

@@ -7,7 +7,7 @@ from bftkit.core.block import VOTE_KIND
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EngineLimits
 from bftkit.core.inputs import Received
 from bftkit.core.membership import Member, Membership
 from bftkit.core.outputs import Broadcast, ForwardBatches, Send, SetTimer
@@ -18,15 +18,16 @@ from bftkit_hotstuff import pacemaker as synchronizer, request_timers as watchin
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, Proposal, Timeout
 from bftkit_hotstuff.state import initial_state
-from tests.mutants.hotstuff.schedules import UnderLoad, aimed, calm, committed_under_load, rough
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, fails
+from tests.mutants.hotstuff.schedules import UnderLoad, aimed, committed_under_load, rough
+from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, doing_nothing, fails
+from tests.mutants.schedules import CRASHES, Schedules
 from tests.plugins.hotstuff import test_pacemaker
 
 
 def _one_is_enough(original: Any) -> Any:
     def on_timeout(state: Any, event: Any) -> Any:
         out = original(state, event)
-        if state.sealed is None and event.message.round >= state.round:
+        if event.message.round >= state.round:
             synchronizer.enter_round(state, event.message.round + 1)
         return out
 
@@ -54,7 +55,7 @@ def with_a_member_that_waits_for_nothing(group: EngineGroup) -> str | None:
 def _two_members_take_a_third_along() -> str | None:
     """A replica gives up a round that f + 1 members have given up, though it waits for nothing itself."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
-    context = EngineContext(0, members, HotStuffOptions(), Limits())
+    context = EngineContext(0, members, HotStuffOptions(), EngineLimits())
     state = initial_state(context, CheckpointCertificate(EMPTY_CHECKPOINT, None))
     out: list[Any] = []
     for who in (1, 2):
@@ -119,7 +120,7 @@ def with_a_crash_after_failed_rounds(group: EngineGroup) -> str | None:
 def _a_commit_gives_impatience_back() -> str | None:
     """A timer that was set when many rounds had failed is set anew once blocks are decided again."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
-    context = EngineContext(0, members, HotStuffOptions(), Limits())
+    context = EngineContext(0, members, HotStuffOptions(), EngineLimits())
     state = initial_state(context, CheckpointCertificate(EMPTY_CHECKPOINT, None))
     state.failures, state.waiting_since = 6, 0
     watching.track_request(state, BatchRef(bytes(32), 1, 1, 1))
@@ -146,7 +147,7 @@ MUTANTS = (
         "The group stays in the round of a silent leader permanently (Jolteon Fig. 2, Advance Round).",
         "bftkit_hotstuff.pacemaker:take_tc",
         doing_nothing,
-        (Schedules("hotstuff"),),
+        (Schedules("hotstuff", CRASHES),),
     ),
     Mutant(
         "hotstuff: one message moves a round",
@@ -174,7 +175,7 @@ MUTANTS = (
         "A leader may take as long as he likes.",
         "bftkit_hotstuff.request_timers:deadline",
         lambda original: lambda state: None,
-        (calm(behaviour="silent"),),
+        (ConformanceHunt("hotstuff", "without-leader", 4),),
     ),
     Mutant(
         "hotstuff: a round's timer is set once",

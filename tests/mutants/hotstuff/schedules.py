@@ -6,32 +6,13 @@ from typing import Any
 import msgspec
 
 from bftkit.testing.engines.group import EngineGroup
-from bftkit.testing.faults.profile import Profile
 from bftkit_hotstuff.config import HotStuffOptions
-from tests.mutants.runner import Scenarios, Schedules
+from tests.mutants.runner import Scenarios
+from tests.mutants.schedules import CALM, ROUGH, Schedules
 from tests.plugins.hotstuff.parts import group_of
 
-ROUNDS = Profile(
-    duration_ms=3_000,
-    loss=0.1,
-    partitions=3,
-    cuts=3,
-    crashes=3,
-    link_us=(200, 20_000),
-    clients=4,
-    envelopes=16,
-    think_ms=20,
-    checkpoint_interval=16,
-)
-"""Many rounds that fail while much is under way."""
-
-THREE_CHAIN = (("rules", "three_chain"),)
-"""The option of the rules that know a lock."""
-
-CALM = Profile(clients=4, envelopes=16, think_ms=5)
-
-CHANGING = Profile(duration_ms=1_500, swaps=8, clients=4, envelopes=12, think_ms=30, checkpoint_interval=4)
-"""A group that goes on in one epoch after the other."""
+THREE_CHAIN = HotStuffOptions(rules="three_chain")
+"""The rules that have a lock."""
 
 
 def aimed(**options: Any) -> Scenarios:
@@ -42,17 +23,12 @@ def aimed(**options: Any) -> Scenarios:
 
 def calm(**fields: Any) -> Schedules:
     """Schedules without faults other than a Byzantine member."""
-    return Schedules("hotstuff", profile=CALM, **fields)
+    return Schedules("hotstuff", CALM, **fields)
 
 
 def rough(**fields: Any) -> Schedules:
     """Look where many rounds fail."""
-    return Schedules("hotstuff", profile=ROUNDS, **fields)
-
-
-def changing(**fields: Any) -> Schedules:
-    """Look where epochs begin above what those before have decided."""
-    return Schedules("hotstuff", profile=CHANGING, **fields)
+    return Schedules("hotstuff", ROUGH, **fields)
 
 
 def committed_under_load(group: EngineGroup, duration_ms: int, pause_ms: int = 2) -> int:

@@ -98,7 +98,7 @@ def with_late_messages(group: EngineGroup) -> str | None:
 
 
 def beside_a_costly_leader(group: EngineGroup) -> str | None:
-    """Let the nodes of the others find the proposals of one member too costly. They must not wait for them."""
+    """Let the hosts suspect one member. The engines must not wait for its proposals."""
     committed_under_load(group, 100)
     for instance in group.instances:
         group.step(instance, SuspectLeader(group.now, 2))
@@ -162,7 +162,7 @@ MUTANTS = (
     ),
     Mutant(
         "hotstuff: a costly leader is waited for",
-        "A leader that the replica finds faulty is skipped (decision 0068).",
+        "A leader that the replica finds faulty is skipped.",
         "bftkit_hotstuff.engine:on_suspect_leader",
         lambda original: lambda state, event: [],
         (UnderLoad(beside_a_costly_leader),),

@@ -3,13 +3,10 @@
 from typing import Any
 
 from bftkit.core.outputs import SetTimer
-from bftkit.testing.faults.profile import Profile
 from bftkit_hotstuff.request_timers import RELAY, RETRANSMIT, ROUND
 from tests.mutants.hotstuff.schedules import rough
-from tests.mutants.runner import Mutant, Schedules, never_setting
-
-POWER_CUTS = Profile(duration_ms=1_500, power_cuts=3, clients=4, envelopes=16, think_ms=20)
-"""All members restart at the same time, so none wakes the others."""
+from tests.mutants.runner import Mutant, never_setting
+from tests.mutants.schedules import POWER_CUTS, Schedules
 
 
 def _silent_at_the_start(original: Any) -> Any:
@@ -25,7 +22,7 @@ MUTANTS = (
         "Work that a replica finds in its records is not waited for (Jolteon Fig. 2, Timeout).",
         "bftkit_hotstuff.engine:HotStuffEngine.start",
         _silent_at_the_start,
-        (Schedules("hotstuff", profile=POWER_CUTS), rough()),
+        (Schedules("hotstuff", POWER_CUTS), rough()),
     ),
     Mutant(
         "hotstuff: a round has all the time",

@@ -2,12 +2,12 @@
 
 from typing import Any
 
-from bftkit.core.block import MAX_LINKS, VOTE_KIND, Block
+from bftkit.core.block import MAX_LINKS, VOTE_KIND, ChainedBlock
 from bftkit.core.block_tree import MAX_SIDE_BLOCKS, BlockTree
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EngineLimits
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
@@ -22,22 +22,22 @@ from tests.mutants.runner import DirectCheck, Mutant, fails, rewriting
 from tests.plugins.hotstuff import test_voting
 
 
-def _certify(block: Block) -> QuorumCertificate:
+def _certify(block: ChainedBlock) -> QuorumCertificate:
     """Make a certificate with signatures that are not verified."""
     statement = Statement(VOTE_KIND, block.round, 0, block.header().id)
     return QuorumCertificate.of(statement, {signer: bytes(64) for signer in range(3)}, 4)
 
 
-def _grown(length: int) -> tuple[State, Block]:
+def _grown(length: int) -> tuple[State, ChainedBlock]:
     """Make the state of a replica above which so many blocks are certified, two rounds apart; and one more block."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
-    context = EngineContext(1, members, HotStuffOptions(), Limits(checkpoint_interval=1))
+    context = EngineContext(1, members, HotStuffOptions(), EngineLimits(checkpoint_interval=1))
     state = initial_state(context, CheckpointCertificate(EMPTY_CHECKPOINT, None))
     for height in range(1, length + 1):
-        state.tree.add(Block(2 * height - 1, height, 0, (), state.high_qc))
-        state.high_qc = _certify(Block(2 * height - 1, height, 0, (), state.high_qc))
+        state.tree.add(ChainedBlock(2 * height - 1, height, 0, (), state.high_qc))
+        state.high_qc = _certify(ChainedBlock(2 * height - 1, height, 0, (), state.high_qc))
     state.round = 2 * length
-    return state, Block(2 * length, length + 1, 0, (), state.high_qc)
+    return state, ChainedBlock(2 * length, length + 1, 0, (), state.high_qc)
 
 
 def _by_height_alone(original: Any) -> Any:
@@ -67,11 +67,11 @@ def _the_newest_branch_is_not_cut() -> str | None:
     """After any pruning, the branch of the newest certificate still extends the committed one."""
     tree, justify = BlockTree(0), GENESIS_QC
     for height in range(1, 11):
-        block = Block(2 * height, height, 0, (), justify)
+        block = ChainedBlock(2 * height, height, 0, (), justify)
         tree.add(block)
         justify = _certify(block)
     for number in range(30, 40 + MAX_SIDE_BLOCKS):
-        tree.add(Block(number, 1, 0, (), GENESIS_QC))
+        tree.add(ChainedBlock(number, 1, 0, (), GENESIS_QC))
     tree.shrink(justify.statement.content)
     return None if tree.undecided(justify.statement.content) == 10 else "it does not"
 

@@ -5,11 +5,11 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.block import VOTE_KIND, Block
+from bftkit.core.block import VOTE_KIND, ChainedBlock
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EngineLimits
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.membership import Member, Membership
 from bftkit.core.outputs import Persist
@@ -73,7 +73,7 @@ def _old_certificates_get_no_vote() -> str | None:
     """A block on an older certificate than its timeout certificate speaks of gets no vote."""
     qc = QuorumCertificate(Statement(VOTE_KIND, 3, 0, bytes(32)), b"\x07", ())
     tc = TimeoutCertificate(4, tuple(TimeoutVote(who, who + 1, bytes(64)) for who in range(3)), qc)
-    block = Block(5, 1, 0, (), GENESIS_QC)
+    block = ChainedBlock(5, 1, 0, (), GENESIS_QC)
     if not voting.jolteon_allows(msgspec.structs.replace(block, justify=qc), tc):
         return "a block on the newest certificate gets no vote"
     return "it gets one" if voting.jolteon_allows(block, tc) else None
@@ -110,11 +110,11 @@ def _ordered_when_proposed(original: Any) -> Any:
 def _what_was_proposed_waits_on() -> str | None:
     """A batch waits until it is committed, also while a block names it that may be left behind."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
-    context = EngineContext(0, members, HotStuffOptions(), Limits())
+    context = EngineContext(0, members, HotStuffOptions(), EngineLimits())
     state = initial_state(context, CheckpointCertificate(EMPTY_CHECKPOINT, None))
     ref = BatchRef(bytes(32), 1, 1, 1)
     proposing.on_available(state, BatchesAvailable(0, (ref,)))
-    proposing.on_proposal(state, Received(0, 1, Proposal(Block(1, 1, 1, (ref,), GENESIS_QC), None)))
+    proposing.on_proposal(state, Received(0, 1, Proposal(ChainedBlock(1, 1, 1, (ref,), GENESIS_QC), None)))
     return None if state.pending.holds(ref) else "it does not"
 
 
@@ -128,22 +128,34 @@ def _newest_lock(original: Any) -> Any:
     return cast_vote
 
 
-def _voting_ahead(to: int, message: Any) -> list[tuple[int, Any]]:
+def _voting_ahead(to: int, message: Any) -> list[Any]:
     """Vote in many later rounds too."""
     if not isinstance(message, Vote):
-        return [(to, message)]
-    return [(to, msgspec.structs.replace(message, round=message.round + ahead)) for ahead in range(40)]
+        return [message]
+    return [msgspec.structs.replace(message, round=message.round + ahead) for ahead in range(40)]
+
+
+def _proposing_twice(to: int, message: Any) -> list[Any]:
+    """Follow each proposal with one for the same round that has no batches."""
+    if not isinstance(message, Proposal):
+        return [message]
+    return [message, msgspec.structs.replace(message, block=msgspec.structs.replace(message.block, refs=()))]
+
+
+def _voting_for_another_block(to: int, message: Any) -> list[Any]:
+    """Vote for a block that no leader has proposed."""
+    return [msgspec.structs.replace(message, block=bytes(32)) if isinstance(message, Vote) else message]
 
 
 def _a_false_leader_gives_way() -> str | None:
     """Who has spoken before the leader loses the round to him once the parent shows who leads it."""
     members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
-    context = EngineContext(0, members, HotStuffOptions(leaders="reputation"), Limits())
+    context = EngineContext(0, members, HotStuffOptions(leaders="reputation"), EngineLimits())
     state = initial_state(context, CheckpointCertificate(EMPTY_CHECKPOINT, None))
-    parent = Block(1, 1, 1, (), GENESIS_QC)
+    parent = ChainedBlock(1, 1, 1, (), GENESIS_QC)
     qc = QuorumCertificate(Statement(VOTE_KIND, 1, 0, parent.header().id), b"\x07", ())
     for author in (3, 2):
-        proposing.on_proposal(state, Received(0, author, Proposal(Block(2, 2, author, (), qc), None)))
+        proposing.on_proposal(state, Received(0, author, Proposal(ChainedBlock(2, 2, author, (), qc), None)))
     state.tree.add(parent)
     proposing.recheck_proposal(state, [])
     return None if state.proposal is not None and state.proposal.block.author == 2 else "he keeps it"
@@ -167,7 +179,7 @@ MUTANTS = (
         "Votes are dropped unverified once f + 1 members have voted alike.",
         "bftkit_hotstuff.engine:is_redundant",
         _one_correct_vote,
-        (calm(), ConformanceHunt("hotstuff", "surplus", 4)),
+        (ConformanceHunt("hotstuff", "surplus", 4),),
     ),
     Mutant(
         "hotstuff: votes are kept for any round to come",
@@ -195,7 +207,7 @@ MUTANTS = (
         "A replica votes for batches that it does not hold.",
         "bftkit_hotstuff.voting:try_vote",
         _without_bodies,
-        (calm(behaviour="withholding bodies"), rough()),
+        (rough(),),
     ),
     Mutant(
         "hotstuff: a vote after a timeout",
@@ -209,7 +221,7 @@ MUTANTS = (
         "A second block of a leader is voted for like the first (Jolteon Fig. 2, r > r_vote).",
         "bftkit_hotstuff.proposing:_on_second_proposal",
         _replaceable,
-        (calm(behaviour="contradicting itself"),),
+        (calm(speak=_proposing_twice),),
     ),
     Mutant(
         "hotstuff: rounds of the newest certificates are not compared",
@@ -223,7 +235,7 @@ MUTANTS = (
         "A certificate counts all votes of a round, for any block.",
         "bftkit_hotstuff.certificates:Ed25519Certificates.votes",
         _mixed,
-        (calm(behaviour="equivocating votes"), calm(behaviour="equivocating proposals")),
+        (calm(speak=_voting_for_another_block),),
     ),
     Mutant(
         "hotstuff: an orphan keeps its batches",

@@ -2,19 +2,16 @@
 
 from typing import Any
 
-import msgspec
-
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineContext
-from bftkit.core.ids import SIGNATURE_BYTES
 from bftkit.core.log import CommitEntry
+from bftkit_pbft import validation
 from bftkit_pbft.messages import (
-    ViewChange,
     ViewChangeCopy,
 )
 from tests.mutants.lower_quorum import LOWER
-from tests.mutants.pbft.schedules import CALM, VIEWS
-from tests.mutants.runner import Mutant, Schedules, rewriting
+from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, rewriting
+from tests.plugins.pbft.lone import view_change
 
 
 def _no_claims(original: Any) -> Any:
@@ -25,7 +22,9 @@ def _thin_decision(original: Any) -> Any:
     def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
         problem: str | None = original(context, entry)
         certificate = entry.proof.certificate
-        return None if certificate is not None and problem == _thinness(context, certificate) else problem
+        if certificate is None or len(certificate.signers) != len(certificate.signatures):
+            return problem
+        return None if problem == _thinness(context, certificate) else problem
 
     return commit_problem
 
@@ -41,12 +40,11 @@ def _copies_unclaimed(original: Any) -> Any:
     return claims
 
 
-def _make_up_copies(to: int, message: Any) -> list[tuple[int, Any]]:
-    """Hand on VIEW-CHANGEs that the others have never said."""
-    if not isinstance(message, ViewChange):
-        return [(to, message)]
-    made_up = msgspec.structs.replace(message, prepared=(), signature=bytes(SIGNATURE_BYTES))
-    return [(to, message), *((to, ViewChangeCopy(signer, made_up)) for signer in range(4))]
+def _a_copy_claims_its_signature() -> str | None:
+    """A forwarded VIEW-CHANGE claims the signature of its signer, so that the host verifies it."""
+    message = view_change(2, 1)
+    claimed = [(claim.signer, claim.signature) for claim in validation.claims(0, ViewChangeCopy(2, message))]
+    return None if (2, message.signature) in claimed else "it does not"
 
 
 MUTANTS = (
@@ -55,28 +53,28 @@ MUTANTS = (
         "A message's signatures are not verified (PBFT §3).",
         "bftkit_pbft.validation:claims",
         _no_claims,
-        (Schedules(profile=CALM, behaviour="wrong signatures"), Schedules(profile=VIEWS, behaviour="wrong signatures")),
+        (ConformanceHunt("pbft", "claims", 4),),
     ),
     Mutant(
         "pbft: any proof is good",
         "A prepared certificate is accepted with a single vote (PBFT §4.4).",
         "bftkit_pbft.validation:_prepared_problem",
         rewriting("(proof.certificate, quorum)", f"(proof.certificate, {LOWER}.any_vote(quorum))"),
-        (Schedules(profile=VIEWS, behaviour="thin certificates"),),
+        (ConformanceHunt("pbft", "certificates", 4),),
     ),
     Mutant(
         "pbft: any decision is good",
         "A decided position is taken from a peer without a look at its proof.",
         "bftkit_pbft.validation:commit_problem",
         _thin_decision,
-        (Schedules(profile=VIEWS, behaviour="thin certificates"),),
+        (ConformanceHunt("pbft", "proofs", 4),),
     ),
     Mutant(
         "pbft: signatures inside copies are not looked at",
         "A forwarded VIEW-CHANGE is accepted without its signer's signature.",
         "bftkit_pbft.validation:claims",
         _copies_unclaimed,
-        (Schedules(profile=VIEWS, behaviour="making up copies", speak=_make_up_copies),),
+        (DirectCheck(_a_copy_claims_its_signature),),
     ),
 )
 """All of them."""

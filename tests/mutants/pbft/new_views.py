@@ -10,8 +10,8 @@ from bftkit_pbft.messages import (
     NewView,
     Reproposal,
 )
-from tests.mutants.pbft.schedules import VIEWS
-from tests.mutants.runner import Mutant, Scenarios, Schedules
+from tests.mutants.runner import Mutant, Scenarios
+from tests.mutants.schedules import CRASHES, ROUGH, Schedules
 
 
 def _oldest_proof(original: Any) -> Any:
@@ -77,13 +77,13 @@ def _enters_again(original: Any) -> Any:
     return consider_new_view
 
 
-def _another_o(to: int, message: Any) -> list[tuple[int, Any]]:
+def _another_o(to: int, message: Any) -> list[Any]:
     """Begin new views with what was prepared, in another order."""
     if not isinstance(message, NewView):
-        return [(to, message)]
+        return [message]
     refs = [one.refs for one in reversed(message.proposals)]
     turned = tuple(Reproposal(one.position, mine) for one, mine in zip(message.proposals, refs, strict=True))
-    return [(to, msgspec.structs.replace(message, proposals=turned))]
+    return [msgspec.structs.replace(message, proposals=turned)]
 
 
 def _own_null(original: Any) -> Any:
@@ -116,49 +116,49 @@ MUTANTS = (
         "A new view begins at the lowest stable checkpoint in V in place of the highest (PBFT §4.4).",
         "bftkit_pbft.new_view:starting_point",
         _own_checkpoint_only,
-        (Schedules(profile=msgspec.structs.replace(VIEWS, checkpoint_interval=2)), Schedules(profile="all")),
+        (Schedules("pbft", msgspec.structs.replace(ROUGH, interval=2)), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: gaps are closed",
         "A new view moves proposals down instead of filling gaps with the null proposal (PBFT §4.4).",
         "bftkit_pbft.new_view:starting_point",
         _no_null_proposals,
-        (Schedules(profile=VIEWS, count=400), Schedules(profile="all", count=400)),
+        (Schedules("pbft", ROUGH), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: a new view begins with nothing",
         "What was prepared is not proposed again (PBFT §4.4).",
         "bftkit_pbft.new_view:starting_point",
         _nothing_survives,
-        (Schedules(profile=VIEWS),),
+        (Schedules("pbft", ROUGH),),
     ),
     Mutant(
         "pbft: O is trusted",
         "A backup takes O from the primary in place of computing it (PBFT §4.4).",
         "bftkit_pbft.new_view:try_enter",
         _trusting,
-        (Schedules(profile=VIEWS, behaviour="another O", speak=_another_o),),
+        (Schedules("pbft", ROUGH, speak=_another_o),),
     ),
     Mutant(
         "pbft: a NEW-VIEW counts again",
         "The same NEW-VIEW takes a replica out of the view that it began (sawtooth-pbft#98).",
         "bftkit_pbft.new_view:consider_new_view",
         _enters_again,
-        (Schedules(profile=VIEWS), Schedules(profile="all")),
+        (Schedules("pbft", ROUGH), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: null proposals differ by member",
         "Each member fills a gap with something of its own (swarmDB#358).",
         "bftkit_pbft.normal_case:accept",
         _own_null,
-        (Schedules(profile=VIEWS),),
+        (Schedules("pbft", ROUGH),),
     ),
     Mutant(
         "pbft: positions begin anew",
         "The primary of a new view proposes from the low water mark on, regardless of O (indy-plenum#673).",
         "bftkit_pbft.new_view:begin_view",
         _begins_anew,
-        (Schedules(profile=VIEWS),),
+        (Schedules("pbft", ROUGH),),
     ),
 )
 """All of them."""

@@ -10,20 +10,19 @@ from bftkit.core.outputs import Commit, Persist
 from bftkit_pbft import normal_case
 from bftkit_pbft.messages import (
     Prepare,
+    PrePrepare,
     proposal_digest,
 )
 from bftkit_pbft.window import window_length
-from tests.mutants.library.schedules import BUSY
-from tests.mutants.pbft.schedules import CALM, VIEWS
 from tests.mutants.runner import (
     ConformanceHunt,
     GroupTest,
     Mutant,
-    Schedules,
     doing_nothing,
     fails,
     rewriting,
 )
+from tests.mutants.schedules import CALM, CRASHES, LOSSY, ROUGH, Schedules
 from tests.plugins.pbft import test_checkpointing, test_normal_case
 
 
@@ -119,11 +118,18 @@ def _old_votes(original: Any) -> Any:
     return admit
 
 
-def _votes_of_later_views(to: int, message: Any) -> list[tuple[int, Any]]:
+def _votes_of_later_views(to: int, message: Any) -> list[Any]:
     """Vote in many later views as well."""
     if not isinstance(message, Prepare):
-        return [(to, message)]
-    return [(to, msgspec.structs.replace(message, view=message.view + step)) for step in range(12)]
+        return [message]
+    return [msgspec.structs.replace(message, view=message.view + step) for step in range(12)]
+
+
+def _proposing_twice(to: int, message: Any) -> list[Any]:
+    """Follow each proposal with a shorter one for the same position."""
+    if not isinstance(message, PrePrepare):
+        return [message]
+    return [message, msgspec.structs.replace(message, refs=message.refs[:-1] or message.refs)]
 
 
 def _twice_the_window(original: Any) -> Any:
@@ -131,7 +137,7 @@ def _twice_the_window(original: Any) -> Any:
 
 
 def _any_mode(original: Any) -> Any:
-    return lambda state, position: state.sealed is None and state.low < position <= state.vote_limit
+    return lambda state, position: state.low < position <= state.vote_limit
 
 
 def _one_correct_vote(original: Any) -> Any:
@@ -160,7 +166,7 @@ MUTANTS = (
         "Votes are dropped unverified once f + 1 members have voted alike.",
         "bftkit_pbft.normal_case:is_redundant_vote",
         _one_correct_vote,
-        (Schedules(profile=CALM), ConformanceHunt("pbft", "surplus", 4)),
+        (ConformanceHunt("pbft", "surplus", 4),),
     ),
     Mutant(
         "pbft: only what was decided counts as a vote",
@@ -174,28 +180,28 @@ MUTANTS = (
         "PREPARE leaves before its record exists (PBFT §4.2; here: durable before it leaves).",
         "bftkit_pbft.normal_case:vote",
         _without(Persist),
-        (Schedules(profile="crash"), Schedules(profile=VIEWS)),
+        (Schedules("pbft", CRASHES), Schedules("pbft", ROUGH)),
     ),
     Mutant(
         "pbft: prepared is committed",
         "A position is decided by PREPAREs, without COMMITs (PBFT §4.2).",
         "bftkit_pbft.normal_case:decide",
         _decide_when_prepared,
-        (Schedules(profile=CALM), Schedules(profile=VIEWS)),
+        (Schedules("pbft", CALM), Schedules("pbft", ROUGH)),
     ),
     Mutant(
         "pbft: decisions are handed out as they come",
         "A position is executed before those below it (PBFT §4.2).",
         "bftkit_pbft.normal_case:deliver",
         _out_of_order,
-        (Schedules(profile=VIEWS),),
+        (Schedules("pbft", ROUGH),),
     ),
     Mutant(
         "pbft: a second proposal replaces the first",
         "A backup accepts two PRE-PREPAREs for one view and position (PBFT §4.2).",
         "bftkit_pbft.normal_case:consider_proposal",
         _replaceable,
-        (Schedules(profile=CALM, behaviour="contradicting itself"),),
+        (Schedules("pbft", CALM, speak=_proposing_twice),),
     ),
     Mutant(
         "pbft: a forwarded proposal is the vote of its forwarder",
@@ -209,7 +215,7 @@ MUTANTS = (
         "A proposal is prepared with fewer than 2f PREPAREs beside it (PBFT §4.2).",
         "bftkit_pbft.normal_case:consider_proposal",
         _counting_for_two,
-        (Schedules(profile=VIEWS),),
+        (Schedules("pbft", ROUGH),),
     ),
     Mutant(
         "pbft: a PREPARE for the new view passes as a proposal",
@@ -227,56 +233,56 @@ MUTANTS = (
         "A replica votes for batches that it does not hold.",
         "bftkit_pbft.normal_case:vote",
         _without_bodies,
-        (Schedules(profile=CALM, behaviour="withholding bodies"), Schedules(profile=VIEWS)),
+        (Schedules("pbft", LOSSY),),
     ),
     Mutant(
         "pbft: the future is kept without bound",
         "Messages of views that have not begun are kept, however many.",
         "bftkit_pbft.normal_case:buffer_early",
         _unbounded,
-        (Schedules(profile=CALM, behaviour="votes of later views", speak=_votes_of_later_views),),
+        (Schedules("pbft", CALM, speak=_votes_of_later_views),),
     ),
     Mutant(
         "pbft: old votes count",
         "Votes of an earlier view are counted in this one (PBFT §4.2).",
         "bftkit_pbft.normal_case:admit",
         _old_votes,
-        (Schedules(profile=VIEWS), Schedules(profile="all")),
+        (Schedules("pbft", ROUGH), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: the window stands still",
         "A stable checkpoint moves no water mark (PBFT §4.3).",
         "bftkit_pbft.checkpointing:advance_window",
         doing_nothing,
-        (Schedules(profile=msgspec.structs.replace(CALM, checkpoint_interval=2)),),
+        (Schedules("pbft", msgspec.structs.replace(CALM, interval=2)),),
     ),
     Mutant(
         "pbft: votes beyond the window",
         "A replica votes above the high water mark (PBFT §4.3).",
         "bftkit_pbft.state:State.vote_limit",
         _twice_the_window,
-        (Schedules(profile=msgspec.structs.replace(VIEWS, checkpoint_interval=2)), Schedules()),
+        (Schedules("pbft", msgspec.structs.replace(ROUGH, interval=2)), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: votes in a view change",
         "A replica that has left a view votes for its proposals as if they were the next view's (PBFT §4.4).",
         "bftkit_pbft.normal_case:may_vote",
         _any_mode,
-        (Schedules(profile=VIEWS), Schedules()),
+        (Schedules("pbft", ROUGH), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: nothing is said again",
         "What was lost is neither repeated nor asked for.",
         "bftkit_pbft.retransmission:on_retransmit_timeout",
         lambda original: lambda state, event: [],
-        (Schedules(profile=VIEWS), Schedules(profile="network")),
+        (Schedules("pbft", ROUGH), Schedules("pbft", LOSSY)),
     ),
     Mutant(
         "pbft: slots below a stable checkpoint are kept",
         "Proposals and votes are never discarded, so memory grows with every position (PBFT §4.3).",
         "bftkit_pbft.checkpointing:advance_window",
         _keeping_slots,
-        (Schedules(profile=BUSY),),
+        (Schedules("pbft", msgspec.structs.replace(CALM, interval=2)),),
     ),
     Mutant(
         "pbft: a batch may have many positions",
@@ -301,7 +307,7 @@ MUTANTS = (
     ),
     Mutant(
         "pbft: a new proposal has no proposer",
-        "The batches of a new proposal wait for a place in their track.",
+        "The host cannot limit the batches that a primary makes it fetch.",
         "bftkit_pbft.normal_case:request_bodies",
         rewriting("if is_new else", "if False else"),
         fails(test_normal_case.test_a_backup_does_not_vote_for_what_it_does_not_hold),
@@ -311,7 +317,7 @@ MUTANTS = (
         "A primary cannot make a backup store batches without a limit.",
         "bftkit_pbft.normal_case:request_bodies",
         rewriting(" if is_new else", " if is_new and slot.position > state.committed else"),
-        fails(test_checkpointing.test_late_proposals_for_committed_positions_cannot_fill_the_memory, range(100, 116)),
+        fails(test_checkpointing.test_late_proposals_for_committed_positions_cannot_fill_the_memory),
     ),
     Mutant(
         "pbft: a proposal of an earlier view has a proposer",

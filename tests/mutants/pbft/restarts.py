@@ -4,9 +4,8 @@ from typing import Any
 
 import msgspec
 
-from tests.mutants.library.schedules import POWER_CUTS
-from tests.mutants.pbft.schedules import VIEWS
-from tests.mutants.runner import Mutant, Schedules, doing_nothing, starting_unarmed
+from tests.mutants.runner import Mutant, doing_nothing, starting_unarmed
+from tests.mutants.schedules import CRASHES, POWER_CUTS, ROUGH, Schedules
 
 
 def _without_proofs(original: Any) -> Any:
@@ -27,28 +26,28 @@ MUTANTS = (
         "A restarted replica does not know what it has voted for.",
         "bftkit_pbft.recovery:_replay_accepted",
         doing_nothing,
-        (Schedules(profile="crash"), Schedules(profile=VIEWS)),
+        (Schedules("pbft", CRASHES), Schedules("pbft", ROUGH)),
     ),
     Mutant(
         "pbft: a prepared certificate is forgotten",
         "P of a VIEW-CHANGE lacks what prepared before a crash (PBFT §4.4).",
         "bftkit_pbft.recovery:_replay_proof",
         doing_nothing,
-        (Schedules(profile=msgspec.structs.replace(VIEWS, crashes=6, power_cuts=2)), Schedules(profile="all")),
+        (Schedules("pbft", msgspec.structs.replace(ROUGH, crashes=6, power_cuts=2)), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: the view is forgotten",
         "A replica that left a view votes in it again after a crash (PBFT §4.4).",
         "bftkit_pbft.recovery:_replay_view_left",
         doing_nothing,
-        (Schedules(profile=msgspec.structs.replace(VIEWS, crashes=8)), Schedules(profile="all")),
+        (Schedules("pbft", msgspec.structs.replace(ROUGH, crashes=8)), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: no timer after a restart",
         "A restarted replica waits for others without ever giving up.",
         "bftkit_pbft.engine:PbftEngine.start",
         starting_unarmed("watch", "relay", "retransmit", "view-change"),
-        (Schedules(profile="crash"), Schedules(profile="all")),
+        (Schedules("pbft", CRASHES), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: the record of a checkpoint lacks P",
@@ -56,8 +55,8 @@ MUTANTS = (
         "bftkit_pbft.checkpointing:snapshot",
         _without_proofs,
         (
-            Schedules(profile=msgspec.structs.replace(VIEWS, crashes=6, power_cuts=2, checkpoint_interval=4)),
-            Schedules(),
+            Schedules("pbft", msgspec.structs.replace(ROUGH, crashes=6, power_cuts=2, interval=4)),
+            Schedules("pbft", CRASHES),
         ),
     ),
     Mutant(
@@ -65,25 +64,21 @@ MUTANTS = (
         "A replica that restarts after a checkpoint returns to the first view, whose primary the group has replaced.",
         "bftkit_pbft.checkpointing:snapshot",
         _without_the_view,
-        (
-            Schedules(
-                profile=msgspec.structs.replace(VIEWS, crashes=12, clients=2, think_ms=400, checkpoint_interval=2)
-            ),
-        ),
+        (Schedules("pbft", msgspec.structs.replace(ROUGH, crashes=12, interval=2)),),
     ),
     Mutant(
         "pbft: an accepted NEW-VIEW is forgotten",
         "A restarted primary begins its view again with another NEW-VIEW, which contradicts the first (PBFT §4.4).",
         "bftkit_pbft.recovery:_replay_view_entered",
         doing_nothing,
-        (Schedules(profile=msgspec.structs.replace(VIEWS, crashes=6, power_cuts=4, clients=2, think_ms=200)),),
+        (Schedules("pbft", msgspec.structs.replace(ROUGH, crashes=6, power_cuts=4)),),
     ),
     Mutant(
         "pbft: the record of a checkpoint lacks accepted proposals",
         "A primary that restarts after a checkpoint proposes other batches for positions that it has used already.",
         "bftkit_pbft.checkpointing:snapshot",
         _without_votes,
-        (Schedules(profile=POWER_CUTS),),
+        (Schedules("pbft", POWER_CUTS),),
     ),
 )
 """All of them."""

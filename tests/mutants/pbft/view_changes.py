@@ -4,21 +4,14 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.outputs import Broadcast
 from bftkit_pbft import request_timers as watching, view_change
 from bftkit_pbft.messages import (
-    Prepare,
     ViewChange,
 )
-from tests.mutants.pbft.schedules import CALM, VIEWS
-from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails
+from tests.mutants.runner import ConformanceHunt, GroupTest, Mutant, doing_nothing, fails
+from tests.mutants.schedules import CRASHES, ROUGH, Schedules
 from tests.plugins.pbft import test_view_change
-
-_BRIEF = msgspec.structs.replace(CALM, duration_ms=1_500, clients=1, envelopes=8, loss=0.1)
-"""Short, since where views never end every moment of it is dear."""
-_HEALED_EARLY = msgspec.structs.replace(_BRIEF, duration_ms=100, clients=2, envelopes=30)
-"""Most requests come after healing, when views are counted."""
 
 
 def _leave_without_p(original: Any) -> Any:
@@ -59,13 +52,6 @@ def _back_by_catching_up(original: Any) -> Any:
     return on_synced
 
 
-def _ask_for_the_next_view(to: int, message: Any) -> list[tuple[int, Any]]:
-    """Ask for the next view with each vote."""
-    if not isinstance(message, Prepare):
-        return [(to, message)]
-    return [(to, message), (to, ViewChange(message.view + 1, CheckpointCertificate(EMPTY_CHECKPOINT, None), ()))]
-
-
 def _joins_the_farthest(original: Any) -> Any:
     def join(state: Any, out: list[Any]) -> None:
         wanted = [view for view in view_change.highest_views(state) if view > state.view]
@@ -95,18 +81,16 @@ def _undecided_only(original: Any) -> Any:
     return deadline
 
 
-def _ask_for_a_far_view(to: int, message: Any) -> list[tuple[int, Any]]:
-    """Ask for a view far away in place of the next one."""
-    if not isinstance(message, ViewChange):
-        return [(to, message)]
-    return [(to, msgspec.structs.replace(message, view=message.view + 100))]
-
-
-def _ask_for_many_views(to: int, message: Any) -> list[tuple[int, Any]]:
+def _ask_for_many_views(to: int, message: Any) -> list[Any]:
     """Ask for many later views as well, all of them led by others."""
     if not isinstance(message, ViewChange):
-        return [(to, message)]
-    return [(to, msgspec.structs.replace(message, view=message.view + 4 * step)) for step in range(9)]
+        return [message]
+    return [msgspec.structs.replace(message, view=message.view + 4 * step) for step in range(9)]
+
+
+def _two_primaries_gone(seed: int) -> list[str]:
+    """The primary is gone, and so is the primary of the next view."""
+    return [f"cluster 7 seed={seed}", "crash 0 permanently", "crash 1 permanently", "submit a of 2", "await 60000"]
 
 
 MUTANTS = (
@@ -115,60 +99,60 @@ MUTANTS = (
         "A VIEW-CHANGE says nothing of what prepared (PBFT §4.4).",
         "bftkit_pbft.view_change:leave_view",
         _leave_without_p,
-        (Schedules(profile=VIEWS),),
+        (Schedules("pbft", ROUGH),),
     ),
     Mutant(
         "pbft: suspicion changes no view",
         "A replica goes on in a view that f + 1 members suspect (PBFT §4.4, §4.5.2).",
         "bftkit_pbft.view_change:follow_suspicion",
         doing_nothing,
-        (Schedules(profile=CALM, behaviour="silent"), Schedules(profile=VIEWS)),
+        (ConformanceHunt("pbft", "without-leader", 4),),
     ),
     Mutant(
         "pbft: one member is followed",
         "A replica joins a single member in a higher view, which may be Byzantine (PBFT §4.5.2).",
         "bftkit_pbft.view_change:join_higher_view",
         _joins_one,
-        (Schedules(profile=_HEALED_EARLY, behaviour="asking for the next view", speak=_ask_for_the_next_view),),
+        fails(test_view_change.test_f_plus_1_members_are_followed_to_the_smallest_view_of_theirs),
     ),
     Mutant(
         "pbft: catching up ends a view change",
         "A replica that has left a view votes again because it has caught up (PBFT §4.4).",
         "bftkit_pbft.checkpointing:on_synced",
         _back_by_catching_up,
-        (Schedules(profile=VIEWS), Schedules(profile="all")),
+        (Schedules("pbft", ROUGH), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: the farthest member is followed",
         "Of f + 1 members in higher views, the one that is farthest sets the view (PBFT §4.5.2: the smallest).",
         "bftkit_pbft.view_change:join_higher_view",
         _joins_the_farthest,
-        (Schedules(profile=VIEWS, behaviour="asking for a far view", speak=_ask_for_a_far_view),),
+        fails(test_view_change.test_f_plus_1_members_are_followed_to_the_smallest_view_of_theirs),
     ),
     Mutant(
         "pbft: VIEW-CHANGEs are kept without bound",
         "All VIEW-CHANGEs of a member are kept, one for each view.",
         "bftkit_pbft.view_change:store_view_change",
         _keeps_all,
-        (Schedules(profile=VIEWS, behaviour="asking for many views", speak=_ask_for_many_views),),
+        (Schedules("pbft", ROUGH, speak=_ask_for_many_views),),
     ),
     Mutant(
         "pbft: a view change does not hear of checkpoints",
         "A checkpoint that becomes stable during a view change is ignored (concord-bft#2707).",
         "bftkit_pbft.checkpointing:on_stable",
         _deaf_to_checkpoints,
-        (Schedules(profile=msgspec.structs.replace(VIEWS, checkpoint_interval=2)), Schedules()),
+        (Schedules("pbft", msgspec.structs.replace(ROUGH, interval=2)), Schedules("pbft", CRASHES)),
     ),
     Mutant(
         "pbft: no replica waits for a proposal",
         "The primary's time runs for what he has proposed only, so that he may propose nothing (PBFT §4.4).",
         "bftkit_pbft.request_timers:deadline",
         _undecided_only,
-        (Schedules(profile=CALM, behaviour="proposing nothing"),),
+        (ConformanceHunt("pbft", "without-leader", 4),),
     ),
     Mutant(
         "pbft: batches for votes alone outlive their proposal",
-        "A further version that was here for a failed proposal is not proposed again (decision 0068).",
+        "A further version that was here for a failed proposal is not proposed again.",
         "bftkit_pbft.new_view:take_back",
         lambda original: _take_back_all,
         fails(
@@ -181,14 +165,14 @@ MUTANTS = (
         "A NEW-VIEW that does not come is waited for without end (PBFT §4.5.2).",
         "bftkit_pbft.view_change:on_view_change_timeout",
         lambda original: lambda state, event: [],
-        (Schedules(profile=VIEWS, behaviour="never changing views"), Schedules(profile=VIEWS)),
+        (ConformanceHunt("pbft", "adversary", 7, count=1, story=_two_primaries_gone),),
     ),
     Mutant(
         "pbft: a costly primary stays",
-        "A primary that the replica finds slow or faulty is replaced (decision 0068).",
+        "A primary that the replica finds slow or faulty is replaced.",
         "bftkit_pbft.view_change:on_suspect_leader",
         lambda original: lambda state, event: [],
-        (GroupTest(test_view_change.test_a_group_replaces_a_primary_that_its_nodes_find_too_costly),),
+        (GroupTest(test_view_change.test_a_group_replaces_a_primary_that_its_hosts_suspect),),
     ),
 )
 """All of them."""

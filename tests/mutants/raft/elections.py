@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EngineLimits
 from bftkit.core.inputs import Received
 from bftkit.core.membership import Member, Membership
 from bftkit.core.outputs import Persist, Send
@@ -16,15 +16,15 @@ from bftkit_raft.config import RaftOptions
 from bftkit_raft.messages import RequestVote, RequestVoteReply
 from bftkit_raft.state import State, initial_state
 from tests.mutants.raft.groups import InGroup
-from tests.mutants.raft.schedules import CRASHES, TERMS
-from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, Schedules
+from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant
+from tests.mutants.schedules import CRASHES, ROUGH, Schedules
 
 
 def member(members: int = 3, **options: Any) -> State:
     """Return the state of one member that has heard of nothing."""
     names = [Member(f"n{index}", bytes((index + 1,)) * 32) for index in range(members)]
     membership = Membership(tuple(names), FaultModel.CRASH)
-    return initial_state(EngineContext(0, membership, RaftOptions(**options), Limits()), 0)
+    return initial_state(EngineContext(0, membership, RaftOptions(**options), EngineLimits()), 0)
 
 
 def _one_sided(seed: int) -> list[str]:
@@ -129,8 +129,8 @@ def _refusals_carry_the_term() -> str | None:
 def _late_votes_do_not_elect() -> str | None:
     """Votes of an earlier term do not count in this one."""
     state = member()
-    election.start_election(state, transfer=False)
-    election.start_election(state, transfer=False)
+    election.start_election(state)
+    election.start_election(state)
     for voter in range(3):
         election.on_vote(state, Received(5_000, voter, RequestVoteReply(1, 1, granted=True)))
     return f"it leads in term {state.term}" if state.leads else None
@@ -194,7 +194,7 @@ def _modest(original: Any) -> Any:
 
 
 def _stand_at_once(original: Any) -> Any:
-    return lambda state: election.start_election(state, transfer=False)
+    return lambda state: election.start_election(state)
 
 
 MUTANTS = (
@@ -203,35 +203,35 @@ MUTANTS = (
         "A member votes for each candidate that asks in a term (Raft §3.4).",
         "bftkit_raft.election:on_request_vote",
         _again_in_the_term,
-        (Schedules("raft", 3, TERMS), Schedules("raft", 5, TERMS), ConformanceHunt("raft", "adversary", 5)),
+        (Schedules("raft", ROUGH, 3), Schedules("raft", ROUGH, 5), ConformanceHunt("raft", "adversary", 5)),
     ),
     Mutant(
         "raft: the vote is not recorded",
         "A restarted member votes once more in the same term (Raft §3.8).",
         "bftkit_raft.election:on_request_vote",
         _unrecorded,
-        (Schedules("raft", 3, CRASHES), ConformanceHunt("raft", "adversary", 3, count=400)),
+        (Schedules("raft", CRASHES, 3), ConformanceHunt("raft", "adversary", 3, count=400)),
     ),
     Mutant(
         "raft: a later term is not recorded",
         "A restarted member is in an earlier term than it has answered in (Raft §3.8).",
         "bftkit_raft.election:adopt_term",
         _unrecorded_term,
-        (Schedules("raft", 3, CRASHES), ConformanceHunt("raft", "adversary", 3, count=400)),
+        (Schedules("raft", CRASHES, 3), ConformanceHunt("raft", "adversary", 3, count=400)),
     ),
     Mutant(
         "raft: any log will do",
         "A vote is given without comparing logs (Raft §3.6.1).",
         "bftkit_raft.election:may_vote",
         lambda original: lambda state, message: True,
-        (Schedules("raft", 3, TERMS), ConformanceHunt("raft", "adversary", 5)),
+        (Schedules("raft", ROUGH, 3), ConformanceHunt("raft", "adversary", 5)),
     ),
     Mutant(
         "raft: refusals count as votes",
         "A candidate counts refusals as votes (Raft §3.4).",
         "bftkit_raft.election:on_vote",
         _refusals_count,
-        (Schedules("raft", 3, TERMS), ConformanceHunt("raft", "adversary", 5)),
+        (Schedules("raft", ROUGH, 3), ConformanceHunt("raft", "adversary", 5)),
     ),
     Mutant(
         "raft: late votes count",
@@ -280,7 +280,7 @@ MUTANTS = (
         "A candidate that was not elected waits for ever (Raft §3.4).",
         "bftkit_raft.election:on_election_timeout",
         lambda original: lambda state, event: [] if state.term else original(state, event),
-        (ConformanceHunt("raft", "without-leader", 3), Schedules("raft", 3, TERMS)),
+        (ConformanceHunt("raft", "without-leader", 3), Schedules("raft", ROUGH, 3)),
     ),
 )
 """All of them."""

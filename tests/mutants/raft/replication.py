@@ -11,41 +11,18 @@ from bftkit_raft import checkpointing, election, follower as following, replicat
 from bftkit_raft.commit import commit_through
 from bftkit_raft.messages import AppendAccepted, AppendEntries, LogEntry
 from bftkit_raft.validation import proof_of_term
-from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.raft.elections import member
-from tests.mutants.raft.schedules import CALM, CRASHES, TERMS
-from tests.mutants.runner import ConformanceHunt, DirectCheck, GroupTest, Mutant, Schedules, doing_nothing
-from tests.plugins.raft import test_replication
+from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, doing_nothing, fails
+from tests.mutants.schedules import CALM, CRASHES, LOSSY, ROUGH, Schedules
+from tests.plugins.raft import test_follower
 
 
-def _absent(seed: int) -> list[str]:
-    """The lead is handed to a member that is gone permanently."""
-    return [
-        f"cluster 3 seed={seed}",
-        "submit a of 0",
-        "await 20000",
-        f"crash {seed % 3} permanently",
-        "run 3000",
-        "submit b of 0",
-        "await 20000",
-        f"transfer {(seed + 1) % 3} to {seed % 3}",
-        f"transfer {(seed + 2) % 3} to {seed % 3}",
-        "submit c of 1",
-        "await 20000",
-    ]
-
-
-def _interrupted(seed: int) -> list[str]:
-    """A leader loses its quorum while it hands over the lead, and is elected again."""
-    return [
-        *_absent(seed)[:-2],
-        f"cut {(seed + 1) % 3}",
-        "run 3000",
-        "heal",
-        "run 3000",
-        "submit c of 1",
-        "await 20000",
-    ]
+def _electing(leader: int, members: int) -> list[str]:
+    """Return the commands that make a member the leader, because no other member can lead or ask for votes."""
+    everyone = " ".join(map(str, range(members)))
+    others = [member for member in range(members) if member != leader]
+    losses = [f"lose {kind} of {other} to {everyone}" for kind in ("RequestVote", "AppendEntries") for other in others]
+    return [*losses, "run 3000", "heal"]
 
 
 def _acknowledged_long_ago(seed: int) -> list[str]:
@@ -53,13 +30,13 @@ def _acknowledged_long_ago(seed: int) -> list[str]:
     leader, follower, friend, *others = ((seed + number) % 5 for number in range(5))
     return [
         f"cluster 5 seed={seed}",
+        *_electing(leader, 5),
         "submit a of 0",
         "await 20000",
-        f"transfer leader to {leader}",
         "run 500",
         f"cut {leader} {follower}",
         *(f"submit lost{number} of {leader} to {leader} {follower}" for number in range(6)),
-        "delay 3000 3000",
+        "delay 6000 6000",
         "run 4",
         "delay 1 1",
         f"cut {leader}",
@@ -69,7 +46,7 @@ def _acknowledged_long_ago(seed: int) -> list[str]:
         "run 300",
         "heal",
         "run 300",
-        f"transfer leader to {leader}",
+        *_electing(leader, 5),
         "run 200",
         *(f"lose AppendEntries of {leader} to {other}" for other in (follower, *others)),
         *(f"submit new{number} of {leader} to {leader} {friend}" for number in range(6)),
@@ -83,9 +60,9 @@ def _overwritten_on_a_majority(seed: int) -> list[str]:
     leader, follower, rival = ((seed + number) % 3 for number in range(3))
     return [
         f"cluster 3 interval=16 seed={seed}",  # a checkpoint would protect the entry
+        *_electing(leader, 3),
         "submit a of 0",
         "await 20000",
-        f"transfer leader to {leader}",
         "run 500",
         f"cut {leader}",
         f"submit old of {leader} to {leader} {follower}",
@@ -98,9 +75,8 @@ def _overwritten_on_a_majority(seed: int) -> list[str]:
         "lose FetchBatches",
         "lose ForwardBatches",
         f"cut {rival}",
-        # The follower must not learn of the decision. Its term and position depend on the first election.
+        # The follower must not learn of the decision.
         "on decision v3 p3 hide",
-        "on decision v4 p4 hide",
         "attack 12",
         f"crash {leader} permanently",
         "heal",
@@ -115,7 +91,8 @@ def _leaders_in_a_row(seed: int) -> list[str]:
     lines = [f"cluster 3 seed={seed}", "submit a of 0", "await 20000"]
     for turn in range(4):
         lines += ["cut leader", *(f"submit b{turn}{number} of {number}" for number in range(3))]
-        lines += ["run 2000", "heal", f"transfer leader to {(seed + turn) % 3}", "run 3"]
+        # After the restart, the next leader's first message follows an entry that the old leader lacks.
+        lines += ["run 2000", "crash 0", "crash 1", "crash 2", "restart all", "heal", "run 1000"]
     return [*lines, "await 20000"]
 
 
@@ -126,7 +103,7 @@ def _old_acknowledgements_are_not_counted() -> str | None:
     state.append(LogEntry(1, ()))
     state.term = 2
     election.become_leader(state)
-    replication.on_append_accepted(state, Received(5_000, 1, AppendAccepted(1, 1, 1)))
+    replication.on_append_accepted(state, Received(5_000, 1, AppendAccepted(1, 1)))
     match = state.progress[1].match
     return f"its log counts as equal up to position {match}" if match else None
 
@@ -139,7 +116,7 @@ def _copies_of_an_old_entry_are_not_enough() -> str | None:
         state.append(LogEntry(term, ()))
     election.become_leader(state)
     for peer in (1, 2):
-        replication.on_append_accepted(state, Received(5_000, peer, AppendAccepted(4, 2, 1)))
+        replication.on_append_accepted(state, Received(5_000, peer, AppendAccepted(4, 2)))
     return f"position {state.commit} is committed" if state.commit else None
 
 
@@ -199,7 +176,7 @@ def _any_entry_before(original: Any) -> Any:
 
 
 def _of_any_term(original: Any) -> Any:
-    return lambda state, sender, term, round_: original(state, sender, state.term, round_)
+    return lambda state, sender, term: original(state, sender, state.term)
 
 
 def _by_counting(original: Any) -> Any:
@@ -239,21 +216,10 @@ def _late_messages_truncate(original: Any) -> Any:
 
 def _with_what_is_deferred(original: Any) -> Any:
     def acknowledge(state: Any, out: list[Any]) -> None:
-        out.append(Send(state.leader, AppendAccepted(state.term, state.matched + len(state.deferred), 0)))
+        out.append(Send(state.leader, AppendAccepted(state.term, state.matched + len(state.deferred))))
         original(state, out)
 
     return acknowledge
-
-
-def _kept(original: Any) -> Any:
-    def become_follower(state: Any, leader: Any) -> None:
-        transfer = state.transfer
-        original(state, leader)
-        state.transfer = transfer
-        if transfer is not None:
-            transfer.since = 2**60
-
-    return become_follower
 
 
 def _without_fetching(original: Any) -> Any:
@@ -296,7 +262,7 @@ MUTANTS = (
         "A follower forgets in a crash what it has acknowledged (Raft §3.8).",
         "bftkit_raft.follower:append_complete",
         _unrecorded,
-        (Schedules("raft", 3, CRASHES), ConformanceHunt("raft", "adversary", 3)),
+        (Schedules("raft", CRASHES, 3), ConformanceHunt("raft", "adversary", 3)),
     ),
     Mutant(
         "raft: acknowledgements overtake the disk",
@@ -312,7 +278,7 @@ MUTANTS = (
         _by_counting,
         (
             ConformanceHunt("raft", "adversary", 3, story=_overwritten_on_a_majority),
-            Schedules("raft", 3, TERMS),
+            Schedules("raft", ROUGH, 3),
             DirectCheck(_copies_of_an_old_entry_are_not_enough),
         ),
     ),
@@ -321,7 +287,7 @@ MUTANTS = (
         "An entry is committed when one member holds it (Raft §3.5).",
         "bftkit_raft.commit:commit_by_counting",
         _one_is_enough,
-        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", 3, TERMS)),
+        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", ROUGH, 3)),
     ),
     Mutant(
         "raft: old acknowledgements count",
@@ -338,7 +304,7 @@ MUTANTS = (
         "A follower appends after any entry, so that logs do not match (Raft §3.5).",
         "bftkit_raft.follower:on_append_entries",
         _any_entry_before,
-        (ConformanceHunt("raft", "adversary", 3, story=_leaders_in_a_row), Schedules("raft", 3, TERMS)),
+        (ConformanceHunt("raft", "adversary", 3, story=_leaders_in_a_row), Schedules("raft", ROUGH, 3)),
     ),
     Mutant(
         "raft: a stale tail counts as the leader's",
@@ -359,98 +325,77 @@ MUTANTS = (
         "A message that was overtaken drops entries that came after it, decided ones too (Raft §3.5).",
         "bftkit_raft.follower:append_from_leader",
         _late_messages_truncate,
-        (Schedules("raft", 3, TERMS), ConformanceHunt("raft", "adversary", 3)),
+        (Schedules("raft", ROUGH, 3), ConformanceHunt("raft", "adversary", 3)),
     ),
     Mutant(
         "raft: more is committed than matches",
         "A follower commits what the leader has committed, though its own log may differ there (Raft Fig. 3.1).",
         "bftkit_raft.follower:acknowledge",
         _beyond_what_matches,
-        (Schedules("raft", 3, TERMS, 284, 40), ConformanceHunt("raft", "adversary", 5, count=200)),
+        fails(test_follower.test_it_commits_what_is_the_leaders_and_no_more),
     ),
     Mutant(
         "raft: what lacks bodies is acknowledged",
         "A follower vouches for batches that it does not hold.",
         "bftkit_raft.follower:acknowledge",
         _with_what_is_deferred,
-        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", 3, TERMS)),
+        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", ROUGH, 3)),
     ),
     Mutant(
         "raft: nothing is sent again",
         "What was lost on its way to a follower is never repeated.",
         "bftkit_raft.progress:Progress.tick",
         doing_nothing,
-        (ConformanceHunt("raft", "under-loss", 3), Schedules("raft", 3, "network")),
+        (ConformanceHunt("raft", "under-loss", 3), Schedules("raft", LOSSY, 3)),
     ),
     Mutant(
         "raft: no batch is offered",
         "A batch that only a follower has waits for ever.",
         "bftkit_raft.timers:on_relay_timeout",
         lambda original: lambda state, event: [],
-        (ConformanceHunt("raft", "catches-up", 3), Schedules("raft", 3, TERMS)),
+        (ConformanceHunt("raft", "catches-up", 3), Schedules("raft", ROUGH, 3)),
     ),
     Mutant(
         "raft: a term begins without an entry",
-        "What a new leader finds in its log is committed only when a client comes (Raft §6.4).",
+        "What a new leader finds in its log is committed only with the next batch (Raft §6.4).",
         "bftkit_raft.election:record",
         lambda original: lambda state, first, entries, out: state.truncate(first),
-        (ConformanceHunt("raft", "catches-up", 3), Schedules("raft", 3, CALM)),
+        (ConformanceHunt("raft", "catches-up", 3), Schedules("raft", CALM, 3)),
     ),
     Mutant(
         "raft: batches beyond the window",
         "A leader appends without waiting for a stable checkpoint.",
         "bftkit_raft.state:State.window_end",
         lambda original: property(lambda state: 4 * original.fget(state) + 64),
-        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", 3, CRASHES)),
-    ),
-    Mutant(
-        "raft: a transfer never ends",
-        "A leader waits for ever for a target that is gone (Raft §3.10).",
-        "bftkit_raft.leadership_transfer:abort_transfer",
-        doing_nothing,
-        (ConformanceHunt("raft", "adversary", 3, story=_absent),),
-    ),
-    Mutant(
-        "raft: a transfer outlives its term",
-        "A leader that is elected again appends nothing, for a transfer of an earlier term (hashicorp/raft#696).",
-        "bftkit_raft.election:become_follower",
-        _kept,
-        (ConformanceHunt("raft", "adversary", 3, story=_interrupted),),
+        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", CRASHES, 3)),
     ),
     Mutant(
         "raft: missing bodies are not fetched",
         "A follower that missed a batch never appends its entry, and the group stops once a majority has missed one.",
         "bftkit_raft.follower:append_complete",
         _without_fetching,
-        (Schedules("raft", 3, LOSSY),),
+        (Schedules("raft", LOSSY, 3),),
     ),
     Mutant(
         "raft: repeated entries are deferred twice",
         "A follower that waits for a body appends retransmitted entries again, so its log diverges.",
         "bftkit_raft.follower:defer_entries",
         _deferring_repeated_ones,
-        (Schedules("raft", 3, msgspec.structs.replace(LOSSY, duplication=0.3, lost_bulk=3)),),
+        (Schedules("raft", LOSSY, 3),),
     ),
     Mutant(
         "raft: what matched the last leader matches the next",
         "A follower acknowledges and commits entries of a deposed leader as those of the new one (Raft §3.5).",
         "bftkit_raft.election:become_follower",
         _keeping("matched"),
-        (Schedules("raft", 3, TERMS),),
+        (Schedules("raft", ROUGH, 3),),
     ),
     Mutant(
         "raft: deferred entries outlive their leader",
         "Entries of a deposed leader that waited for bodies enter the log under the next one, and logs diverge.",
         "bftkit_raft.election:become_follower",
         _keeping("deferred"),
-        (Schedules("raft", 5, msgspec.structs.replace(TERMS, loss=0.25, hand_overs=6)),),
-    ),
-    Mutant(
-        "raft: the last commit index of an epoch is not sent",
-        "No heartbeat follows the end of an epoch, so followers would learn of it only by catching up.",
-        "bftkit_raft.replication:send_last_commit",
-        doing_nothing,
-        (GroupTest(test_replication.test_all_followers_get_the_commit_index_at_the_end_of_the_epoch),),
+        fails(test_follower.test_a_late_body_appends_no_entry_of_an_earlier_leader),
     ),
 )
 """All of them."""

@@ -9,10 +9,9 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.inputs import CaughtUp, Received
 from bftkit_raft import checkpointing, election, recovery as restart
 from bftkit_raft.messages import LogEntry, RequestVote
-from tests.mutants.library.schedules import POWER_CUTS
 from tests.mutants.raft.elections import member
-from tests.mutants.raft.schedules import CRASHES, TERMS
-from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, Schedules, doing_nothing, starting_unarmed
+from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, doing_nothing, starting_unarmed
+from tests.mutants.schedules import CRASHES, POWER_CUTS, ROUGH, Schedules
 
 
 def _without(**fields: Any) -> Any:
@@ -56,8 +55,8 @@ MUTANTS = (
         "raft: no timer after a restart",
         "A restarted member waits for a leader without ever giving up.",
         "bftkit_raft.engine:RaftEngine.start",
-        starting_unarmed("election", "heartbeat", "relay", "read"),
-        (ConformanceHunt("raft", "power-cuts", 3), Schedules("raft", 3, TERMS)),
+        starting_unarmed("election", "heartbeat", "relay"),
+        (ConformanceHunt("raft", "power-cuts", 3), Schedules("raft", ROUGH, 3)),
     ),
     Mutant(
         "raft: the record of a checkpoint lacks the vote",
@@ -71,14 +70,14 @@ MUTANTS = (
         "The record that replaces all earlier ones takes a restarted member back to the first term.",
         "bftkit_raft.checkpointing:snapshot",
         _without(term=0, vote=None),
-        (ConformanceHunt("raft", "power-cuts", 3), Schedules("raft", 3, CRASHES)),
+        (ConformanceHunt("raft", "power-cuts", 3), Schedules("raft", CRASHES, 3)),
     ),
     Mutant(
         "raft: the record of a checkpoint lacks entries",
         "The record that replaces all earlier ones forgets what was acknowledged above the checkpoint.",
         "bftkit_raft.checkpointing:snapshot",
         _without(entries=()),
-        (Schedules("raft", 3, CRASHES), ConformanceHunt("raft", "power-cuts", 3, count=200)),
+        (Schedules("raft", CRASHES, 3), ConformanceHunt("raft", "power-cuts", 3, count=200)),
     ),
     Mutant(
         "raft: term 0 behind a transferred state",
@@ -92,29 +91,21 @@ MUTANTS = (
         "A restarted member has a deposed leader's entries again, in front of those that replaced them: logs diverge.",
         "bftkit_raft.recovery:_replay_appended",
         _without_truncating,
-        (
-            Schedules(
-                "raft",
-                3,
-                msgspec.structs.replace(
-                    TERMS, power_cuts=5, think_ms=100, checkpoint_interval=64, snapshot_positions=64
-                ),
-            ),
-        ),
+        (Schedules("raft", msgspec.structs.replace(ROUGH, power_cuts=5, interval=64), 3),),
     ),
     Mutant(
         "raft: recorded entries are not restored",
         "A restarted member lacks entries that it has acknowledged, so a power cut loses committed commands.",
         "bftkit_raft.recovery:_replay_appended",
         doing_nothing,
-        (Schedules("raft", 3, POWER_CUTS),),
+        (Schedules("raft", POWER_CUTS, 3),),
     ),
     Mutant(
         "raft: the recorded term and vote are not restored",
         "A restarted member returns to an earlier term, where it may vote again or follow a deposed leader.",
         "bftkit_raft.recovery:_replay_hard_state",
         doing_nothing,
-        (Schedules("raft", 3, POWER_CUTS),),
+        (Schedules("raft", POWER_CUTS, 3),),
     ),
 )
 """All of them."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.block import Block
+from bftkit.core.block import ChainedBlock
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.inputs import BatchesAvailable, Received, TimerFired
 from bftkit.core.outputs import Broadcast, Commit, Persist, Send
@@ -56,18 +56,18 @@ class Lone:
             assert claim.signature == signature_of(claim.signer, claim.statement)
         return self.step(Received(self.now, sender, message))
 
-    def see(self, block: Block, tc: TimeoutCertificate | None = None) -> list[Any]:
+    def see(self, block: ChainedBlock, tc: TimeoutCertificate | None = None) -> list[Any]:
         """Hear a block proposed by its author."""
         return self.hear(block.author, proposal(block, tc))
 
-    def certify(self, block: Block) -> list[Any]:
+    def certify(self, block: ChainedBlock) -> list[Any]:
         """Hear that a block is certified."""
         return self.hear(
             (self.own + 1) % len(self.context.membership),
             Certificates(qc_for(block, members=len(self.context.membership)), None),
         )
 
-    def votes_of(self, senders: Iterable[int], block: Block) -> list[Any]:
+    def votes_of(self, senders: Iterable[int], block: ChainedBlock) -> list[Any]:
         """Hear votes for a block."""
         return [one for sender in senders for one in self.hear(sender, Vote(block.round, block.header().id))]
 

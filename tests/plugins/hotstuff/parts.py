@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.block import VOTE_KIND, Block, round_of
+from bftkit.core.block import VOTE_KIND, ChainedBlock, round_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import Genesis, Limits
+from bftkit.core.epoch import EngineLimits, EpochStart
 from bftkit.core.ids import ZERO_DIGEST, canonical
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement
@@ -42,22 +42,22 @@ def context_of(
     own: int, members: int, *, interval: int = 4, powers: tuple[int, ...] | None = None, **options: Any
 ) -> EngineContext:
     membership = group_instance.membership_of(SPEC, members, powers)
-    return EngineContext(own, membership, HotStuffOptions(**options), Limits(checkpoint_interval=interval))
+    return EngineContext(own, membership, HotStuffOptions(**options), EngineLimits(checkpoint_interval=interval))
 
 
-def genesis_of(context: EngineContext) -> Genesis:
+def genesis_of(context: EngineContext) -> EpochStart:
     interval = context.limits.checkpoint_interval
     return group_instance.genesis_of(SPEC, context.membership, context.options, interval)
 
 
 def checkpoint_at(position: int, signers: Sequence[int] = (0, 1, 2), members: int = 4) -> CheckpointCertificate:
-    checkpoint = Checkpoint(position, position, ZERO_DIGEST, ZERO_DIGEST, ZERO_DIGEST)
+    checkpoint = Checkpoint(position, position, ZERO_DIGEST)
     statement = checkpoint.statement()
     votes = {signer: signature_of(signer, statement) for signer in signers}
     return CheckpointCertificate(checkpoint, QuorumCertificate.of(statement, votes, members))
 
 
-def qc_for(block: Block, signers: Sequence[int] | None = None, members: int = 4) -> QuorumCertificate:
+def qc_for(block: ChainedBlock, signers: Sequence[int] | None = None, members: int = 4) -> QuorumCertificate:
     """The certificate of a block, signed by these members, or by as few as it takes."""
     if signers is None:
         signers = range(Quorum.of(FaultModel.BYZANTINE, members).quorum)
@@ -78,25 +78,25 @@ def tc_for(
 
 
 def block_on(
-    parent: Block | None, round_number: int, refs: Sequence[BatchRef] = (), *, members: int = 4, **fields: Any
-) -> Block:
+    parent: ChainedBlock | None, round_number: int, refs: Sequence[BatchRef] = (), *, members: int = 4, **fields: Any
+) -> ChainedBlock:
     """A block of whose turn the round is, on a certified parent."""
     justify = qc_for(parent, members=members) if parent is not None else GENESIS_QC
     height = parent.height + 1 if parent is not None else 1
     values = {"author": round_number % members, "refs": tuple(refs), "justify": justify, "height": height, **fields}
-    return Block(round=round_number, **values)
+    return ChainedBlock(round=round_number, **values)
 
 
-def chain_of(length: int, *, start: int = 1, members: int = 4) -> list[Block]:
+def chain_of(length: int, *, start: int = 1, members: int = 4) -> list[ChainedBlock]:
     """Blocks in successive rounds, each on the one before, with one batch each."""
-    blocks: list[Block] = []
+    blocks: list[ChainedBlock] = []
     for number in range(start, start + length):
         parent = blocks[-1] if blocks else None
         blocks.append(block_on(parent, number, [batch(f"b{number}")], members=members))
     return blocks
 
 
-def proposal(block: Block, tc: TimeoutCertificate | None = None) -> Proposal:
+def proposal(block: ChainedBlock, tc: TimeoutCertificate | None = None) -> Proposal:
     message: Proposal = signed(block.author, Proposal(block, tc))
     return message
 

@@ -1,9 +1,9 @@
 """Forgetting what is stable, and catching up."""
 
 from bftkit.core.block import links_of, round_of
-from bftkit.core.inputs import CaughtUp, CheckpointStable, EpochEnded
+from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.log import CommitProof
-from bftkit.core.outputs import Commit, Persist
+from bftkit.core.outputs import Persist
 from bftkit_hotstuff.messages import CompactedState, Timeout, Vote
 from tests.plugins.hotstuff.lone import Lone, sent
 from tests.plugins.hotstuff.parts import GENESIS_QC, batch, block_on, chain_of, checkpoint_at, qc_for
@@ -78,17 +78,3 @@ def test_catching_up_gives_no_right_to_vote_back():
     replica.step(CaughtUp(0, 3, (), None))
     assert replica.state.voted_round == 1
     assert not sent(replica.see(block_on(None, 1, members=7)), Vote)
-
-
-def test_after_the_seal_nothing_is_proposed_voted_decided_or_timed():
-    replica, chain = Lone(), chain_of(3)
-    replica.have(*(ref for block in chain for ref in block.refs))
-    replica.step(EpochEnded(0, 0))
-    assert not replica.state.armed
-    out = []
-    for block in chain:
-        out += replica.see(block)
-    out += replica.certify(chain[2]) + replica.hear(2, Timeout(1, GENESIS_QC, None))
-    assert not [one for one in out if isinstance(one, Commit)]
-    assert not out
-    assert replica.engine.status().mode == "sealed"

@@ -3,16 +3,7 @@
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from bftkit.core.inputs import (
-    BatchesAvailable,
-    CaughtUp,
-    CheckpointStable,
-    EpochEnded,
-    ReadIndexRequest,
-    Received,
-    TimerFired,
-    TransferLeadership,
-)
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, TimerFired
 from bftkit_hotstuff.engine import MESSAGE_HANDLERS, SPEC, TIMER_HANDLERS
 from bftkit_hotstuff.messages import GENESIS_QC, Blocks, Certificates, FetchBlocks, HotStuffMessage, Timeout, Vote
 from bftkit_hotstuff.validation import check
@@ -33,12 +24,6 @@ def test_the_plugin_offers_the_engine():
     assert SPEC.name == "hotstuff"
     assert set(SPEC.signing) == {"proposal", "vote", "timeout"}
     assert SPEC.view_for_each_position
-
-
-def test_reads_and_transfers_are_left_to_others():
-    replica = Lone()
-    assert not replica.step(ReadIndexRequest(0, 1))
-    assert not replica.step(TransferLeadership(0, 2))
 
 
 # --- Total: no input that passed `check` makes `step` raise ---------------------------------------------------------
@@ -106,8 +91,6 @@ def test_nothing_that_is_well_formed_makes_it_raise(things, rules, by_reputation
     rebuilt = replica.again().state
     assert (rebuilt.voted_round, rebuilt.voted_block) == (state.voted_round, state.voted_block)
     assert rebuilt.round >= state.voted_round
-    replica.step(EpochEnded(replica.now, 1))
-    assert not state.armed
 
 
 # --- Together -------------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from bftkit.core.block import links_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
-from bftkit.testing.checks.engine_invariants import load_invariants
+from bftkit.testing.engines.invariants import load_invariants
 from bftkit_hotstuff.invariants import HotStuffInvariants, _branch_problem
 from bftkit_hotstuff.messages import TimedOutRound
 from bftkit_hotstuff.state import TrackedBatch, Wanted
@@ -200,5 +200,3 @@ def test_work_without_a_timer_of_its_kind_is_found():
     assert watch.forgotten(replica.engine, {"retransmit", "round", "relay"}) is None
     state.timed_out = TimedOutRound(state.round, GENESIS_QC, None, None)
     assert watch.forgotten(replica.engine, {"retransmit"}) is None
-    state.sealed = 3
-    assert watch.forgotten(replica.engine, set()) is None

@@ -1,15 +1,13 @@
-"""Who leads: in turn, by share, and by reputation."""
+"""Who leads: in turn, by power, and by reputation."""
 
 from functools import partial
 
 import msgspec
 import pytest
 
-from bftkit.core.block import Block
+from bftkit.core.block import ChainedBlock
 from bftkit.core.inputs import CaughtUp, CheckpointStable
-from bftkit.core.leader_schedule import schedule_of
 from bftkit.core.membership import Membership
-from bftkit.core.quorum import FaultModel
 from bftkit.testing.engines.group import EngineGroup, GroupSettings
 from bftkit.testing.engines.scenario import all_decided
 from bftkit_hotstuff.config import HotStuffOptions
@@ -48,11 +46,8 @@ def test_all_members_lead_in_turn_by_default():
 
 
 def test_a_heavier_member_leads_more_often():
-    context = context_of(0, 4)
-    members = context.membership.members
-    heavy = type(context.membership)((msgspec.structs.replace(members[0], leader_share=3), *members[1:]), "byzantine")
-    made = type(context)(0, heavy, context.options, context.limits)
-    engine = build(made, genesis_of(made), START, ())
+    context = context_of(0, 4, powers=(3, 1, 1, 1))
+    engine = build(context, genesis_of(context), START, ())
     leaders = []
     for number in range(1, 13):
         engine.state.round = number
@@ -119,7 +114,7 @@ FALSE_BLOCKS = {"whole": {}, "with a batch that does not exist": {"refs": (batch
 """What a member may propose in a round that is not its own, which is the second here."""
 
 
-def in_the_second_round(own: int, false: str) -> tuple[Lone, Block, Blocks]:
+def in_the_second_round(own: int, false: str) -> tuple[Lone, ChainedBlock, Blocks]:
     """A replica that lacks the first round's block, and has heard member 3 propose in the second, which 2 leads."""
     replica = Lone(own, leaders="reputation")
     replica.have(batch("waiting"))
@@ -169,38 +164,32 @@ def test_the_history_survives_a_restart():
     assert all(isinstance(one, LeaderRecord) for one in before)
 
 
-def weighted(*shares: int) -> Membership:
-    """Members that lead so often."""
-    members = context_of(0, len(shares)).membership.members
-    pairs = zip(members, shares, strict=True)
-    return Membership(
-        tuple(msgspec.structs.replace(one, leader_share=share) for one, share in pairs), FaultModel.BYZANTINE
-    )
+def weighted(*powers: int) -> Membership:
+    return context_of(0, len(powers), powers=powers).membership
 
 
-def test_shares_must_leave_a_chain_to_those_who_are_alive():
+def test_the_schedule_must_leave_a_chain_to_those_who_are_alive():
     jolteon, three = HotStuffOptions(), HotStuffOptions(rules="three_chain")
-    assert SPEC.leaders_problem(weighted(3, 1, 1, 1), jolteon) is None
-    assert "3, 1, 1, 1 instead" in str(SPEC.leaders_problem(weighted(8, 1, 1, 1), jolteon))
-    assert "2, 1, 1, 1 instead" in str(SPEC.leaders_problem(weighted(3, 1, 1, 1), three))
-    for members in range(4, 32):
-        assert SPEC.leaders_problem(weighted(*[1] * members), three) is None
+    for options in (jolteon, three):
+        assert SPEC.leaders_problem(weighted(3, 1, 1, 1), options) is None
+        for members in range(4, 32):
+            assert SPEC.leaders_problem(weighted(*[1] * members), options) is None
 
 
 def test_the_collector_must_be_alive_unless_votes_are_broadcast_in_time():
     slow = HotStuffOptions(view_timeout_ms=1_000, timeout_cap_factor=2, retransmit_ms=2_000)
     assert SPEC.leaders_problem(weighted(1, 1, 1, 1), slow) is None
-    assert SPEC.leaders_problem(weighted(3, 1, 1, 1), slow) is not None
     three = msgspec.structs.replace(slow, rules="three_chain")
-    assert "no choice of shares avoids this" in str(SPEC.leaders_problem(weighted(1, 1, 1, 1), three))
+    for powers in ((1, 1, 1, 1), (3, 3, 2, 2)):
+        assert "4 live leaders in a row" in str(SPEC.leaders_problem(weighted(*powers), three))
 
 
 @pytest.mark.parametrize("leaders", ["reputation", "round_robin"])
-@pytest.mark.parametrize(("shares", "rules"), [((3, 1, 1, 1), "jolteon"), ((2, 1, 1, 1), "three_chain")])
-def test_groups_with_the_heaviest_shares_that_pass_live_without_any_one_member(shares, rules, leaders):
+@pytest.mark.parametrize("rules", ["jolteon", "three_chain"])
+def test_groups_with_the_heaviest_tolerated_members_live_without_any_one_member(rules, leaders):
     for dead in range(4):
         options = HotStuffOptions(rules=rules, leaders=leaders, view_timeout_ms=400)
-        settings = GroupSettings(options=options, interval=64, leaders=schedule_of(shares))
+        settings = GroupSettings(options=options, interval=64, powers=(3, 3, 3, 1))
         group = EngineGroup(SPEC, 4, 1, settings=settings).start()
         group.crash(dead)
         live = [number for number in range(4) if number != dead]

@@ -1,6 +1,6 @@
 """Members that stop in order: no round waits for them."""
 
-from bftkit.core.inputs import EpochEnded, MembersAway
+from bftkit.core.inputs import MembersAway
 from bftkit.core.outputs import ForwardBatches, Send
 from bftkit_hotstuff.messages import GENESIS_QC, Certificates, Proposal, Timeout, Vote
 from tests.plugins.hotstuff.lone import Lone, receivers, sent
@@ -106,10 +106,3 @@ def test_a_replica_that_restarts_repeats_its_vote_on_its_first_connection():
     replica.have(*block.refs)
     replica.see(block)
     assert receivers(replica.again().step(MembersAway(0, (), (1, 3))), Vote) == [2]
-
-
-def test_nothing_is_repeated_after_the_end_of_the_epoch():
-    leader = connected(1)
-    leader.have(A)
-    leader.step(EpochEnded(0, 0))
-    assert not reconnect(leader, 2)

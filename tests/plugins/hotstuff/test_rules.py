@@ -4,7 +4,7 @@ from itertools import pairwise, product
 
 import pytest
 
-from bftkit.core.block import Block, Header, follows
+from bftkit.core.block import ChainedBlock, ChainedHeader, follows
 from bftkit_hotstuff.commit import commits_last
 from bftkit_hotstuff.messages import GENESIS, GENESIS_QC
 from bftkit_hotstuff.voting import jolteon_allows, lock_of, three_chain_allows
@@ -16,14 +16,14 @@ ROUNDS = range(1, 6)
 
 def qc_of(number: int):
     """A certificate of some block of a round; of the first block for round 0."""
-    return qc_for(Block(number, number, 0, (), GENESIS_QC)) if number else GENESIS_QC
+    return qc_for(ChainedBlock(number, number, 0, (), GENESIS_QC)) if number else GENESIS_QC
 
 
 @pytest.mark.full
 def test_jolteon_votes_exactly_where_the_paper_says():
     """ "(1) r = qc.r + 1; or (2) r = tc.r + 1 and qc.r >= max {qc_high.r | qc_high in tc}"."""
     for number, justified in product(ROUNDS, range(5)):
-        block = Block(number, 1, 0, (), qc_of(justified))
+        block = ChainedBlock(number, 1, 0, (), qc_of(justified))
         assert jolteon_allows(block, None) is (number == justified + 1)
         for tc_round, known in product(ROUNDS, product(range(5), repeat=3)):
             tc = tc_for(tc_round, [qc_of(one) for one in known])
@@ -34,7 +34,7 @@ def test_jolteon_votes_exactly_where_the_paper_says():
 def test_three_chains_vote_where_the_lock_allows_it():
     """safeNode: the block extends the locked one, or its QC is newer than the lock (PODC'19, Algorithm 1)."""
     for number, justified, locked in product(ROUNDS, range(5), [None, *range(5)]):
-        block = Block(number, 1, 0, (), qc_of(justified))
+        block = ChainedBlock(number, 1, 0, (), qc_of(justified))
         lock = None if locked is None else qc_of(locked)
         safe = locked is None or justified >= locked
         assert three_chain_allows(block, None, lock) is (number == justified + 1 and safe)
@@ -55,12 +55,12 @@ def test_a_vote_locks_the_certified_parent_of_a_certified_parent():
     assert lock_of(jolteon, jolteon.tree.add(third)) is None
 
 
-def chain(*rounds: int) -> list[Header]:
+def chain(*rounds: int) -> list[ChainedHeader]:
     """Headers of linked blocks in these rounds, the newest first."""
-    found: list[Header] = []
+    found: list[ChainedHeader] = []
     for height, number in enumerate(rounds, 1):
         parent = found[0] if found else GENESIS
-        found.insert(0, Header(number, height, parent.id, parent.round, b"", 0, GENESIS.content))
+        found.insert(0, ChainedHeader(number, height, parent.id, parent.round, b"", 0, GENESIS.content))
     return found
 
 
@@ -76,7 +76,7 @@ def test_only_consecutive_rounds_commit(length):
 
 def test_only_linked_blocks_commit():
     newest, oldest = chain(1, 2)
-    for other in (chain(5, 6)[0], Header(2, 2, GENESIS.id, 1, b"", 0, GENESIS.content)):
+    for other in (chain(5, 6)[0], ChainedHeader(2, 2, GENESIS.id, 1, b"", 0, GENESIS.content)):
         assert not follows(other, oldest)
         assert not commits_last([other, oldest], 2)
     assert commits_last([newest, oldest], 2)
@@ -95,7 +95,7 @@ def test_every_correct_member_may_vote_for_a_block_on_the_newest_certificate():
             continue
         state.round, state.high_qc, state.tc = number, qc_of(high), tc
         assert state.entry_tc == (None if high == number - 1 else tc)
-        block = Block(number, 1, 0, (), state.high_qc)
+        block = ChainedBlock(number, 1, 0, (), state.high_qc)
         assert jolteon_allows(block, state.entry_tc)
         for locked in (None, *map(qc_of, range(high + 1))):
             assert three_chain_allows(block, state.entry_tc, locked)

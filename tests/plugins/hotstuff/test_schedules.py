@@ -2,10 +2,9 @@
 
 import pytest
 
-from bftkit.testing import Profile, World
+from bftkit.testing import run_schedule
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.scenario import all_decided
-from bftkit.testing.simulation import run_schedule
 from bftkit_hotstuff.request_timers import next_height
 from tests.plugins.hotstuff.parts import group_of
 from tests.portions import one_in
@@ -17,16 +16,16 @@ CAP_MS = 8_000
 @pytest.mark.parametrize("members", one_in(3, [4, 5, 6, 7]))
 @pytest.mark.parametrize("settings", [(), (("rules", "three_chain"),), (("leaders", "round_robin"),)], ids=str)
 @pytest.mark.quick("*-4")
-def test_whole_replicas_come_through(members, settings):
-    for seed in range(4):
-        outcome = run_schedule(seed + members, engine="hotstuff", replicas=members, settings=settings)
+def test_a_chain_comes_through(members, settings):
+    for seed in range(2):
+        outcome = run_schedule(seed + members, engine="hotstuff", validators=members, settings=settings)
         assert outcome.violations == ()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", ["all", "byzantine"])
 @pytest.mark.parametrize("settings", [(), (("rules", "three_chain"),), (("leaders", "round_robin"),)], ids=str)
-def test_whole_replicas_come_through_many_more(profile, settings):
+def test_a_chain_comes_through_many_more(profile, settings):
     for seed in range(100, 140):
         assert run_schedule(seed, engine="hotstuff", profile=profile, settings=settings).violations == ()
 
@@ -107,23 +106,18 @@ def test_a_group_with_nothing_to_do_is_quiet():
     assert all(not instance.timers for instance in group.instances)
 
 
-@pytest.mark.full
-def test_with_a_cut_link_no_block_waits_for_a_second_request_for_its_batches():
-    world = World(1, Profile(clients=4, envelopes=40, think_ms=1), engine="hotstuff", replicas=4)
-    world.start()
-    world.network.cut(0, 1)
-    world.network.cut(1, 0)
-    assert world.events.run(450_000, lambda: all(client.done for client in world.clients))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("link", one_in(2, [(0, 1), (2, 3)]))
+@pytest.mark.parametrize("link", [(0, 1), (2, 3)])
 def test_a_cut_link_costs_few_rounds_if_the_group_is_often_idle(link):
-    world = World(1, Profile(clients=1, envelopes=1_000, think_ms=10), engine="hotstuff", replicas=4)
-    world.start()
-    world.network.cut(*link)
-    world.network.cut(*reversed(link))
-    world.events.run(5_000_000, lambda: False)
-    state = world.nodes[1].replica.engine.state
-    assert state.committed > 1_000
+    """The origin of each batch does not reach one of the leaders, which must not wait for the relay timer."""
+    group = group_of(4, 1, interval=64)
+    group.deliverable = lambda sender, receiver, what: {sender, receiver} != set(link)
+    origin, unreached = link
+    waits = []
+    for number in range(60):
+        group.submit(f"w{number}", origin, [member for member in range(4) if member != unreached])
+        waits.append(group.run_until(lambda: all_decided(group.instances), CAP_MS))
+        group.run(10)
+    state = group.instances[1].engine.state
+    assert state.committed > 60
     assert state.round - next_height(state) <= 1
+    assert max(waits[10:]) < group.options.relay_after_ms

@@ -1,7 +1,7 @@
 """Members that equivocate are reported once."""
 
 from bftkit.core.outputs import ReportEquivocation
-from bftkit.core.votes import Evidence
+from bftkit.core.votes import EquivocationProof
 from bftkit_hotstuff.messages import Vote
 from bftkit_hotstuff.state import REPORTS_KEPT
 from tests.plugins.hotstuff.lone import Lone
@@ -25,5 +25,5 @@ def test_the_list_of_reported_equivocations_is_bounded():
     replica = Lone()
     for number in range(1, 3 * REPORTS_KEPT):
         first, second = (Vote(number, bytes([one]) * 32).statement() for one in (1, 2))
-        replica.state.report_equivocation(Evidence(3, first, bytes(64), second, bytes(64)), [])
+        replica.state.report_equivocation(EquivocationProof(3, first, bytes(64), second, bytes(64)), [])
     assert len(replica.state.accused) == REPORTS_KEPT

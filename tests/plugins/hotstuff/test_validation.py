@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from bftkit.core.block import MAX_LINKS, Block, Header, headers_of, links_of
+from bftkit.core.block import MAX_LINKS, ChainedBlock, ChainedHeader, headers_of, links_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
@@ -76,7 +76,7 @@ def stated(**fields) -> QuorumCertificate:
     return changed(QC, statement=changed(QC.statement, **fields))
 
 
-def proposed(block: Block, tc: TimeoutCertificate | None = None) -> tuple[int, Proposal]:
+def proposed(block: ChainedBlock, tc: TimeoutCertificate | None = None) -> tuple[int, Proposal]:
     return block.author, Proposal(block, tc)
 
 
@@ -168,12 +168,12 @@ def test_an_id_says_everything_but_signatures():
 # --- Proofs ---------------------------------------------------------------------------------------------------------
 
 
-def proof(chain: list[Block], position: int, top: int) -> CommitProof:
+def proof(chain: list[ChainedBlock], position: int, top: int) -> CommitProof:
     headers = [block.header() for block in reversed(chain[position - 1 : top])]
     return CommitProof(qc_for(chain[top - 1]), links_of(headers))
 
 
-def entry(chain: list[Block], position: int, top: int) -> CommitEntry:
+def entry(chain: list[ChainedBlock], position: int, top: int) -> CommitEntry:
     return CommitEntry(position, chain[position - 1].refs, proof(chain, position, top))
 
 
@@ -221,11 +221,11 @@ def test_nothing_else_proves_it(problem, claimed):
 
 
 def test_a_chain_that_is_not_linked_proves_nothing():
-    other = Header(1, 1, GENESIS.id, 0, b"", 3, FIRST.header().content)
+    other = ChainedHeader(1, 1, GENESIS.id, 0, b"", 3, FIRST.header().content)
     claimed = CommitEntry(1, FIRST.refs, CommitProof(qc_for(SECOND), links_of([SECOND.header(), other])))
     assert "commit rule" in str(commit_problem(CONTEXT, claimed))
     lower = CommitEntry(
-        1, FIRST.refs, CommitProof(qc_for(CHAIN[2]), links_of([*map(Block.header, CHAIN[:0:-1]), other]))
+        1, FIRST.refs, CommitProof(qc_for(CHAIN[2]), links_of([*map(ChainedBlock.header, CHAIN[:0:-1]), other]))
     )
     assert "do not follow each other" in str(commit_problem(CONTEXT, lower))
 

@@ -11,7 +11,7 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import Genesis, Limits
+from bftkit.core.epoch import EngineLimits, EpochStart
 from bftkit.core.ids import ZERO_DIGEST, canonical
 from bftkit.core.log import CommitEntry
 from bftkit.core.statement import Statement
@@ -31,24 +31,24 @@ def signed(signer: int, message: Any) -> Any:
     return msgspec.structs.replace(message, signature=signature_of(signer, message.statement()))
 
 
-def batch(name: str, origin: int = 0, *, control: bool = False) -> BatchRef:
-    return BatchRef(sha256(name.encode()).digest(), origin, 1, 10, control)
+def batch(name: str, origin: int = 0, *, size: int = 10) -> BatchRef:
+    return BatchRef(sha256(name.encode()).digest(), origin, 1, size)
 
 
 def context_of(
     own: int, members: int, *, interval: int = 4, powers: tuple[int, ...] | None = None, **options: Any
 ) -> EngineContext:
     membership = group_instance.membership_of(SPEC, members, powers)
-    return EngineContext(own, membership, PbftOptions(**options), Limits(checkpoint_interval=interval))
+    return EngineContext(own, membership, PbftOptions(**options), EngineLimits(checkpoint_interval=interval))
 
 
-def genesis_of(context: EngineContext) -> Genesis:
+def genesis_of(context: EngineContext) -> EpochStart:
     interval = context.limits.checkpoint_interval
     return group_instance.genesis_of(SPEC, context.membership, context.options, interval)
 
 
 def checkpoint_at(position: int, signers: list[int], members: int, root: bytes = ZERO_DIGEST) -> CheckpointCertificate:
-    checkpoint = Checkpoint(position, position, root, ZERO_DIGEST, ZERO_DIGEST)
+    checkpoint = Checkpoint(position, position, root)
     statement = checkpoint.statement()
     votes = {signer: signature_of(signer, statement) for signer in signers}
     return CheckpointCertificate(checkpoint, QuorumCertificate.of(statement, votes, members))

@@ -1,14 +1,10 @@
 """Water marks, forgetting, catching up (PBFT §4.3)."""
 
-import pytest
-
-from bftkit.core.batch import BatchBody
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EpochEnded
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable
 from bftkit.core.outputs import FetchBatches, Persist
-from bftkit_pbft.messages import CompactedState, FetchNewView, Prepare, PrePrepare, proposal_digest
+from bftkit_pbft.messages import CompactedState, Prepare, PrePrepare, proposal_digest
 from tests.plugins.pbft.lone import Lone, batch, commits, sent, view_change
 from tests.plugins.pbft.parts import checkpoint_at
-from tests.replication.replica.parts import Host, body_of, settings_of
 
 A, B = batch("a"), batch("b")
 
@@ -171,42 +167,17 @@ def test_the_past_is_not_caught_up_with():
     assert replica.engine.status().position == 3
 
 
-def test_after_the_seal_nothing_is_voted_or_timed():
-    replica = Lone()
-    replica.have(A)
-    replica.step(EpochEnded(0, 0))
-    assert not replica.state.armed
-    assert not replica.hear(0, PrePrepare(0, 1, (A,)))
-    assert not replica.hear(0, view_change(0, 1)) + replica.hear(2, view_change(2, 1))
-    assert not replica.hear(2, FetchNewView(1))
-    assert replica.engine.status().mode == "sealed"
-
-
-def stored_after(host: Host, outputs: list, bodies: list[BatchBody]) -> int:
-    """Let a replica fetch what its engine requests, send it the bodies, and count its undecided batches."""
-    host.do(*(one for one in outputs if isinstance(one, FetchBatches)))
-    for body in bodies:
-        host.hear(0, body)
-    return len(host.replica.tracks.undecided)
-
-
-@pytest.mark.parametrize("numbers", [[1] * 16, range(1_000, 1_016)], ids=["versions", "far ahead"])
-def test_late_proposals_for_committed_positions_cannot_fill_the_memory(numbers):
-    backup, host = Lone(interval=4), Host(settings_of(1))
-    host.start()
+def test_late_proposals_for_committed_positions_cannot_fill_the_memory():
+    """The request names the proposer, so that the host can limit what one primary makes it fetch."""
+    backup = Lone(interval=4)
     backup.step(CaughtUp(backup.now, 3, (), None))
     for position in (1, 2, 3):
-        bodies = [body_of(f"{position}.{each}", origin=0, number=number) for each, number in enumerate(numbers)]
-        outputs = backup.hear(0, PrePrepare(0, position, tuple(body.ref for body in bodies)))
-        assert stored_after(host, outputs, bodies) == (1 in numbers)
+        outputs = backup.hear(0, PrePrepare(0, position, (batch(f"late{position}"),)))
+        assert [one.proposer for one in outputs if isinstance(one, FetchBatches)] == [0]
 
 
 def test_a_late_proposal_of_what_was_committed_still_gets_a_vote():
-    backup, host, body = Lone(interval=4), Host(settings_of(1)), body_of("decided", origin=0)
-    host.start()
-    host.commit(body)
-    backup.step(CaughtUp(backup.now, 1, (body.ref,), None))
-    assert stored_after(host, backup.hear(0, PrePrepare(0, 1, (body.ref,))), []) == 0
-    answer = host.engine.told(BatchesAvailable)[-1]
-    assert answer.decided
-    assert sent(backup.step(answer), Prepare)
+    backup = Lone(interval=4)
+    backup.step(CaughtUp(backup.now, 1, (A,), None))
+    (fetch,) = (one for one in backup.hear(0, PrePrepare(0, 1, (A,))) if isinstance(one, FetchBatches))
+    assert sent(backup.step(BatchesAvailable(backup.now, fetch.refs, decided=True)), Prepare)

@@ -3,16 +3,7 @@
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from bftkit.core.inputs import (
-    BatchesAvailable,
-    CaughtUp,
-    CheckpointStable,
-    EpochEnded,
-    ReadIndexRequest,
-    Received,
-    TimerFired,
-    TransferLeadership,
-)
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, TimerFired
 from bftkit_pbft.engine import MESSAGE_HANDLERS, SPEC, TIMER_HANDLERS, build
 from bftkit_pbft.messages import (
     CommitVote,
@@ -46,12 +37,6 @@ def test_the_plugin_offers_the_engine():
     assert bftkit_engine() is SPEC
     assert SPEC.name == "pbft"
     assert set(SPEC.signing) == {"prepare", "commit", "view-change", "new-view"}
-
-
-def test_reads_and_transfers_are_left_to_others():
-    replica = Lone()
-    assert not replica.step(ReadIndexRequest(0, 1))
-    assert not replica.step(TransferLeadership(0, 2))
 
 
 # --- Total: no input that passed `check` makes `step` raise ---------------------------------------------------------
@@ -134,8 +119,6 @@ def test_nothing_that_is_well_formed_makes_it_raise(things):
         state = replica.state
         assert all(state.low < position <= state.window_end for position in state.slots)
         assert len(state.held) <= len(BATCHES)
-    replica.step(EpochEnded(replica.now, 1))
-    assert not replica.state.armed
     rebuilt = build(replica.context, genesis_of(replica.context), state_checkpoint(replica), replica.records)
     assert (rebuilt.state.view, rebuilt.state.active) == (replica.state.view, replica.state.active)
 

@@ -10,7 +10,7 @@ import pytest
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.statement import Statement
-from bftkit.testing.checks.engine_invariants import load_invariants
+from bftkit.testing.engines.invariants import load_invariants
 from bftkit_pbft.invariants import PbftInvariants
 from bftkit_pbft.messages import NewView, PreparedProof, proposal_digest
 from bftkit_pbft.state import PendingNewView, TrackedBatch
@@ -159,5 +159,3 @@ def test_work_without_a_timer_of_its_kind_is_found():
     state.seen_view = [1, 1, 1, 0]
     assert watch.forgotten(replica.engine, {"retransmit", "watch"}) == "members for a new view"
     assert watch.forgotten(replica.engine, {"retransmit", "view-change"}) is None
-    state.sealed = 3
-    assert watch.forgotten(replica.engine, set()) is None

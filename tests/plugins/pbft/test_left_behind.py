@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
-
 import pytest
 
-from bftkit.core.inputs import EpochEnded
 from bftkit.core.outputs import Broadcast, Send, StartCatchUp
-from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.world import World
 from bftkit_pbft.messages import CompactedState, FetchNewView, FetchViewChange, NewViewCopy, ViewChangeCopy
 from bftkit_pbft.request_timers import RETRANSMIT, WATCH
 from tests.plugins.pbft.lone import Lone, prepared_at, sent, view_change
 from tests.plugins.pbft.parts import checkpoint_at
 from tests.plugins.pbft.test_checkpointing import stable
 from tests.plugins.pbft.test_new_view import A, told
-from tests.plugins.test_hanging_application import replace_leader
-from tests.testing.sim.test_rolling_restart import SECOND_US, run_for
+from tests.plugins.test_lagging_member import LaggingGroup
 
 INTERVAL = 4
 WINDOW = Lone(interval=INTERVAL).state.window
@@ -56,7 +50,7 @@ def test_it_serves_its_new_view_and_the_view_changes_that_it_names():
 
 def test_its_status_blames_no_peer():
     status = behind_by(TOO_FAR).engine.status()
-    assert "by execution or state transfer" in status.waiting_for
+    assert "by execution or catch-up" in status.waiting_for
     assert status.waiting_on == (3,)
 
 
@@ -66,31 +60,20 @@ def test_it_asks_once_for_later_views_as_soon_as_it_is_within_a_window():
     assert asked == [[], [FetchNewView(2)], []]
 
 
-@pytest.mark.full
 def test_a_primary_enters_the_newest_view_of_an_idle_group_once_it_has_caught_up():
-    profile = Profile(clients=3, envelopes=30, think_ms=20, duration_ms=MINUTE_MS, snapshot_positions=2_048)
-    world = World(1, profile, engine="pbft")
-    world.start()
-    peer, primary, *others = world.nodes
-    assert world.events.run(10 * SECOND_US, lambda: peer.replica.commits.position >= 20)
-    with patch.object(primary.application, "_work_if_idle"):
-        assert world.events.run(20 * SECOND_US, lambda: all(client.done for client in world.clients))
-        for _ in range(2):
-            replace_leader([peer, *others])
-            run_for(world, 2 * SECOND_US)
-    newest_view = peer.replica.engine.view
-    assert primary.replica.engine.state.is_left_behind
-    assert newest_view > primary.replica.engine.view == 1
+    group = LaggingGroup("pbft")
+    group.order(4)
+    primary = group.lagging = group.instances[1]
+    group.order(2 * TOO_FAR)
+    for _ in range(2):
+        group.replace_leader()
+    newest_view = group.instances[0].engine.view
+    assert primary.engine.state.is_left_behind
+    assert newest_view > primary.engine.view == 1
 
-    primary.application._work_if_idle()
-    run_for(world, 3 * SECOND_US)
-    assert {node.replica.engine.view for node in world.nodes} == {newest_view}
-
-
-def test_it_asks_for_no_view_after_the_end_of_the_epoch():
-    backup = behind_by(TOO_FAR)
-    backup.step(EpochEnded(backup.now, TOO_FAR))
-    assert not sent(stable(backup, TOO_FAR), FetchNewView)
+    group.lagging = None
+    group.run(3_000)
+    assert {instance.engine.view for instance in group.instances} == {newest_view}
 
 
 @pytest.mark.parametrize(("positions", "view"), [(WINDOW, 2), (TOO_FAR, 1)])

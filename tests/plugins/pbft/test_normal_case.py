@@ -112,7 +112,7 @@ def test_a_backup_does_not_vote_for_a_batch_at_a_second_position():
 def test_a_reference_that_lies_about_its_body_is_never_voted_for():
     backup = Lone()
     backup.have(A)
-    lie = batch("a", control=True)
+    lie = batch("a", size=11)
     assert not sent(backup.hear(0, PrePrepare(0, 1, (lie,))), Prepare)
     assert not sent(backup.have(A), Prepare)
 

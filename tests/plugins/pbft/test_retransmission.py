@@ -135,7 +135,7 @@ def test_a_state_transfer_that_is_needed_is_asked_for_again():
     for signer, vote in votes.items():
         replica.hear(signer, vote)
     replica.hear(1, new_view(1, votes))
-    assert replica.engine.status().waiting_for == "the state of checkpoint 4, by state transfer"
+    assert replica.engine.status().waiting_for == "the state of checkpoint 4, by catch-up"
     out = replica.fire("retransmit", after=250)
     assert [(one.position, one.checkpoint) for one in out if isinstance(one, StartCatchUp)] == [(4, high)]
 

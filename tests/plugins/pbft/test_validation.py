@@ -163,7 +163,7 @@ def test_every_field_of_a_signed_message_that_is_used_is_signed():
     assert same.statement() == message.statement()
     other = msgspec.structs.replace(NEW_VIEW, proposals=())
     assert other.statement() != NEW_VIEW.statement()
-    assert PrePrepare(0, 1, (A,)).statement() != PrePrepare(0, 1, (batch("a", control=True),)).statement()
+    assert PrePrepare(0, 1, (A,)).statement() != PrePrepare(0, 1, (batch("a", size=11),)).statement()
 
 
 def test_the_batches_that_a_message_names_are_listed():

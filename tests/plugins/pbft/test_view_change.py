@@ -58,7 +58,7 @@ def test_a_backup_suspects_a_primary_that_does_not_serve_a_batch():
     assert sent(backup.hear(0, PrePrepare(0, 1, (A,))), Prepare)
 
 
-def test_a_backup_suspects_a_primary_that_its_node_finds_too_costly():
+def test_a_backup_suspects_a_primary_that_its_host_suspects():
     backup = Lone(own=3)
     assert not sent(backup.step(SuspectLeader(backup.now, 1)), Suspect), "that member does not lead"
     out = backup.step(SuspectLeader(backup.now, 0))
@@ -298,7 +298,7 @@ def test_a_backup_that_sends_decisions_before_the_votes_arrive_does_not_depose_t
     assert primary.engine.status().view == view
 
 
-def test_a_group_replaces_a_primary_that_its_nodes_find_too_costly():
+def test_a_group_replaces_a_primary_that_its_hosts_suspect():
     group = group_of(4)
     for instance in group.instances[1:]:
         group.step(instance, SuspectLeader(group.now, 0))

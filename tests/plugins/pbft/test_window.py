@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
-from msgspec.structs import replace
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import LARGEST_NUMBER
+from bftkit.core.engine import MESSAGE_BYTES
+from bftkit.core.ids import LARGEST_NUMBER, canonical
 from bftkit.core.outputs import Broadcast
 from bftkit.core.statement import Statement
-from bftkit.replication.member.codec import PeerCodec
-from bftkit.replication.replica.batching.used_numbers import UsedNumbers
-from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit_pbft.engine import SPEC
 from bftkit_pbft.messages import (
     PREPARE_KIND,
@@ -29,7 +28,7 @@ from bftkit_pbft.state import initial_state
 from bftkit_pbft.validation import check
 from bftkit_pbft.view_change import leave_view
 from bftkit_pbft.window import window_length
-from tests.plugins.pbft.parts import checkpoint_at, context_of, genesis_of, signed
+from tests.plugins.pbft.parts import checkpoint_at, context_of, signed
 
 LAST = LARGEST_NUMBER - 1
 """The highest view that there is."""
@@ -48,28 +47,19 @@ LAST = LARGEST_NUMBER - 1
 )
 def test_a_view_can_be_left_with_a_full_window_however_long_its_messages_are(members, interval, options):
     context = context_of(1, members, interval=interval, **options)
-    settings = ReplicaSettings(1, SPEC, genesis_of(context), context.options)
     low, quorum = LARGEST_NUMBER // 2, context.membership.quorum.quorum
-    used, places = UsedNumbers(), context.limits.open_batches
-    for origin in range(members):
-        used.low[origin] = 2**62
-        for ahead in range(2, places + 1):
-            used.use(BatchRef(b"", origin, 1, 1, number=2**62 + ahead))
-    checkpoint = replace(checkpoint_at(low, [0], members).checkpoint, tracks=used.encode())
+    checkpoint = checkpoint_at(low, [0], members).checkpoint
     signatures = dict.fromkeys(range(members), bytes(64))
     stable = CheckpointCertificate(checkpoint, QuorumCertificate.of(checkpoint.statement(), signatures, members))
-    state = initial_state(settings.context, stable)
+    state = initial_state(context, stable)
     refs = tuple(
         BatchRef(
             bytes([number]) * 32,
             members - 1,
             2**32 - 1,
             context.limits.max_batch_bytes,
-            True,
-            2**32 - 1,
             2**63 - 1,
             bytes(32),
-            time_ms=2**47,
         )
         for number in range(context.options.batches_per_proposal)
     )
@@ -82,12 +72,11 @@ def test_a_view_can_be_left_with_a_full_window_however_long_its_messages_are(mem
     leave_view(state, LAST, out)
     (view_change,) = [signed(1, one.message) for one in out if isinstance(one, Broadcast)]
     assert len(view_change.prepared) == len(positions) >= interval
-    assert check(settings.context, 1, view_change) is None
+    assert check(context, 1, view_change) is None
     names = tuple(ViewChangeName(signer, bytes(32)) for signer in range(members))
     new_view = signed(1, NewView(LAST, names, tuple(Reproposal(position, refs) for position in positions)))
-    codec = PeerCodec(settings)
     for message in (ViewChangeCopy(members - 1, view_change), NewViewCopy(members - 1, new_view)):
-        codec.encode(message)  # raises where it fits no frame
+        assert len(canonical(message)) <= MESSAGE_BYTES
 
 
 def test_the_window_is_as_long_as_asked_for_where_that_fits():
@@ -97,8 +86,5 @@ def test_the_window_is_as_long_as_asked_for_where_that_fits():
 
 
 def test_a_group_that_could_not_come_to_its_first_checkpoint_is_refused():
-    context = context_of(0, 100, interval=256)
-    with pytest.raises(
-        ValueError, match=r"pbft with 100 members .* orders at most 1\d\d positions .* checkpoint_interval is 256"
-    ):
-        ReplicaSettings(0, SPEC, genesis_of(context), context.options)
+    problem = SPEC.window_problem(context_of(0, 100, interval=256))
+    assert re.search(r"pbft with 100 members .* orders at most 1\d\d positions .* checkpoint_interval is 256", problem)

@@ -7,16 +7,8 @@ from typing import Any
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.inputs import (
-    BatchesAvailable,
-    CaughtUp,
-    CheckpointStable,
-    ReadIndexRequest,
-    Received,
-    TimerFired,
-    TransferLeadership,
-)
-from bftkit.core.outputs import Broadcast, CancelTimer, Commit, Persist, ReadIndexReady, Send, SetTimer
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, TimerFired
+from bftkit.core.outputs import Broadcast, CancelTimer, Commit, Persist, Send, SetTimer
 from bftkit_raft.engine import SPEC, build
 from bftkit_raft.messages import (
     AppendAccepted,
@@ -81,12 +73,6 @@ class Lone:
     def have(self, *refs: BatchRef, decided: bool = False) -> list[Any]:
         return self.step(BatchesAvailable(self.now, refs, decided))
 
-    def read(self, token: int) -> list[Any]:
-        return self.step(ReadIndexRequest(self.now, token))
-
-    def transfer(self, target: int) -> list[Any]:
-        return self.step(TransferLeadership(self.now, target))
-
     def stable(self, position: int) -> list[Any]:
         return self.step(CheckpointStable(self.now, checkpoint_at(position)))
 
@@ -107,9 +93,9 @@ class Lone:
             self.have(*refs)
         return self.hear(leader, AppendEntries(term, previous, previous_term, entries, commit, round_))
 
-    def accept(self, position: int, *, by: Iterable[int] = (1,), round_: int = 0) -> list[Any]:
+    def accept(self, position: int, *, by: Iterable[int] = (1,)) -> list[Any]:
         """Acknowledgements of the current term."""
-        return [out for peer in by for out in self.hear(peer, AppendAccepted(self.state.term, position, round_))]
+        return [out for peer in by for out in self.hear(peer, AppendAccepted(self.state.term, position))]
 
     def win(self, *, voters: Iterable[int] = (1,)) -> list[Any]:
         """Let it stand, and be elected by these."""
@@ -123,9 +109,9 @@ class Lone:
         assert self.state.role is Role.LEADER
         return out
 
-    def ask(self, sender: int, term: int, last: int, last_term: int, *, pre=False, transfer=False) -> RequestVoteReply:
+    def ask(self, sender: int, term: int, last: int, last_term: int, *, pre=False) -> RequestVoteReply:
         """Ask it for its vote; return the answer."""
-        out = self.hear(sender, RequestVote(term, last, last_term, pre, transfer))
+        out = self.hear(sender, RequestVote(term, last, last_term, pre))
         (vote,) = sent(out, RequestVoteReply)
         return vote  # type: ignore[no-any-return]
 
@@ -145,10 +131,6 @@ def commits(outputs: Iterable[Any]) -> list[int]:
     return [output.position for output in outputs if isinstance(output, Commit)]
 
 
-def reads(outputs: Iterable[Any]) -> list[tuple[int, int]]:
-    return [(output.token, output.position) for output in outputs if isinstance(output, ReadIndexReady)]
-
-
 def index_of(outputs: Sequence[Any], kind: type, inner: type) -> int:
     """Where the first output of a type with such a content stands."""
     for index, output in enumerate(outputs):
@@ -163,4 +145,4 @@ def log_of(lone: Lone) -> list[int]:
     return [one.term for one in lone.state.log.entries]
 
 
-__all__ = ["Lone", "batch", "commits", "entry", "index_of", "log_of", "reads", "sent", "sent_to"]
+__all__ = ["Lone", "batch", "commits", "entry", "index_of", "log_of", "sent", "sent_to"]

@@ -7,7 +7,7 @@ from hashlib import sha256
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import Genesis, Limits
+from bftkit.core.epoch import EngineLimits, EpochStart
 from bftkit.core.ids import ZERO_DIGEST
 from bftkit.testing.engines import instance as group_instance
 from bftkit.testing.engines.group import START, EngineGroup, GroupSettings, Instance
@@ -28,17 +28,17 @@ def context_of(
     own: int, members: int, *, interval: int = 8, powers: tuple[int, ...] | None = None, **options
 ) -> EngineContext:
     membership = group_instance.membership_of(SPEC, members, powers)
-    return EngineContext(own, membership, RaftOptions(**options), Limits(checkpoint_interval=interval))
+    return EngineContext(own, membership, RaftOptions(**options), EngineLimits(checkpoint_interval=interval))
 
 
-def genesis_of(context: EngineContext) -> Genesis:
+def genesis_of(context: EngineContext) -> EpochStart:
     interval = context.limits.checkpoint_interval
     return group_instance.genesis_of(SPEC, context.membership, context.options, interval)
 
 
 def checkpoint_at(position: int) -> CheckpointCertificate:
     """A checkpoint as an engine is told of it; it looks at the position only."""
-    return CheckpointCertificate(Checkpoint(position, position, ZERO_DIGEST, ZERO_DIGEST, ZERO_DIGEST), None)
+    return CheckpointCertificate(Checkpoint(position, position, ZERO_DIGEST), None)
 
 
 def group_of(
@@ -62,7 +62,7 @@ def elected(group: EngineGroup, limit: int = 20_000) -> Instance:
 
     def settled() -> bool:
         one = leader_of(group)
-        return one is not None and one.engine.state.commit >= one.engine.state.term_begin
+        return one is not None and one.engine.state.log.term_at(one.engine.state.commit) == one.engine.state.term
 
     group.run_until(settled, limit)
     leader = leader_of(group)

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from bftkit.core.inputs import BatchesAvailable, EpochEnded, Received
+from bftkit.core.inputs import Received
 from bftkit.core.outputs import Persist
 from bftkit_raft.messages import (
     AppendAccepted,
     AppendEntries,
     AppendRejected,
     CompactedState,
-    HardState,
-    RequestVote,
-    RequestVoteReply,
 )
 from bftkit_raft.state import Role
-from tests.plugins.raft.lone import Lone, batch, commits, entry, log_of, reads, sent
+from tests.plugins.raft.lone import Lone, batch, commits, entry, log_of, sent
 from tests.plugins.raft.parts import checkpoint_at
 
 A, B, C, D, E = (batch(name) for name in "abcde")
@@ -35,7 +32,7 @@ def test_a_stable_checkpoint_compacts_the_log():
     lone = Lone()
     lone.append(0, 0, entry(1), entry(1, A), entry(2, B), entry(2, C), term=2, commit=3)
     (persist,) = [one for one in lone.stable(2) if isinstance(one, Persist)]
-    assert persist == Persist(CompactedState(2, None, 2, 1, 2, 0, (entry(2, B), entry(2, C))), replaces_earlier=True)
+    assert persist == Persist(CompactedState(2, None, 2, 1, 2, (entry(2, B), entry(2, C))), replaces_earlier=True)
     assert lone.again(checkpoint_at(2)).state.log.base == 2
     assert A.digest not in lone.state.held
     assert A.digest not in lone.state.ordered
@@ -167,7 +164,7 @@ def test_a_leader_goes_on_when_it_holds_what_others_know_to_be_decided():
 
 def test_the_leader_hears_how_far_its_follower_is():
     lone = following(1, term=1)
-    assert sent(lone.synced(6), AppendAccepted) == [AppendAccepted(1, 6, 1)]
+    assert sent(lone.synced(6), AppendAccepted) == [AppendAccepted(1, 6)]
 
 
 def test_what_is_decided_waits_no_longer():
@@ -223,35 +220,3 @@ def test_an_unknown_term_matches_only_committed_entries():
     decided.synced(20)
     assert decided.step(Received(decided.now, 0, probe))
     assert decided.state.log.last == 21
-
-
-# --- The end of an epoch ----------------------------------------------------------------------------------------------
-
-
-def test_behind_the_end_nothing_is_said():
-    lone = Lone()
-    lone.win()
-    lone.accept(1)
-    out = lone.step(EpochEnded(lone.now, 1))
-    assert "heartbeat" not in lone.timers
-    assert sent(out, AppendEntries) == []
-    assert lone.step(BatchesAvailable(lone.now, (A,))) == []
-    assert lone.hear(1, RequestVote(9, 9, 8)) == []
-    assert lone.hear(1, AppendEntries(9, 1, 1, (), 1, 1)) == []
-    assert lone.hear(1, RequestVoteReply(9, 9, granted=True)) == []
-    assert reads(lone.read(1)) == []
-    assert lone.engine.status().mode == "sealed"
-    lone.synced(4, term=1)
-    assert lone.state.commit == 4
-    assert lone.records[-1] != HardState(9, None)
-
-
-@pytest.mark.parametrize("role", ["leader", "follower", "candidate"])
-def test_the_end_of_an_epoch_stops_every_role(role):
-    lone = Lone()
-    if role == "leader":
-        lone.win()
-    elif role == "candidate":
-        lone.fire("election", 1_200)
-    lone.step(EpochEnded(lone.now, 0))
-    assert not {"election", "heartbeat"} & set(lone.timers)

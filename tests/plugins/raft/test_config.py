@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.engine import MESSAGE_BYTES
 from bftkit.core.ids import canonical
-from bftkit.protocol.wire.framing import CAPS, FrameType
 from bftkit_raft.config import RaftOptions
 from bftkit_raft.messages import MAX_ENTRIES, AppendEntries, LogEntry
 
@@ -23,20 +23,6 @@ def test_an_election_timeout_is_ten_heartbeats_at_least():
         RaftOptions(election_timeout_ms=500, heartbeat_ms=51)
 
 
-@pytest.mark.parametrize(("drift", "lease", "silence"), [(0, 600, 1_200), (10, 490, 1_320), (50, 200, 1_800)])
-def test_leases_are_shorter_and_silences_longer_than_the_timeout(drift, lease, silence):
-    options = RaftOptions(clock_drift_percent=drift)
-    assert (options.lease_ms, options.silence_ms) == (lease, silence)
-
-
-@pytest.mark.parametrize("drift", range(51))
-@pytest.mark.parametrize("timeout", [100, 600, 10_007])
-def test_no_lease_lasts_longer_than_a_promise_by_the_worst_clocks(drift, timeout):
-    """The leader's clock is slow, the follower's is fast: lease / (1 - d) <= T / (1 + d) in true time."""
-    options = RaftOptions(election_timeout_ms=timeout, heartbeat_ms=10, clock_drift_percent=drift)
-    assert options.lease_ms * (100 + drift) <= timeout * (100 - drift)
-
-
 @pytest.mark.parametrize(
     "setting",
     [
@@ -46,7 +32,6 @@ def test_no_lease_lasts_longer_than_a_promise_by_the_worst_clocks(drift, timeout
         {"heartbeat_ms": 0},
         {"uncommitted_bytes": 0},
         {"relay_delay_ms": -1},
-        {"clock_drift_percent": 51},
         {"window_factor": 1},
     ],
 )
@@ -63,11 +48,9 @@ def test_unknown_options_are_refused():
 
 
 @pytest.mark.parametrize("batches", [1, 16, 64])
-def test_a_full_message_fits_its_frame_with_any_options(batches):
+def test_a_full_message_fits_the_limit_with_any_options(batches):
     options = RaftOptions(batches_per_entry=batches)
-    ref = BatchRef(bytes(32), 1 << 15, 1 << 30, 1 << 30, True, 1 << 30, 1 << 62, bytes(32), time_ms=1 << 47)
+    ref = BatchRef(bytes(32), 1 << 15, 1 << 30, 1 << 30, 1 << 62, bytes(32))
     entries = (LogEntry(1 << 40, (ref,) * batches),) * options.entries_per_message
-    assert (
-        len(canonical(AppendEntries(1 << 40, 1 << 40, 1 << 40, entries, 1 << 40, 1 << 40))) < CAPS[FrameType.PROPOSAL]
-    )
+    assert len(canonical(AppendEntries(1 << 40, 1 << 40, 1 << 40, entries, 1 << 40, 1 << 40))) < MESSAGE_BYTES
     assert RaftOptions().entries_per_message == MAX_ENTRIES

@@ -182,7 +182,13 @@ def test_a_member_with_a_live_leader_ignores_candidates():
     for pre in (True, False):
         assert lone.ask(2, 7, 9, 6, pre=pre) == RequestVoteReply(1, 7, granted=False, pre=pre)
     assert (lone.state.term, lone.records[0]) == (1, HardState(1, None))
-    assert lone.ask(2, 7, 9, 6, transfer=True).granted, "unless the leader itself has asked for the election"
+
+
+def test_a_later_term_ends_the_refusal_of_votes():
+    lone = Lone()
+    lone.append(0, 0, term=2, leader=1)
+    lone.hear(2, AppendRejected(3, 0, 0, 1))
+    assert lone.ask(2, 4, 9, 2).granted
 
 
 def test_a_leader_that_has_restarted_may_be_elected_again_at_once():
@@ -240,14 +246,14 @@ def test_a_leader_of_an_earlier_term_is_told_so():
     lone = Lone()
     lone.append(0, 0, term=5)
     out = lone.append(0, 0, entry(3), term=3, leader=2)
-    assert sent(out, AppendRejected) == [AppendRejected(5, 0, 0, 0, 0)]
+    assert sent(out, AppendRejected) == [AppendRejected(5, 0, 0, 0)]
     assert log_of(lone) == []
 
 
 def test_a_leader_steps_down_for_a_later_term():
     lone = Lone()
     lone.win()
-    lone.hear(2, AppendRejected(9, 0, 0, 0, 0))
+    lone.hear(2, AppendRejected(9, 0, 0, 0))
     assert (lone.state.role, lone.state.term, lone.state.vote) == (Role.FOLLOWER, 9, None)
     assert lone.records[-1] == HardState(9, None)
 

@@ -3,16 +3,7 @@
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from bftkit.core.inputs import (
-    BatchesAvailable,
-    CaughtUp,
-    CheckpointStable,
-    EpochEnded,
-    ReadIndexRequest,
-    Received,
-    TimerFired,
-    TransferLeadership,
-)
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, TimerFired
 from bftkit.core.quorum import FaultModel
 from bftkit_raft.engine import MESSAGE_HANDLERS, SPEC, TIMER_HANDLERS
 from bftkit_raft.messages import (
@@ -20,12 +11,9 @@ from bftkit_raft.messages import (
     AppendEntries,
     AppendRejected,
     RaftMessage,
-    ReadIndex,
-    ReadIndexReply,
     RequestVote,
     RequestVoteReply,
     SnapshotNeeded,
-    TimeoutNow,
 )
 from bftkit_raft.validation import check, proof_of_term
 from tests.plugins.raft.lone import Lone, batch, entry
@@ -43,8 +31,6 @@ def test_the_plugin_offers_the_engine():
 
     assert bftkit_engine() is SPEC
     assert (SPEC.name, SPEC.fault_model, SPEC.signing, SPEC.min_members) == ("raft", FaultModel.CRASH, {}, 1)
-    assert SPEC.answers_reads
-    assert SPEC.transfers_lead
 
 
 # --- Total: no input that passed `check` makes `step` raise ---------------------------------------------------------
@@ -66,16 +52,12 @@ def messages(draw: st.DrawFn):
             [
                 AppendEntries(term, position, before, entries, draw(positions), draw(small)),
                 AppendEntries(term, position, before, entries, draw(positions), draw(small)),
-                AppendAccepted(term, position, draw(small)),
-                AppendRejected(term, position, draw(small), draw(positions), draw(small)),
-                RequestVote(term, position, term - 1, draw(st.booleans()), False),
-                RequestVote(term, position, term - 1, False, draw(st.booleans())),
+                AppendAccepted(term, position),
+                AppendRejected(term, position, draw(small), draw(positions)),
+                RequestVote(term, position, term - 1, draw(st.booleans())),
                 RequestVoteReply(term, term, draw(st.booleans()), False),
                 RequestVoteReply(term - 1, term, True, True),
-                TimeoutNow(term),
                 SnapshotNeeded(term, position, draw(small)),
-                ReadIndex(term, 1, draw(small)),
-                ReadIndexReply(term, 1, draw(small), position),
             ]
         )
     )
@@ -93,8 +75,6 @@ inputs = st.one_of(
             CaughtUp(0, 3, (), None),
             CaughtUp(0, 4, (BATCHES[1],), proof_of_term(2)),
             CaughtUp(0, 9, (BATCHES[0],), proof_of_term(4)),
-            ReadIndexRequest(0, 7),
-            TransferLeadership(0, 1),
         ]
     ),
     st.sampled_from([3, 4, 8]),
@@ -115,10 +95,6 @@ def test_nothing_that_is_well_formed_makes_it_raise(things):
                 lone.step(CheckpointStable(lone.now, checkpoint_at(thing)))
             case CaughtUp():
                 lone.step(CaughtUp(lone.now, thing.position, thing.refs, thing.proof))
-            case ReadIndexRequest():
-                lone.step(ReadIndexRequest(lone.now, thing.token))
-            case TransferLeadership():
-                lone.step(TransferLeadership(lone.now, thing.target))
             case (int(sender), message):
                 if check(lone.context, sender, message) is None:
                     lone.step(Received(lone.now, sender, message))
@@ -133,7 +109,6 @@ def test_nothing_that_is_well_formed_makes_it_raise(things):
     again = lone.again(checkpoint_at(lone.state.low))
     assert (again.state.term, again.state.vote) == (lone.state.term, lone.state.vote)
     assert again.state.log.last <= max(lone.state.log.last, lone.state.low)
-    lone.step(EpochEnded(lone.now, lone.state.commit))
 
 
 @pytest.mark.full

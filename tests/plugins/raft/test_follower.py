@@ -18,7 +18,7 @@ def test_the_acknowledgement_is_behind_the_record_of_the_entries():
     lone.have(A)
     out = lone.hear(1, AppendEntries(1, 0, 0, (entry(1, A),), 0, 4))
     assert index_of(out, Persist, Appended) < index_of(out, Send, AppendAccepted)
-    assert sent(out, AppendAccepted) == [AppendAccepted(1, 1, 4)]
+    assert sent(out, AppendAccepted) == [AppendAccepted(1, 1)]
     assert not any(getattr(one, "early", False) for one in out)
     assert log_of(lone.again()) == [1]
 
@@ -26,21 +26,21 @@ def test_the_acknowledgement_is_behind_the_record_of_the_entries():
 def test_only_what_asks_for_an_answer_gets_one():
     lone = Lone()
     lone.have(A)
-    assert sent(lone.hear(1, AppendEntries(1, 0, 0, (entry(1, A),), 0, 4)), AppendAccepted) == [AppendAccepted(1, 1, 4)]
+    assert sent(lone.hear(1, AppendEntries(1, 0, 0, (entry(1, A),), 0, 4)), AppendAccepted) == [AppendAccepted(1, 1)]
     out = lone.hear(1, AppendEntries(1, 1, 1, (), 1, 4))
     assert (commits(out), sent(out, AppendAccepted)) == ([1], []), (
         "the leader says what is committed, and knows the rest"
     )
-    assert sent(lone.hear(1, AppendEntries(1, 1, 1, (), 1, 5)), AppendAccepted) == [AppendAccepted(1, 1, 5)]
+    assert sent(lone.hear(1, AppendEntries(1, 1, 1, (), 1, 5)), AppendAccepted) == [AppendAccepted(1, 1)]
 
 
 def test_entries_are_refused_where_the_log_before_them_is_another():
     lone = Lone()
     lone.append(0, 0, entry(1), entry(2), entry(2), term=3)
     out = lone.append(3, 3, entry(4), term=4, leader=2)
-    assert sent(out, AppendRejected) == [AppendRejected(4, 3, 2, 2, 1)], "the first position of the term that conflicts"
+    assert sent(out, AppendRejected) == [AppendRejected(4, 3, 2, 2)], "the first position of the term that conflicts"
     out = lone.append(7, 3, entry(4), term=4, leader=2)
-    assert sent(out, AppendRejected) == [AppendRejected(4, 7, 0, 4, 1)], "the position behind the last"
+    assert sent(out, AppendRejected) == [AppendRejected(4, 7, 0, 4)], "the position behind the last"
     assert log_of(lone) == [1, 2, 2]
 
 
@@ -132,13 +132,13 @@ def test_an_entry_waits_for_the_body_of_its_batch():
     lone.have(A)
     out = lone.hear(1, AppendEntries(1, 0, 0, (entry(1), entry(1, A), entry(1, B), entry(1)), 4, 2))
     assert log_of(lone) == [1, 1], "complete as far as the first that is missing"
-    assert sent(out, AppendAccepted) == [AppendAccepted(1, 2, 2)]
+    assert sent(out, AppendAccepted) == [AppendAccepted(1, 2)]
     (want,) = [one for one in out if isinstance(one, FetchBatches)]
     assert (want.refs, want.sources[0]) == ((B,), 1)
     assert commits(out) == [1, 2]
     out = lone.have(B)
     assert log_of(lone) == [1, 1, 1, 1]
-    assert sent(out, AppendAccepted) == [AppendAccepted(1, 4, 2)]
+    assert sent(out, AppendAccepted) == [AppendAccepted(1, 4)]
     assert index_of(out, Persist, Appended) < index_of(out, Send, AppendAccepted)
     assert commits(out) == [3, 4]
 
@@ -169,7 +169,7 @@ def test_a_tail_of_an_earlier_leader_is_not_taken_for_what_is_deferred_in_its_pl
     lone.append(0, 0, entry(1), entry(1), entry(1), entry(1))
     lone.hear(2, AppendEntries(2, 0, 0, (entry(2, A), entry(2)), 0, 1))
     out = lone.hear(2, AppendEntries(2, 2, 2, (entry(2, B),), 0, 1))
-    assert sent(out, AppendAccepted) in ([], [AppendAccepted(2, 0, 1)])
+    assert sent(out, AppendAccepted) in ([], [AppendAccepted(2, 0)])
     out = lone.hear(2, AppendEntries(2, 3, 2, (), 3, 2))
     assert commits(out) == []
     assert len(lone.state.deferred) == 3
@@ -185,6 +185,14 @@ def test_what_is_deferred_dies_with_its_leader():
     lone.have(B)
     assert [one.refs for one in lone.state.log.entries] == [(), (A,)]
     assert B.digest in lone.state.pending
+
+
+def test_a_late_body_appends_no_entry_of_an_earlier_leader():
+    lone = Lone()
+    lone.hear(1, AppendEntries(1, 0, 0, (entry(1, B),), 0, 1))
+    lone.append(0, 0, term=2, leader=2)
+    lone.have(B)
+    assert lone.state.log.last == 0
 
 
 def test_a_batch_that_was_decided_before_is_nothing_to_append_again():
@@ -245,9 +253,9 @@ def test_a_follower_too_far_behind_asks_for_what_was_decided():
     lone = Lone()
     out = lone.hear(1, SnapshotNeeded(3, 40, 7))
     assert [one for one in out if isinstance(one, StartCatchUp)] == [StartCatchUp(40, (1,))]
-    assert sent(out, AppendAccepted) == [AppendAccepted(3, 0, 7)]
+    assert sent(out, AppendAccepted) == [AppendAccepted(3, 0)]
     out = lone.synced(40)
-    assert sent(out, AppendAccepted) == [AppendAccepted(3, 40, 7)]
+    assert sent(out, AppendAccepted) == [AppendAccepted(3, 40)]
     out = lone.hear(1, SnapshotNeeded(3, 40, 8))
     assert not any(isinstance(one, StartCatchUp) for one in out)
 

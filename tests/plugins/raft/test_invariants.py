@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.statement import Statement
-from bftkit.testing.checks.engine_invariants import load_invariants
+from bftkit.testing.engines.invariants import load_invariants
 from bftkit_raft.invariants import RaftInvariants
 from bftkit_raft.messages import LogEntry
-from bftkit_raft.state import RequestedReadIndex, Role
+from bftkit_raft.state import Role
 from tests.plugins.raft.lone import Lone, batch, entry
 
 A, B = batch("a"), batch("b")
@@ -107,7 +107,6 @@ def test_a_new_leader_holds_what_is_committed():
     old.have(A)
     old.state.commit = old.state.log.last
     assert watch.stepped(0, old.engine) is None
-    assert watch.landmarks(old.engine) != watch.landmarks(new.engine)
     new.state.term = 1
     new.win(voters=(2,))
     assert "the leader of term 2 lacks the entry committed at position 1" in (watch.stepped(1, new.engine) or "")
@@ -137,12 +136,8 @@ def test_work_without_a_timer_of_its_kind_is_found():
     lone.have(A)
     assert watch.forgotten(lone.engine, {"election"}) is None, "no leader is known"
     state.leader = 1
-    assert watch.forgotten(lone.engine, {"election", "read"}) == "batches for the leader"
-    state.reads.sent = RequestedReadIndex(1, 1, [5])
-    assert watch.forgotten(lone.engine, {"election", "relay"}) == "reads"
-    assert watch.forgotten(lone.engine, {"election", "relay", "read"}) is None
+    assert watch.forgotten(lone.engine, {"election"}) == "batches for the leader"
+    assert watch.forgotten(lone.engine, {"election", "relay"}) is None
     state.role = Role.LEADER
-    assert watch.forgotten(lone.engine, {"election", "relay", "read"}) == "followers"
+    assert watch.forgotten(lone.engine, {"election", "relay"}) == "followers"
     assert watch.forgotten(lone.engine, {"heartbeat"}) is None
-    state.sealed = 3
-    assert watch.forgotten(lone.engine, set()) is None

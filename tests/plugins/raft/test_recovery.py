@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bftkit_raft.messages import Appended, CompactedState, HardState, ReadIndexSession
+from bftkit_raft.messages import Appended, CompactedState, HardState
 from bftkit_raft.state import Role
 from tests.plugins.raft.lone import Lone, batch, commits, entry, log_of
 from tests.plugins.raft.parts import checkpoint_at, group_of
@@ -31,11 +31,10 @@ def test_records_are_replayed_in_their_order():
         Appended(1, 0, (entry(1), entry(1, A), entry(1, B))),
         HardState(3, 2),
         Appended(2, 1, (entry(3, C),)),
-        ReadIndexSession(4),
     ]
     lone = Lone(records=records)
     assert [one.refs for one in lone.state.log.entries] == [(), (C,)]
-    assert (lone.state.term, lone.state.vote, lone.state.reads.incarnation) == (3, 2, 4)
+    assert (lone.state.term, lone.state.vote) == (3, 2)
     assert lone.state.log.highest_term == 3
 
 
@@ -54,7 +53,7 @@ def test_entries_that_contradict_what_was_learnt_are_gone():
 
 
 def test_a_checkpoint_replaces_what_was_before():
-    snapshot = CompactedState(5, 1, 8, 4, 5, 2, (entry(5, A),))
+    snapshot = CompactedState(5, 1, 8, 4, 5, (entry(5, A),))
     lone = Lone(records=[snapshot, Appended(10, 5, (entry(5, B),))], checkpoint=checkpoint_at(8))
     assert (lone.state.term, lone.state.vote, lone.state.low, lone.state.commit) == (5, 1, 8, 8)
     assert (lone.state.log.base, lone.state.log.base_term, lone.state.log.last) == (8, 4, 10)

@@ -2,21 +2,11 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from bftkit.core.batch import REF_BYTES
-from bftkit.core.batch_queue import SMALL_PROPOSAL_BYTES
-from bftkit.core.inputs import EpochEnded
 from bftkit.core.outputs import Persist, Reject, Send
-from bftkit_raft.messages import (
-    AppendAccepted,
-    Appended,
-    AppendEntries,
-    AppendRejected,
-    ReadIndex,
-    SnapshotNeeded,
-)
+from bftkit_raft.messages import AppendAccepted, Appended, AppendEntries, AppendRejected, SnapshotNeeded
 from bftkit_raft.progress import Mode
 from tests.plugins.raft.lone import Lone, batch, commits, entry, log_of, sent, sent_to
 from tests.plugins.raft.parts import elected, group_of
@@ -69,7 +59,7 @@ def test_the_leader_counts_its_own_write_when_it_is_durable():
     lone.echo = False
     out = lone.have(A)
     own = [one for one in out if isinstance(one, Send) and one.to == 0]
-    assert own == [Send(0, AppendAccepted(1, 2, 0))]
+    assert own == [Send(0, AppendAccepted(1, 2))]
     assert out.index(own[0]) > next(i for i, one in enumerate(out) if isinstance(one, Persist))
     assert not own[0].early
     early = [one for one in out if isinstance(one, Send) and one.early]
@@ -90,19 +80,19 @@ def test_an_acknowledgement_of_an_earlier_term_counts_for_nothing():
     lone = leading()
     lone.have(A)
     before = lone.state.log.last
-    lone.hear(2, AppendRejected(2, 0, 0, 0, 0))
+    lone.hear(2, AppendRejected(2, 0, 0, 0))
     lone.win(voters=(2,))
     assert lone.state.term == 3
-    lone.hear(1, AppendAccepted(1, before, 1))
+    lone.hear(1, AppendAccepted(1, before))
     assert lone.state.progress[1].match == 0
-    lone.hear(1, AppendAccepted(3, before, 1))
+    lone.hear(1, AppendAccepted(3, before))
     assert lone.state.progress[1].match == before
 
 
 def test_a_rejection_of_what_matches_counts_for_nothing():
     lone = leading()
     lone.have(A)
-    lone.hear(1, AppendRejected(lone.state.term, 0, 0, 0, 0))
+    lone.hear(1, AppendRejected(lone.state.term, 0, 0, 0))
     assert lone.state.progress[1].match == 1
 
 
@@ -184,9 +174,9 @@ def test_a_rejection_goes_back_by_whole_terms():
     lone.win()
     (probe,) = sent_to(lone.fire("heartbeat", 50), 2, AppendEntries)
     assert probe.previous_position == 10
-    out = lone.hear(2, AppendRejected(8, 10, 3, 7, 1))
+    out = lone.hear(2, AppendRejected(8, 10, 3, 7))
     assert sent_to(out, 2, AppendEntries)[0].previous_position == 6, "no entry of term 3 here: before its first one"
-    out = lone.hear(2, AppendRejected(8, 6, 4, 4, 1))
+    out = lone.hear(2, AppendRejected(8, 6, 4, 4))
     assert sent_to(out, 2, AppendEntries)[0].previous_position == 5, "term 4 is here: at the end of the own ones"
 
 
@@ -195,7 +185,7 @@ def test_a_follower_whose_log_is_shorter_gets_what_it_lacks_and_no_more():
     lone = Lone()
     lone.append(0, 0, *map(entry, [1, 1, 1, 1, 1]))
     lone.win()
-    out = lone.hear(2, AppendRejected(2, 5, 0, 4, 1))
+    out = lone.hear(2, AppendRejected(2, 5, 0, 4))
     (message,) = sent_to(out, 2, AppendEntries)
     assert (message.previous_position, len(message.entries)) == (3, 3)
 
@@ -204,8 +194,8 @@ def test_a_stale_rejection_is_ignored():
     lone = leading()
     lone.have(A, B)
     lone.accept(2, by=(2,))
-    lone.hear(2, AppendRejected(1, 1, 0, 1, 1))
-    lone.hear(2, AppendRejected(1, 2, 0, 1, 1))
+    lone.hear(2, AppendRejected(1, 1, 0, 1))
+    lone.hear(2, AppendRejected(1, 2, 0, 1))
     assert lone.state.progress[2].mode is Mode.REPLICATE
     assert lone.state.progress[2].next == 3
 
@@ -240,71 +230,25 @@ def commit_indices(out: list) -> dict[int, list[int]]:
     return {peer: [one.commit for one in sent_to(out, peer, AppendEntries)] for peer in (1, 2)}
 
 
-def numbered(number: int, **fields):
-    return msgspec.structs.replace(batch(f"m{number}", **fields), number=number)
-
-
-def test_entries_carry_the_commit_index_once_per_window_of_small_batches_and_heartbeats_always():
-    lone, indices = leading(interval=64), []
-    window = lone.context.limits.open_batches
-    for number in range(1, 2 * window + 2):
-        indices += commit_indices(lone.have(numbered(number)))[1]
-        assert sent(lone.accept(number + 1, by=(1, 2)), AppendEntries) == []
-    assert indices == [1] * window + [1 + window] * window + [1 + 2 * window]
-    assert commit_indices(lone.fire("heartbeat", 50))[1] == [lone.state.commit]
-
-
-def test_the_commit_index_of_a_large_batch_travels_with_the_next_entry():
+def test_a_follower_with_entries_in_flight_gets_the_commit_index_with_the_next_entry():
     lone = leading()
-    lone.have(numbered(1, size=SMALL_PROPOSAL_BYTES))
-    assert sent(lone.accept(2, by=(1, 2)), AppendEntries) == []
-    assert commit_indices(lone.have(numbered(2))) == {1: [2], 2: [2]}
-
-
-def test_an_origin_with_entries_in_flight_gets_the_commit_index_with_the_next_entry():
-    lone = leading()
-    lone.have(numbered(1, origin=2))
+    lone.have(A)
     lone.accept(2, by=(1,))
-    assert commit_indices(lone.have(numbered(2, origin=2))) == {1: [1], 2: [2]}
+    assert commit_indices(lone.have(B)) == {1: [2], 2: [2]}
 
 
-def test_the_origin_of_a_batch_gets_the_commit_index_at_once():
+def test_each_follower_gets_the_commit_index_as_soon_as_it_has_acknowledged_all_entries():
     lone = leading()
-    lone.have(batch("a", origin=2))
-    assert commit_indices(lone.accept(2, by=(1,))) == {1: [], 2: []}, "it has not acknowledged the entry yet"
+    lone.have(A)
+    assert commit_indices(lone.accept(2, by=(1,))) == {1: [2], 2: []}
     assert commit_indices(lone.accept(2, by=(2,))) == {1: [], 2: [2]}
     assert sent(lone.accept(2, by=(2,)), AppendEntries) == [], "once"
-
-
-@pytest.mark.parametrize(
-    ("ref", "interval"),
-    [(msgspec.structs.replace(A, control=True), 8), (msgspec.structs.replace(A, count=128), 8), (A, 2)],
-    ids=["reconfiguration", "bulk", "checkpoint"],
-)
-def test_all_followers_get_the_commit_index_at_once_where_the_group_waits_for_them(ref, interval):
-    lone = leading(interval=interval)
-    lone.have(ref)
-    assert commit_indices(lone.accept(2, by=(1, 2))) == {1: [2], 2: [2]}
 
 
 def test_all_followers_get_the_commit_index_at_once_at_the_start_of_a_term():
     lone = Lone()
     lone.win()
     assert commit_indices(lone.accept(1, by=(1, 2))) == {1: [1], 2: [1]}
-
-
-def test_all_followers_get_the_commit_index_at_the_end_of_the_epoch():
-    lone = leading()
-    lone.have(A)
-    lone.accept(2, by=(1,))
-    assert commit_indices(lone.step(EpochEnded(lone.now, 2))) == {1: [2], 2: [2]}
-
-
-def test_a_follower_that_reads_by_the_lease_gets_the_commit_index_at_once():
-    lone = leading(lease_reads=True)
-    lone.have(A)
-    lone.accept(2, by=(1, 2), round_=lone.state.round)
-    assert commit_indices(lone.hear(2, ReadIndex(lone.state.term, 1, 1))) == {1: [], 2: [2]}
 
 
 def test_a_follower_that_lacks_what_was_compacted_is_told_so():

@@ -32,8 +32,6 @@ def test_a_leader_names_who_has_not_acknowledged():
     lone.accept(1)
     assert said(lone) == ("leader", "", ())
     assert lone.engine.status().leader == 0
-    lone.read(5)
-    assert said(lone) == ("leader", "replies to round 2, to serve reads", (1, 2))
 
 
 def test_a_follower_names_what_it_lacks():
@@ -46,7 +44,5 @@ def test_a_follower_names_what_it_lacks():
     lone.have(B)
     assert said(lone) == ("follower", "entries for 1 waiting batches", (1,))
     lone.append(2, 1, entry(1, B), commit=3)
-    lone.read(1)
-    assert said(lone) == ("follower", "the read index for 1 reads", (1,))
     status = lone.engine.status()
     assert (status.view, status.leader, status.position) == (1, 1, 3)

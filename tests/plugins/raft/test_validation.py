@@ -15,12 +15,9 @@ from bftkit_raft.messages import (
     AppendEntries,
     AppendRejected,
     LogEntry,
-    ReadIndex,
-    ReadIndexReply,
     RequestVote,
     RequestVoteReply,
     SnapshotNeeded,
-    TimeoutNow,
 )
 from bftkit_raft.validation import (
     check,
@@ -39,24 +36,20 @@ A, B, C = (batch(name) for name in "abc")
 
 GOOD = [
     RequestVote(1, 0, 0, pre=True),
-    RequestVote(4, 9, 3, transfer=True),
+    RequestVote(4, 9, 3),
     RequestVoteReply(0, 1, granted=True, pre=True),
     RequestVoteReply(0, 1, granted=False),
     RequestVoteReply(7, 2, granted=False),
-    TimeoutNow(1),
     AppendEntries(3, 0, 0, (entry(1), entry(1, A, B), entry(3)), 2, 1),
     AppendEntries(3, 9, 3, (), 9, 4),
-    AppendAccepted(1, 5, 0),
-    AppendRejected(2, 0, 0, 0, 0),
+    AppendAccepted(1, 5),
+    AppendRejected(2, 0, 0, 0),
     SnapshotNeeded(1, 9, 1),
-    ReadIndex(1, 1, 1),
-    ReadIndexReply(1, 1, 1, 0),
 ]
 
 BAD = [
     (RequestVote(0, 0, 0), OUT_OF_BOUNDS),
     (RequestVote(2, 9, 2), "last entry"),
-    (RequestVote(2, 9, 1, pre=True, transfer=True), "pre-vote and a leadership transfer"),
     (RequestVote(2, -1, 1), OUT_OF_BOUNDS),
     (RequestVoteReply(0, 1, granted=True), "terms begin"),
     (RequestVoteReply(-1, 1, granted=False), OUT_OF_BOUNDS),
@@ -70,13 +63,10 @@ BAD = [
     (AppendEntries(1, 0, 0, (LogEntry(1, (batch("x", origin=3),)),), 0, 1), "not a member"),
     (AppendEntries(1, LARGEST_NUMBER - 1, 0, (entry(1),), 0, 1), "out of range"),
     (AppendEntries(1, 0, 0, (), -1, 1), OUT_OF_BOUNDS),
-    (AppendAccepted(1, -1, 0), OUT_OF_BOUNDS),
-    (AppendAccepted(LARGEST_NUMBER, 1, 0), OUT_OF_BOUNDS),
-    (AppendRejected(1, 1, -1, 1, 1), OUT_OF_BOUNDS),
+    (AppendAccepted(1, -1), OUT_OF_BOUNDS),
+    (AppendAccepted(LARGEST_NUMBER, 1), OUT_OF_BOUNDS),
+    (AppendRejected(1, 1, -1, 1), OUT_OF_BOUNDS),
     (SnapshotNeeded(1, 1, LARGEST_NUMBER), OUT_OF_BOUNDS),
-    (ReadIndex(1, -1, 1), OUT_OF_BOUNDS),
-    (ReadIndexReply(1, 1, 1, -1), OUT_OF_BOUNDS),
-    (TimeoutNow(0), OUT_OF_BOUNDS),
 ]
 
 
@@ -95,7 +85,7 @@ def test_what_is_refused(message, problem):
 
 def test_references_are_the_batches_of_all_entries():
     assert list(SPEC.references(AppendEntries(1, 0, 0, (entry(1, A), entry(1, B, C)), 0, 1))) == [A, B, C]
-    assert list(SPEC.references(TimeoutNow(1))) == []
+    assert list(SPEC.references(RequestVote(1, 0, 0))) == []
 
 
 def test_the_window_is_some_checkpoint_intervals():

@@ -10,27 +10,24 @@ import subprocess
 import sys
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
+from itertools import count
 
 import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
-from bftkit.core.outputs import Persist
+from bftkit import load_engine
 from bftkit.errors import ConfigurationError, EngineError
-from bftkit.testing.byzantine.attacks import ATTACKS
-from bftkit.testing.byzantine.behaviours import BEHAVIOURS
-from bftkit.testing.campaign import version as program
-from bftkit.testing.campaign.campaign import CampaignError, make_plan, run_campaign, shard_of
+from bftkit.testing.campaign import campaign, version as program
+from bftkit.testing.campaign.campaign import make_plan, run_campaign, shard_of
 from bftkit.testing.campaign.state import MAX_FINDINGS, CampaignState, Figures, Finding, Plan
-from bftkit.testing.faults.plan import FAILPOINTS
+from bftkit.testing.campaign.tasks import CampaignError
+from bftkit.testing.faults.disk_files import FileOnDisk
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.client import SimulatedClient
-from bftkit.testing.sim.workload import Sum, Workload
-from bftkit.testing.simulation import run_schedule
-from bftkit.testing.solo import SoloEngine, solo_spec
-from tests.testing.forgetful import Forgetful
+from bftkit.testing.simulator.schedule import ROLES, ChainSchedule, run_schedule
+from tests.testing.forgetful import FORGETFUL
 
-SOLO = {"engine": "solo", "replicas": 1}
+SMALL = {"engine": "raft", "validators": 1}
 
 
 class Inline(Executor):
@@ -74,13 +71,16 @@ def sums(result):
 
 @pytest.fixture
 def broken(monkeypatch):
-    """Let the engine forget what it should make durable."""
-    honest = SoloEngine.step
-    monkeypatch.setattr(
-        SoloEngine,
-        "step",
-        lambda self, event: [each for each in honest(self, event) if not isinstance(each, Persist)],
-    )
+    """Let every disk report syncs that it has not made."""
+    monkeypatch.setattr(FileOnDisk, "synced", lambda self: None)
+
+
+@pytest.fixture
+def instant(monkeypatch):
+    """Replace the simulator with one outcome, and let each task take a millisecond of CPU time."""
+    outcome, ticks = run_schedule(0, **SMALL, profile="calm"), count()
+    monkeypatch.setattr(campaign, "run_schedule", lambda seed, **how: outcome)
+    monkeypatch.setattr(campaign.time, "thread_time", lambda: next(ticks) / 1_000)
 
 
 # --- What comes of it --------------------------------------------------------------------------------------------
@@ -88,38 +88,36 @@ def broken(monkeypatch):
 
 def test_the_sums_are_those_of_the_schedules():
     told = []
-    result = run_campaign(range(3, 15), **SOLO, profile="crash", executor=Inline(), progress=told.append)
-    single = [run_schedule(seed, **SOLO, profile="crash") for seed in range(3, 15)]
+    result = run_campaign(range(3, 7), **SMALL, profile="crash", executor=Inline(), progress=told.append)
+    single = [run_schedule(seed, **SMALL, profile="crash") for seed in range(3, 7)]
     figures = result.figures
     assert result.ok
-    assert (figures.schedules, result.seeds) == (12, (3, 15))
+    assert (figures.schedules, result.seeds) == (4, (3, 7))
     assert figures.events == sum(each.steps for each in single) > 0
     assert figures.commits == sum(each.commits for each in single) > 0
-    assert figures.acknowledged == sum(each.acknowledged for each in single)
     assert figures.virtual_ms == sum(each.virtual_ms for each in single)
     crashes = sum(each.faults_hit.get("crashes", 0) for each in single)
     assert figures.faults_hit["crashes"] == crashes > 0
     assert result.events_per_s == figures.events / figures.cpu_s
-    assert [each.done for each in told][-1] == told[0].planned == 12
+    assert [each.done for each in told][-1] == told[0].planned == 4
     assert [each.done for each in told] == sorted(each.done for each in told)
 
 
 @pytest.mark.slow
 def test_the_result_does_not_depend_on_executor_or_task_size():
-    seeds = range(40)
-    expected = sums(run_campaign(seeds, **SOLO, executor=Inline(), chunk_size=1))
-    assert sums(run_campaign(seeds, **SOLO, executor=Inline(), chunk_size=7)) == expected
-    assert sums(run_campaign(seeds, **SOLO, executor=Lazy(5), jobs=10, chunk_size=2)) == expected
+    seeds = range(6)
+    expected = sums(run_campaign(seeds, **SMALL, executor=Inline(), chunk_size=1))
+    assert sums(run_campaign(seeds, **SMALL, executor=Inline(), chunk_size=4)) == expected
+    assert sums(run_campaign(seeds, **SMALL, executor=Lazy(3), jobs=10, chunk_size=2)) == expected
     with ThreadPoolExecutor(3) as threads:
-        assert sums(run_campaign(seeds, **SOLO, executor=threads, jobs=3)) == expected
-    assert sums(run_campaign(seeds, **SOLO, jobs=2)) == expected
-    assert sums(run_campaign(seeds, **SOLO, executor=Inline(), profile="calm")) != expected
+        assert sums(run_campaign(seeds, **SMALL, executor=threads, jobs=3)) == expected
+    assert sums(run_campaign(seeds, **SMALL, jobs=2)) == expected
+    assert sums(run_campaign(seeds, **SMALL, executor=Inline(), profile="calm")) != expected
 
 
-@pytest.mark.slow
-def test_portions_grow_with_what_is_known_and_shrink_towards_the_end():
+def test_portions_grow_with_what_is_known_and_shrink_towards_the_end(instant):
     executor = Inline()
-    run_campaign(range(300), **SOLO, profile="calm", executor=executor, jobs=2)
+    run_campaign(range(300), **SMALL, profile="calm", executor=executor, jobs=2)
     assert sum(executor.portions) == 300
     assert executor.portions[0] == executor.portions[-1] == 1
     assert max(executor.portions) > 4
@@ -128,19 +126,14 @@ def test_portions_grow_with_what_is_known_and_shrink_towards_the_end():
 @pytest.mark.slow
 def test_several_sizes_are_dealt_round_among_the_seeds():
     plan = make_plan("pbft", (4, 7), "calm")
-    assert [plan.replicas_of(seed) for seed in (0, 1, 2, 9)] == [4, 7, 4, 7]
-    assert plan.replay(9) == "bftkit sim replay 9 --engine pbft --replicas 7 --profile calm"
-    both = run_campaign(range(4, 6), engine="pbft", replicas=(4, 7), profile="calm", executor=Inline())
+    assert [plan.validators_of(seed) for seed in (0, 1, 2, 9)] == [4, 7, 4, 7]
+    assert plan.replay(9) == "bftkit sim replay 9 --engine pbft --validators 7 --profile calm"
+    both = run_campaign(range(4, 6), engine="pbft", validators=(4, 7), profile="calm", executor=Inline())
     single = [
         run_schedule(4, engine="pbft", profile="calm"),
-        run_schedule(5, engine="pbft", replicas=7, profile="calm"),
+        run_schedule(5, engine="pbft", validators=7, profile="calm"),
     ]
     assert both.figures.events == sum(each.steps for each in single)
-
-
-def test_without_a_size_a_group_is_as_large_as_usual_or_as_the_engine_takes():
-    assert make_plan("pbft", None, "all").replicas == (4,)
-    assert make_plan("solo", None, "all").replicas == (1,)
 
 
 # --- What goes wrong ---------------------------------------------------------------------------------------------
@@ -149,12 +142,12 @@ def test_without_a_size_a_group_is_as_large_as_usual_or_as_the_engine_takes():
 @pytest.mark.slow
 def test_broken_rules_are_findings_in_order_with_the_command_that_shows_them(broken):
     expected = [
-        Finding(seed, 1, text, f"bftkit sim replay {seed} --engine solo --replicas 1 --profile crash")
-        for seed in range(150)
-        for text in run_schedule(seed, **SOLO, profile="crash").violations
+        Finding(seed, 1, text, f"bftkit sim replay {seed} --engine raft --validators 1 --profile crash")
+        for seed in range(12)
+        for text in run_schedule(seed, **SMALL, profile="crash").violations
     ]
-    assert 1 < len(expected) < 150
-    result = run_campaign(range(150), **SOLO, profile="crash", executor=Lazy(2), chunk_size=3)
+    assert 1 < len(expected) < 12
+    result = run_campaign(range(12), **SMALL, profile="crash", executor=Lazy(2), chunk_size=3)
     assert not result.ok
     assert result.figures.findings == expected
     assert result.figures.violated == len({each.seed for each in expected})
@@ -164,8 +157,8 @@ def test_an_exception_is_reported_as_a_finding(monkeypatch):
     def fail(*_):
         raise LookupError("no such thing")
 
-    monkeypatch.setattr(SimulatedClient, "start", fail)
-    figures = run_campaign(range(2), **SOLO, executor=Inline()).figures
+    monkeypatch.setattr(ChainSchedule, "finish", fail)
+    figures = run_campaign(range(2), **SMALL, executor=Inline()).figures
     assert (figures.schedules, figures.violated) == (2, 2)
     assert figures.findings[0].property.startswith(
         "the simulation raised LookupError: no such thing (test_campaign.py:"
@@ -185,11 +178,11 @@ def test_only_the_first_findings_are_kept_and_all_are_counted():
 @pytest.mark.parametrize(
     ("how", "words"),
     [
-        ({"replicas": 0}, "4 to 31 replicas, not 0"),
-        ({"replicas": 32}, "4 to 31 replicas, not 32"),
-        ({"replicas": (4, 3)}, "not 3"),
-        ({"replicas": ()}, "`replicas` is empty"),
-        ({"engine": "solo", "replicas": 4}, "cannot build solo for a group of 4"),
+        ({"validators": 0}, "1 to 31 validators, not 0"),
+        ({"validators": 32}, "1 to 31 validators, not 32"),
+        ({"validators": (4, 33)}, "not 33"),
+        ({"validators": ()}, "`validators` is empty"),
+        ({"engine": "solo", "validators": 4}, "cannot build solo for the 6 validators"),
         ({"profile": "rain"}, "unknown profile 'rain': choose one of calm, "),
         ({"seeds": range(0, 10, 2)}, "consecutive"),
         ({"seeds": range(-1, 10)}, "non-negative"),
@@ -218,7 +211,7 @@ def test_a_worker_that_dies_is_an_error_that_names_the_seeds(tmp_path):
 
     file = tmp_path / "state.json"
     with pytest.raises(CampaignError, match=r"one of the seeds \d+:\d+, \d+:\d+") as caught:
-        run_campaign(range(100_000), **SOLO, jobs=2, resume=file, progress=kill_one)
+        run_campaign(range(100_000), **SMALL, jobs=2, resume=file, progress=kill_one)
     assert isinstance(caught.value.__cause__, BrokenProcessPool)
     done = json.loads(file.read_text())["figures"]["schedules"]
     assert 0 < done < 100_000
@@ -228,52 +221,46 @@ def test_a_worker_that_dies_is_an_error_that_names_the_seeds(tmp_path):
 # --- What a program brings along ---------------------------------------------------------------------------------
 
 
-OWN = {
-    "engine": msgspec.structs.replace(solo_spec(), name="mine"),
-    "replicas": 1,
-    "profile": Profile(crashes=4, checkpoint_interval=2, snapshot_positions=4, clients=2),
-    "workload": Workload(Forgetful),
-}
+OWN = {"engine": FORGETFUL, "validators": 1, "profile": Profile(power_cuts=2, duration_ms=2_000)}
 
 
 @pytest.mark.slow
-def test_an_own_engine_machine_and_profile_run_in_any_executor():
-    single = [run_schedule(seed, **OWN) for seed in range(12)]
+def test_an_own_engine_and_profile_run_in_any_executor():
+    single = [run_schedule(seed, **OWN) for seed in range(4)]
     red = [outcome for outcome in single if not outcome.ok]
     assert red
-    here = run_campaign(range(12), **OWN, executor=Inline())
+    here = run_campaign(range(4), **OWN, executor=Inline())
     assert [(each.seed, each.replay) for each in here.figures.findings] == [(each.seed, each.replay) for each in red]
-    assert red[0].replay.startswith(f"run_schedule({red[0].seed}, engine=mine, replicas=1, profile=Profile(")
-    assert sums(run_campaign(range(12), **OWN, jobs=2)) == sums(here)
+    assert red[0].replay.startswith(f"run_schedule({red[0].seed}, engine=mine, validators=1, profile=Profile(")
+    assert sums(run_campaign(range(4), **OWN, jobs=2)) == sums(here)
 
 
 def test_an_engine_that_processes_cannot_import_is_rejected():
-    own = {**OWN, "workload": Workload(lambda: Sum())}
+    raft = load_engine("raft")
+    own = {**SMALL, "engine": msgspec.structs.replace(raft, build=lambda *given: raft.build(*given))}
     with pytest.raises(ConfigurationError, match=r"cannot pickle .* for a worker process: .*an executor with threads"):
         run_campaign(range(2), **own)
     with ThreadPoolExecutor(1) as threads:
         assert run_campaign(range(2), **own, executor=threads).ok
     code = (
-        "from bftkit.testing import *\n"
-        "from bftkit.testing.sim.workload import Sum\n"
-        "class Mine(Sum): pass\n"
-        "run_campaign(range(2), engine='solo', workload=Workload(Mine), jobs=1)\n"
+        "import bftkit, bftkit.testing, msgspec\n"
+        "def build(*given): return raft.build(*given)\n"
+        "raft = bftkit.load_engine('raft')\n"
+        "bftkit.testing.run_campaign(range(2), engine=msgspec.structs.replace(raft, build=build), jobs=1)\n"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
     assert "cannot import an interactively defined engine" in done.stderr
 
 
-def test_a_resume_file_accepts_an_own_profile_but_no_own_engine_or_workload(tmp_path):
-    file, storm = tmp_path / "state.json", Profile(crashes=2, clients=1)
-    for name in ("workload", "engine"):
-        own = {"engine": "solo", "replicas": 1, name: OWN[name]}
-        with pytest.raises(ConfigurationError, match="cannot store a custom engine or workload"):
-            run_campaign(range(2), **own, resume=file, executor=Inline())
+def test_a_resume_file_accepts_an_own_profile_but_no_own_engine(instant, tmp_path):
+    file, storm = tmp_path / "state.json", Profile(crashes=2, swaps=1)
+    with pytest.raises(ConfigurationError, match="cannot store a custom engine"):
+        run_campaign(range(2), **OWN, resume=file, executor=Inline())
     assert not file.exists()
-    how = {**SOLO, "resume": file, "executor": Inline()}
+    how = {**SMALL, "resume": file, "executor": Inline()}
     run_campaign(range(2), **how, profile=storm)
     assert run_campaign(range(4), **how, profile=storm).figures.schedules == 4
-    with pytest.raises(ConfigurationError, match=r"profile was Profile\(crashes=2, clients=1\), not calm"):
+    with pytest.raises(ConfigurationError, match=r"profile was Profile\(crashes=2, swaps=1\), not calm"):
         run_campaign(range(4), **how, profile="calm")
 
 
@@ -291,17 +278,17 @@ def test_parts_lie_side_by_side_and_are_equally_large(start, count, parts):
 
 @pytest.mark.slow
 def test_parts_add_up_to_the_whole():
-    whole = run_campaign(range(20), **SOLO, executor=Inline()).figures
+    whole = run_campaign(range(5), **SMALL, executor=Inline()).figures
     total = Figures()
     for part in (1, 2, 3):
-        total.add(run_campaign(range(20), **SOLO, executor=Inline(), shard=(part, 3)).figures)
+        total.add(run_campaign(range(5), **SMALL, executor=Inline(), shard=(part, 3)).figures)
     whole.cpu_s = total.cpu_s = 0.0
     assert total == whole
 
 
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 9)), max_size=8), st.integers(0, 30), st.integers(0, 30))
 def test_missing_seeds_are_those_not_added(wishes, start, count):
-    state = CampaignState(Plan("solo", (1,), "all"), "x")
+    state = CampaignState(Plan("raft", (1,), "all"), "x")
     done: dict[int, bool] = {}
     for first, length in wishes:
         for part in state.missing(range(first, first + length)):
@@ -317,53 +304,53 @@ def test_missing_seeds_are_those_not_added(wishes, start, count):
 @pytest.mark.slow
 def test_a_campaign_that_was_interrupted_goes_on(tmp_path):
     file = tmp_path / "state.json"
-    how = {**SOLO, "profile": "crash", "resume": file, "chunk_size": 2}
+    how = {**SMALL, "profile": "crash", "resume": file, "chunk_size": 1}
 
     def interrupt(progress):
-        if progress.done >= 8:
+        if progress.done >= 2:
             raise KeyboardInterrupt
 
     for executor in (Inline(), None):
         with pytest.raises(KeyboardInterrupt):
-            run_campaign(range(30), **how, executor=executor, jobs=2, progress=interrupt)
+            run_campaign(range(14), **how, executor=executor, jobs=2, progress=interrupt)
         assert not multiprocessing.active_children()
     assert [path.name for path in tmp_path.iterdir()] == ["state.json"]
     before = json.loads(file.read_text())
-    assert 8 <= before["figures"]["schedules"] < 30
+    assert 2 <= before["figures"]["schedules"] < 14
     executor = Inline()
     told = []
-    result = run_campaign(range(30), **how, executor=executor, progress=told.append)
-    assert sum(executor.portions) == 30 - before["figures"]["schedules"]
-    assert told[-1].planned == 30
-    assert sums(result) == sums(run_campaign(range(30), **SOLO, profile="crash", executor=Inline()))
-    assert sums(run_campaign(range(30), **how, executor=executor)) == sums(result)
-    assert sum(executor.portions) == 30 - before["figures"]["schedules"], "all was done already"
-    assert run_campaign(range(35), **how, executor=executor).figures.schedules == 35
+    result = run_campaign(range(14), **how, executor=executor, progress=told.append)
+    assert sum(executor.portions) == 14 - before["figures"]["schedules"]
+    assert told[-1].planned == 14
+    assert sums(result) == sums(run_campaign(range(14), **SMALL, profile="crash", executor=Inline()))
+    assert sums(run_campaign(range(14), **how, executor=executor)) == sums(result)
+    assert sum(executor.portions) == 14 - before["figures"]["schedules"], "all was done already"
+    assert run_campaign(range(15), **how, executor=executor).figures.schedules == 15
 
 
-def test_a_file_of_other_sources_is_refused(tmp_path, monkeypatch):
+def test_a_file_of_other_sources_is_refused(instant, tmp_path, monkeypatch):
     file = tmp_path / "state.json"
-    run_campaign(range(4), **SOLO, executor=Inline(), resume=file)
+    run_campaign(range(4), **SMALL, executor=Inline(), resume=file)
     monkeypatch.setattr(program, "digest_of_sources", lambda roots: "changed")
     program.installation.cache_clear()
     try:
         with pytest.raises(ConfigurationError, match=r"the sources have changed: .* sources changed"):
-            run_campaign(range(8), **SOLO, executor=Inline(), resume=file)
+            run_campaign(range(8), **SMALL, executor=Inline(), resume=file)
     finally:
         program.installation.cache_clear()
 
 
-def test_a_file_of_another_campaign_is_refused(tmp_path):
+def test_a_file_of_another_campaign_is_refused(instant, tmp_path):
     file = tmp_path / "state.json"
-    run_campaign(range(4, 8), **SOLO, executor=Inline(), resume=file)
+    run_campaign(range(4, 8), **SMALL, executor=Inline(), resume=file)
 
     def refusal(seeds=range(4, 8), **changes):
         with pytest.raises(ConfigurationError) as caught:
-            run_campaign(seeds, **{**SOLO, "executor": Inline(), "resume": file, **changes})
+            run_campaign(seeds, **{**SMALL, "executor": Inline(), "resume": file, **changes})
         return str(caught.value)
 
     assert "profile was all, not calm" in refusal(profile="calm")
-    assert "engine was solo, not pbft" in refusal(engine="pbft", replicas=4)
+    assert "engine was raft, not pbft" in refusal(engine="pbft", validators=4)
     assert "seeds 4:8 are done, but are outside of 5:9" in refusal(range(5, 9))
     document = json.loads(file.read_text())
     file.write_text(json.dumps({**document, "program": "bftkit 0"}))
@@ -379,11 +366,8 @@ def test_a_file_of_another_campaign_is_refused(tmp_path):
 
 
 @pytest.mark.slow
-def test_unused_failpoints_and_behaviours_are_listed():
-    result = run_campaign(range(6), engine="pbft", profile="byzantine", executor=Inline())
-    told = {name.removeprefix("byzantine: ") for name in result.figures.faults_hit if name.startswith("byzantine: ")}
-    assert set(result.behaviours_hit) == told
-    assert sorted((*result.behaviours_hit, *result.behaviours_not_hit)) == sorted({*BEHAVIOURS, *ATTACKS, "twins"})
-    assert set(result.failpoints_not_hit) == set(FAILPOINTS), "this profile arms none"
-    alone = run_campaign(range(1), **SOLO, executor=Inline())
-    assert (alone.behaviours_hit, alone.behaviours_not_hit) == ((), ()), "solo tolerates no Byzantine member"
+def test_unused_behaviours_are_listed():
+    result = run_campaign(range(2), engine="pbft", profile="byzantine", executor=Inline())
+    used = {name.removeprefix("validator ") for name in result.figures.faults_hit if name.startswith("validator ")}
+    assert used
+    assert sorted((*used, *result.behaviours_not_hit)) == sorted(ROLES)

@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 import bftkit.testing.campaign
-from bftkit.testing.campaign.chart import chart_page, instance_names, write_chart
-from bftkit.testing.campaign.journal import Journal, JournalEntry
-from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import finish
+from bftkit.testing.campaign.chart import chart_page, write_chart
+from bftkit.testing.faults.profile import Profile, profile_of
+from bftkit.testing.faults.random_choices import Choices
+from bftkit.testing.simulator.journal import Journal, JournalEntry
+from bftkit.testing.simulator.schedule import ChainSchedule
+from bftkit.testing.simulator.world import ChainWorld
 
 TEMPLATE = Path(bftkit.testing.campaign.__file__).with_name("chart.html").read_text(encoding="utf-8")
 
@@ -31,8 +32,7 @@ def journal_of(*entries: JournalEntry) -> Journal:
 
 def test_a_run_becomes_one_page_with_all_its_events(tmp_path):
     journal = Journal()
-    world = World(3, "all", engine="pbft", journal=journal)
-    outcome = finish(world)
+    outcome = ChainSchedule(Choices(3), profile_of("all", 3), "raft", 2, journal=journal).finish()
     write_chart(tmp_path / "chart.html", journal, title="seed 3", violation="none")
     page = (tmp_path / "chart.html").read_text(encoding="utf-8")
     data = data_of(page)
@@ -47,7 +47,7 @@ def test_a_run_becomes_one_page_with_all_its_events(tmp_path):
 @pytest.mark.slow
 def test_a_schedule_of_five_thousand_events_stays_below_two_megabytes():
     journal = Journal()
-    outcome = finish(World(0, "all", engine="pbft", replicas=7, journal=journal))
+    outcome = ChainSchedule(Choices(0), profile_of("all", 0), "pbft", 7, journal=journal).finish()
     assert outcome.events > 5_000
     assert len(journal.entries) > 5_000
     journal.entries = journal.entries[:5_000]
@@ -82,19 +82,20 @@ def test_without_a_violation_none_is_shown():
 
 
 def test_byzantine_members_and_twins_are_labelled():
-    world = World(1, Profile(byzantine=1, twins=True), engine="pbft")
-    names = instance_names(world)
-    (twin,) = [index for index, places in enumerate(world.instances) if len(places) == 2]
-    assert names[twin] == f"n{twin}: twins"
-    assert names[4] == f"n{twin}, its twin: twins"
-    assert sorted(set(names) - {names[twin], names[4]}) == [f"n{index}" for index in range(4) if index != twin]
+    assert ChainWorld(twins=[1]).names == ["n0", "n1: Byzantine", "n2", "n3", "n1: Byzantine"]
 
 
 def test_the_page_speaks_of_every_kind_of_event_by_its_name():
     """Kinds that the script treats in a way of their own are those that journals know."""
     journal = Journal()
-    finish(World(1, Profile(crashes=4, loss=0.1, byzantine=1), engine="pbft", journal=journal))
+    ChainSchedule(
+        Choices(1),
+        Profile(crashes=4, loss=0.1, adversarial=True, swaps=1, byzantine=1, twins=True),
+        "pbft",
+        4,
+        journal=journal,
+    ).finish()
     kinds = {entry.kind for entry in journal.entries}
-    assert kinds == {"message", "lost", "starts", "crashes", "timer", "executes", "reports", "answered", "fault"}
-    for kind in kinds | {"stops permanently"}:
+    assert kinds == {"message", "lost", "starts", "crashes", "executes", "reports", "fault"}
+    for kind in kinds:
         assert f'"{kind}"' in TEMPLATE or f"{kind}:" in TEMPLATE, kind

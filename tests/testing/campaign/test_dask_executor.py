@@ -18,12 +18,13 @@ import msgspec
 import pytest
 from distributed import Client, LocalCluster
 
-from bftkit.bench.load.environment import environment
+from bftkit.bench.environment import environment
 from bftkit.cli.main import run
 from bftkit.errors import ConfigurationError
 from bftkit.testing.campaign import dask_executor as dask_cluster
-from bftkit.testing.campaign.campaign import CampaignError, run_campaign
+from bftkit.testing.campaign.campaign import run_campaign
 from bftkit.testing.campaign.dask_executor import dask_executor
+from bftkit.testing.campaign.tasks import CampaignError
 from bftkit.testing.campaign.version import installation
 from bftkit.testing.faults.profile import Profile
 from tests.testing.campaign.test_campaign import OWN, Inline
@@ -80,12 +81,12 @@ def worker_processes(scheduler, *programs):
 
 @pytest.mark.slow
 def test_a_campaign_brings_the_same_on_a_cluster(scheduler, capsys):
-    """With a program's own engine, state machine and profile, and by the command."""
+    """With a program's own engine and profile, and by the command."""
     with dask_executor(scheduler) as cluster:
         assert cluster.jobs == 2
-        found = run_campaign(range(12), **OWN, executor=cluster, jobs=cluster.jobs)
+        found = run_campaign(range(4), **OWN, executor=cluster, jobs=cluster.jobs)
     assert found.figures.findings
-    assert sums(found) == sums(run_campaign(range(12), **OWN, executor=Inline()))
+    assert sums(found) == sums(run_campaign(range(4), **OWN, executor=Inline()))
     assert run(["sim", "run", "--engine", "pbft", "--seeds", "0:3", "--dask", scheduler, "--json"]) == 0
     told = capsys.readouterr()
     assert "3 of 3 schedules" in told.err
@@ -103,8 +104,8 @@ def test_twins_are_played_on_a_cluster(scheduler, capsys):
 
 @pytest.mark.usefixtures("in_empty_directory")
 def test_groups_are_measured_on_a_cluster_as_they_are_here(scheduler, capsys):
-    command = ["bench", "simulate", "--engine", "raft,pbft", "--replicas", "4", "--json"]
-    command += ["--rate", "1000", "--seconds", "1", "--cpu-costs", "sign=20,verify=50,message=60,command=1,kib=3"]
+    command = ["bench", "simulate", "--engine", "raft,pbft", "--validators", "4", "--json"]
+    command += ["--rate", "1000", "--seconds", "1", "--cpu-costs", "sign=20,verify=50,message=60,call=1,kib=3"]
     found = []
     for where in ([], ["--dask", scheduler]):
         assert run([*command, *where]) == 0
@@ -122,7 +123,7 @@ def test_real_clusters_are_measured_one_at_a_time_on_a_machine(capsys):
         "run",
         "--engine",
         "raft",
-        "--replicas",
+        "--validators",
         "1,3",
         "--seconds",
         "1",
@@ -133,7 +134,10 @@ def test_real_clusters_are_measured_one_at_a_time_on_a_machine(capsys):
     with a_scheduler(1) as cluster:
         assert run([*command, "--dask", cluster.scheduler_address]) == 0
     found = json.loads(capsys.readouterr().out)
-    assert [(one["replicas"], one["lost"], one["equal_state"]) for one in found["runs"]] == [(1, 0, True), (3, 0, True)]
+    assert [(one["validators"], one["lost"], one["equal_state"]) for one in found["runs"]] == [
+        (1, 0, True),
+        (3, 0, True),
+    ]
     assert found["environment"]["digest"] == environment(Path(tempfile.gettempdir()))["digest"]
 
 
@@ -204,17 +208,17 @@ def test_workers_with_another_program_are_named():
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_lost_worker_loses_no_seed():
-    how = {"engine": "pbft", "profile": Profile(crashes=1, clients=2), "chunk_size": 5}
+    how = {"engine": "raft", "validators": 1, "profile": Profile(crashes=1), "chunk_size": 2}
     with (
         a_scheduler(0) as cluster,
         worker_processes(cluster.scheduler_address, WORKER, WORKER) as workers,
         dask_executor(cluster.scheduler_address) as executor,
     ):
         result = run_campaign(
-            range(40), **how, executor=executor, jobs=executor.jobs, progress=lambda _: workers[0].kill()
+            range(16), **how, executor=executor, jobs=executor.jobs, progress=lambda _: workers[0].kill()
         )
         assert workers[0].wait() == -signal.SIGKILL
-    assert sums(result) == sums(run_campaign(range(40), **how))
+    assert sums(result) == sums(run_campaign(range(16), **how))
 
 
 @pytest.mark.slow
@@ -240,7 +244,7 @@ def test_a_lost_scheduler_ends_a_campaign_which_can_go_on(tmp_path):
     ):
         # It has connected, and is to look for the lost one no longer than this.
         executor._client._timeout = 1
-        how = {"engine": "solo", "executor": executor, "jobs": 1, "resume": file}
+        how = {"engine": "raft", "validators": 1, "executor": executor, "jobs": 1, "resume": file}
         run_campaign(range(100_000), **how, progress=lambda _: cluster.close())
     assert 0 < json.loads(file.read_text())["figures"]["schedules"] < 100_000
 

@@ -10,16 +10,8 @@ import msgspec
 
 from bftkit.core.bounds import Number, Signature
 from bftkit.core.engine import ConsensusEngine, EngineSpec, EngineStatus, SigningRule
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, EpochEnded, Received, TimerFired
-from bftkit.core.outputs import (
-    Broadcast,
-    Commit,
-    Persist,
-    ReadIndexReady,
-    Reject,
-    ReportEquivocation,
-    SetTimer,
-)
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, Received, TimerFired
+from bftkit.core.outputs import Broadcast, Commit, Persist, Reject, ReportEquivocation, SetTimer
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement
 from bftkit.plugins import load_engine
@@ -371,10 +363,6 @@ def keeping_records(event: Any, output: Any) -> list[Any]:
     return [Persist(output.record)] if isinstance(output, Persist) else [output]
 
 
-def old_reads(event: Any, output: Any) -> list[Any]:
-    return [ReadIndexReady(output.token, 0)] if isinstance(output, ReadIndexReady) else [output]
-
-
 # --- Faults ---------------------------------------------------------------------------------------------------------
 
 
@@ -427,9 +415,7 @@ class LooseOptions(msgspec.Struct, frozen=True):
     batches_per_position: int = 16
 
 
-CRASH_TOLERANT = msgspec.structs.replace(
-    PBFT, name="majorities", fault_model=FaultModel.CRASH, min_members=2, voted_position=None
-)
+CRASH_TOLERANT = msgspec.structs.replace(PBFT, name="majorities", fault_model=FaultModel.CRASH, min_members=2)
 """PBFT for crash faults only: a majority is a quorum."""
 
 BROKEN: dict[str, EngineSpec] = {
@@ -468,8 +454,6 @@ BROKEN: dict[str, EngineSpec] = {
     "rebuilt": forgetting("ViewLeft", "ViewEntered", "CompactedState"),
     "proofs": broken(PBFT, commit_problem=anything_is_proved),
     "any-input": altering(PBFT, keeping_records),
-    "sealed": broken(PBFT, deaf_to(EpochEnded)),
-    "reads": altering(SOLO, old_reads),
     "silent-members": broken(PBFT, with_quorum(lambda quorum: sum(quorum.powers))),
     "liars": broken(PBFT, Credulous),
     "certificates": broken(PBFT, check=lambda context, sender, message: None),

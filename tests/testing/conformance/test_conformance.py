@@ -12,13 +12,13 @@ import pytest
 
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance import Case, NotConforming, check_engine, conformance_cases, examine_engine
 from bftkit.testing.conformance.byzantine import LIES
 from bftkit.testing.conformance.case import Failure, Trial
 from bftkit.testing.conformance.report import PROPERTIES, run_cases, sizes_of
 from bftkit.testing.engines.scenario import replay_scenario
 from bftkit.testing.solo import solo_spec
+from bftkit.testing.violation import Violation
 from tests.portions import one_in
 from tests.testing.conformance.broken_engines import (
     BROKEN,

@@ -5,9 +5,9 @@ import re
 import pytest
 
 from bftkit.core.engine import EngineSpec
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance import conformance_cases
 from bftkit.testing.engines.scenario import replay_scenario
+from bftkit.testing.violation import Violation
 from tests.portions import one_seed
 from tests.testing.conformance.tendermint import COUNTING_HEADS, FORKING, tendermint_spec
 

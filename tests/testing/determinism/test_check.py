@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from bftkit import encode_call
-from bftkit.batteries.counter import Counter
-from bftkit.batteries.dictionary import Dict
+from bftkit.apps.replicated import encode_call
+from bftkit.apps.replicated.batteries.counter import Counter
+from bftkit.apps.replicated.batteries.dictionary import Dict
 from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.testing.determinism.check import check_application
-from tests.app.typed.council import Council
 from tests.testing.determinism import wrong_applications as wrong
 
 
@@ -49,21 +48,14 @@ def test_scheduled_commands_and_hooks_are_checked_too(machine):
     assert (finding.effect, finding.cause) == ("state", "clock")
 
 
-def test_an_application_that_governs_gets_evidence_and_its_requests_are_compared():
-    assert check_application(Council, count=60).ok
-    finding = check_application(wrong.Purging, wrong.words("a") * 40, count=40).finding
-    assert finding is not None
-    assert (finding.number, finding.cause, finding.detail[:11]) == (16, "hash seed", "it requests")
-
-
-def test_the_clients_that_the_genesis_names_are_callers():
+def test_the_keys_that_the_genesis_names_are_callers():
     founders = [b"a" * 32, "bb" * 32]
     verdict = check_application(wrong.Founders, count=30, genesis_arguments={"founders": founders})
     assert verdict.finding is not None
     assert verdict.finding.cause == "clock"
 
 
-def test_given_commands_come_from_the_first_client_that_the_genesis_names():
+def test_given_commands_come_from_the_first_key_that_the_genesis_names():
     votes, founders = [encode_call(wrong.Founders.vote)] * 10, [b"a" * 32, b"b" * 32]
     verdict = check_application(wrong.Founders, votes, count=10, genesis_arguments={"founders": founders})
     assert (verdict.ok, verdict.raised) == (True, {})
@@ -91,6 +83,11 @@ def test_a_command_that_stops_every_member_is_a_finding():
 def test_exceptions_are_counted():
     verdict = check_application(wrong.Raising, wrong.words("1", "two", "three"), count=3)
     assert (verdict.ok, verdict.raised) == (True, {"ValueError": 2})
+    assert "'two'" in verdict.examples["ValueError"]
+
+
+def test_a_malformed_command_is_counted_if_the_user_gave_it():
+    assert check_application(wrong.Raising, [b"five"], count=1).raised == {"Rejected": 1}
 
 
 def test_a_check_without_a_change_of_the_state_fails():

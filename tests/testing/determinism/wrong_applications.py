@@ -10,24 +10,19 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from bftkit import (
-    Evidence,
     Rejected,
     Replicated,
     Table,
     caller,
-    change_members,
     command,
     emit,
-    encode_call,
     end_of_block,
     genesis,
-    members,
     now,
-    on_evidence,
     query,
-    sample_command,
     schedule,
 )
+from bftkit.apps.replicated import encode_call, sample_command
 
 OUTSIDE: dict[Any, str] = {}
 """State that is not replicated."""
@@ -154,14 +149,6 @@ class CountingQueries(Words):
     def execute(self, word: str) -> bytes:
         self.counts[word] = len(OUTSIDE)
         return b""
-
-
-class Purging(Words):
-    """On evidence, it removes whichever member a set has first."""
-
-    @on_evidence
-    def purge(self, evidence: Evidence) -> None:
-        change_members(remove=list({member.name for member in members()})[:1])
 
 
 class ClockInTimer(Replicated):

@@ -3,10 +3,10 @@
 import pytest
 
 from bftkit.plugins import load_engine
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.moves import Tactic
 from bftkit.testing.engines.scenario import Scenario
 from bftkit.testing.solo import solo_spec
+from bftkit.testing.violation import Violation
 from tests.testing.conformance.tendermint import FORKING, tendermint_spec
 from tests.testing.template.simplex import simplex_spec
 
@@ -117,11 +117,6 @@ def test_a_submitted_batch_reaches_only_one_member():
     before, after = (play(*moves, "attack 4") for moves in ([], ["on commit v0 p1 submit 2"]))
     added = [len(new.bodies) - len(old.bodies) for old, new in zip(before.instances, after.instances, strict=True)]
     assert added == [0, 0, 1, 0]
-
-
-def test_members_read():
-    group = play("on AppendEntries v1 p2 read 0 1", "attack 14", spec=load_engine("raft"), cluster="cluster 3")
-    assert sorted((reader.number, answer.position) for reader, answer in group.reads) == [(0, 1), (1, 1)]
 
 
 def test_only_a_byzantine_member_forges_and_its_votes_complete_the_quorum():

@@ -16,18 +16,17 @@ from bftkit.core.outputs import (
     FetchBatches,
     ForwardBatches,
     Persist,
-    ReadIndexReady,
     Reject,
     ReportEquivocation,
     Send,
     SetTimer,
 )
 from bftkit.core.statement import MemberSignature, Statement
-from bftkit.core.votes import Evidence
+from bftkit.core.votes import EquivocationProof
 from bftkit.plugins import load_engine
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Instance
 from bftkit.testing.solo import solo_spec
+from bftkit.testing.violation import Violation
 from bftkit_pbft.messages import PrePrepare
 
 PBFT = load_engine("pbft")
@@ -248,7 +247,7 @@ def decision(group: EngineGroup, position: int, *refs: Any) -> Commit:
 
 def groundless(signer: int) -> ReportEquivocation:
     first, second = (Statement("prepare", 0, 1, content * 32) for content in (b"a", b"b"))
-    return ReportEquivocation(Evidence(signer, first, bytes(64), second, bytes(64)))
+    return ReportEquivocation(EquivocationProof(signer, first, bytes(64), second, bytes(64)))
 
 
 def about_nothing(commit: Commit) -> Commit:
@@ -386,9 +385,3 @@ def test_messages_to_oneself_do_not_survive_a_crash():
     group.restart(0)
     group.run(10)
     assert not heard
-
-
-def test_reads_are_answered():
-    group = puppets(ReadIndexReady(7, 3))
-    group.submit("a", to=[0])
-    assert [(instance.number, answer) for instance, answer in group.reads] == [(0, ReadIndexReady(7, 3))]

@@ -5,11 +5,11 @@ import re
 import pytest
 
 from bftkit.plugins import load_engine
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.group import EngineGroup, Rewrite
 from bftkit.testing.engines.moves import Move, Phase, Tactic
 from bftkit.testing.engines.scenario import Scenario, ScenarioError, replay_scenario
 from bftkit.testing.solo import solo_spec
+from bftkit.testing.violation import Violation
 
 PBFT = load_engine("pbft")
 SOLO = """\
@@ -92,7 +92,6 @@ def test_members_can_be_byzantine_crash_and_restart():
         ("lie politely 1", "unknown behaviour 'politely'; available: silence"),
         ("crash seven", "expected crash MEMBER"),
         ("restart 9", "out of range"),
-        ("transfer 0 to 9", "out of range"),
         ("run", "expected run MILLISECONDS"),
         ("status 1", "expected status"),
         ("cluster 4 powers=1,2", "power"),
@@ -181,16 +180,6 @@ def test_twins_are_numbered_behind_the_members():
     for line in ("cluster 4 twins=1", "submit a of 1 to 0 1 2 3", "submit b of 1 to 4", "run 4", "settle 30000"):
         scenario.execute(line)
     assert [one.identity for one in scenario.group.instances] == [0, 1, 2, 3, 0]
-
-
-def test_reads_leadership_transfers_and_the_end_of_an_epoch():
-    scenario = Scenario(solo_spec())
-    for line in ("cluster 1", "submit a of 0", "run 2", "read leader", "transfer 0 to leader", "seal 0 at 1"):
-        scenario.execute(line)
-    assert [(answer.token, answer.position) for _, answer in scenario.group.reads] == [(1, 1)]
-    scenario.execute("submit b of 0")
-    scenario.execute("run 5")
-    assert len(scenario.group.instances[0].log) == 1
 
 
 def test_a_scenario_begins_with_a_cluster():

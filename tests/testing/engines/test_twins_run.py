@@ -6,8 +6,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from bftkit.testing.byzantine.message_kinds import sort_of
 from bftkit.testing.engines.group import EngineGroup
+from bftkit.testing.engines.message_kinds import sort_of
 from bftkit.testing.engines.twins_run import TwinsCase, TwinsTiming, run_twins_case
 from bftkit.testing.engines.twins_scenarios import (
     LOSSES,

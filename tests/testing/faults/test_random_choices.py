@@ -45,15 +45,6 @@ def test_nothing_decided_means_nothing_happens():
     assert set(answers) == {False, "a"}
 
 
-def test_a_number_may_have_another_default():
-    recording = Choices(7, record=True)
-    answers = [recording.clock.below("jitter", 1, 10, 4) for _ in range(50)]
-    assert answers == [Choices(7).clock.below("jitter", 1, 10), *answers[1:]], "it changes nothing about what is drawn"
-    again = Choices(8, decisions=recording.recorded)
-    assert [again.clock.below("jitter", 1, 10, 4) for _ in range(50)] == answers
-    assert Choices(7, decisions={}).clock.below("jitter", 1, 10, 4) == 4
-
-
 def test_an_answer_stays_within_what_is_possible():
     decided = {("network", "delay", 0, 0): 40}
     assert Choices(1, decisions=decided).network.below("delay", 0, 10) == 9

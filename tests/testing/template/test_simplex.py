@@ -7,7 +7,7 @@ from typing import get_args
 
 import pytest
 
-from bftkit.core import Block, CheckpointCertificate, QuorumCertificate, Statement, inputs, outputs
+from bftkit.core import ChainedBlock, CheckpointCertificate, QuorumCertificate, Statement, inputs, outputs
 from bftkit.testing import EngineGroup, run_schedule
 from bftkit.testing.conformance import conformance_cases, examine_engine
 from bftkit.testing.conformance.bounded_state import state_size
@@ -103,7 +103,7 @@ def test_it_survives_simulated_faults():
 
 def test_views_without_a_block_slow_down_and_the_group_recovers():
     group = EngineGroup(simplex_spec(), 4).start()
-    group.deliverable = lambda sender, receiver, what: not isinstance(getattr(what, "block", None), Block)
+    group.deliverable = lambda sender, receiver, what: not isinstance(getattr(what, "block", None), ChainedBlock)
     group.submit("a")
     group.run(60_000)
     assert all(16 < each.engine.view < 40 and not each.log for each in group.instances)

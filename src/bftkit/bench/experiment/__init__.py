@@ -1,8 +1,4 @@
-"""Network conditions and fault injection for benchmarks.
+"""What real and simulated runs share: the steps of a run, its faults and its network.
 
-Start with `runner.py`, which drives every real run. `faults.py`, `network.py` and `injector.py` are shared with
-simulated runs.
-
-* The TOML files are the built-in experiments.
-* `relay.py`: emulating delay and bandwidth between real processes.
+Start with `runner.py`. The TOML files are the built-in experiments.
 """

@@ -56,7 +56,7 @@ class TimedFault(msgspec.Struct, frozen=True, kw_only=True):
         end = "" if self.until_s is None else f"-{self.until_s:g}"
         return f"{self.kind}:{self.target}{detail and ':'}{detail}@{self.at_s:g}{end}"
 
-    def members(self, replicas: int, network: Topology | None, leader: int, down: Collection[int] = ()) -> list[int]:
+    def members(self, validators: int, network: Topology | None, leader: int, down: Collection[int] = ()) -> list[int]:
         """Return the indexes of the targeted members.
 
         `follower` selects the last member that is neither the leader nor `down`. For a restart, either role selects the
@@ -72,14 +72,14 @@ class TimedFault(msgspec.Struct, frozen=True, kw_only=True):
             elif name == "leader":
                 named = [leader]
             elif name == "follower":
-                named = [each for each in range(replicas) if each not in (leader, *down, *found)][-1:]
-            elif re.fullmatch(r"n\d{1,3}", name):  # in larger clusters, n3 is called n03
-                named = [each for each in range(replicas) if each == int(name[1:])]
+                named = [each for each in range(validators) if each not in (leader, *down, *found)][-1:]
+            elif re.fullmatch(r"n\d{1,3}", name):
+                named = [each for each in range(validators) if each == int(name[1:])]
             else:
-                named = [each for each in range(replicas) if network and network.region_of(each) == name]
+                named = [each for each in range(validators) if network and network.region_of(each) == name]
             if not named:
                 raise ConfigurationError(
-                    f"{self}: {name!r} matches no member; use leader, follower, n0 to n{replicas - 1}, or a region"
+                    f"{self}: {name!r} matches no member; use leader, follower, n0 to n{validators - 1}, or a region"
                 )
             found += named
         return sorted(set(found))
@@ -112,7 +112,7 @@ def parse_fault(text: str) -> TimedFault:
     return msgspec.convert(fields, TimedFault)
 
 
-def check_faults(faults: Sequence[TimedFault], replicas: int, network: Topology | None, seconds: float) -> None:
+def check_faults(faults: Sequence[TimedFault], validators: int, network: Topology | None, seconds: float) -> None:
     """Validate faults against the group size and duration of a run.
 
     Raises:
@@ -123,7 +123,7 @@ def check_faults(faults: Sequence[TimedFault], replicas: int, network: Topology 
             raise ConfigurationError(f"{fault} extends beyond the {seconds:g} s run; increase --seconds")
         if (
             fault.kind != "engine"
-            and len(fault.members(replicas, network, leader=0)) == replicas
+            and len(fault.members(validators, network, leader=0)) == validators
             and fault.kind == "partition"
         ):
             raise ConfigurationError(

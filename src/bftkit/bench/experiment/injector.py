@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from bftkit.bench.experiment.faults import OUTAGES, TimedFault
 from bftkit.bench.experiment.network import Topology
-from bftkit.bench.results import RunEvent, title_of
-from bftkit.plugins import load_engine
+from bftkit.bench.load.generator import Clock
+from bftkit.bench.results import RunEvent
 
 SAME_MOMENT_S = 0.25
 
@@ -23,18 +23,8 @@ class FaultRecord(NamedTuple):
     took_s: float = 0.0
     """The time from requesting a hot swap to observing the new engine.
 
-    This is recorded because the commit pause may end before the operator sees the new engine.
+    This is recorded because the commit pause may end before the new engine is observed.
     """
-
-
-def default_protocol(engine: str) -> str:
-    """Return the name of the protocol that an engine runs with its default options."""
-    return (spec := load_engine(engine)).protocol(spec.options_type())
-
-
-def default_title(engine: str) -> str:
-    """Return an engine's name, followed by that of its default protocol if they differ."""
-    return title_of(engine, default_protocol(engine))
 
 
 def pause_after_ms(at_s: float, events_s: Sequence[float], replies_ms: Sequence[int]) -> int | None:
@@ -63,12 +53,11 @@ def with_pauses(
 class FaultInjector(ABC):
     """Tracks active faults and records their history.
 
-    Subclasses act on real or simulated members. A fault is identified by its index in `faults`, and a member by its
-    index in `names`.
+    Subclasses act on real or simulated members. A fault is identified by its index in `faults`.
     """
 
-    def __init__(self, faults: Sequence[TimedFault], network: Topology | None, names: Sequence[str]) -> None:
-        self._faults, self._names = faults, names
+    def __init__(self, faults: Sequence[TimedFault], network: Topology | None, members: int, clock: Clock) -> None:
+        self._faults, self._members, self._clock = faults, members, clock
         self.network = network
         """The network, with the members where `place_leader` has put them."""
         self._active: dict[int, list[int]] = {}
@@ -79,13 +68,13 @@ class FaultInjector(ABC):
     def place_leader(self, region: str) -> Topology:
         """Move the current leader to a region, and return the new network. This works with any election."""
         self.network = (self.network or Topology(regions=(region,))).with_member_in(
-            self._leader(), region, len(self._names)
+            self._leader(), region, self._members
         )
         return self.network
 
     def _leader(self) -> int:
         """Return the leader, or the first running member if there is none."""
-        return max(range(len(self._names)), key=lambda each: (each not in self._down, self._leader_votes(each)))
+        return max(range(self._members), key=lambda each: (each not in self._down, self._leader_votes(each)))
 
     def undo_all(self) -> None:
         """End all active faults.
@@ -98,11 +87,11 @@ class FaultInjector(ABC):
         del self.history[recorded:]
 
     def _inject(self, number: int) -> None:
-        fault, count = self._faults[number], len(self._names)
+        fault = self._faults[number]
         if fault.kind == "engine":
             self._swap(fault.target)
             return
-        members = fault.members(count, self.network, self._leader(), self._down)
+        members = fault.members(self._members, self.network, self._leader(), self._down)
         if fault.kind == "restart":
             self._take_down([member for member in members if member not in self._down], kill=True)
             self._bring_back(members)
@@ -141,15 +130,11 @@ class FaultInjector(ABC):
 
     def _record(self, kind: str, members: Sequence[int]) -> None:
         if members:
-            self.history.append(FaultRecord(self._now(), kind, "+".join(self._names[each] for each in members)))
-
-    def _impair(self, fault: TimedFault, members: Sequence[int], *, active: bool) -> None:
-        """Start or end a partition, a slowdown or Byzantine behaviour, in subclasses that support these faults."""
-        raise NotImplementedError(fault.kind)
+            self.history.append(FaultRecord(self._clock.now(), kind, "+".join(f"n{each}" for each in members)))
 
     @abstractmethod
-    def _now(self) -> float:
-        """Return the current time in seconds."""
+    def _impair(self, fault: TimedFault, members: Sequence[int], *, active: bool) -> None:
+        """Start or end a partition, a slowdown or Byzantine behaviour."""
 
     @abstractmethod
     def _leader_votes(self, member: int) -> int:

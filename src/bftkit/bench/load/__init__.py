@@ -1,9 +1,5 @@
-"""The load generator, its workload, and the safety check after a run.
+"""The load of real and simulated runs, and the measurement of its replies.
 
-Start with `generator.py`.
-
-* `verdict.py`: detecting lost or duplicated commands in a benchmark.
-* `window.py`, `bftkit.bench.percentiles`: which replies count towards throughput and latency; when a percentile is
-  shown.
-* `ycsb.py`, `user_table.py`: the YCSB workloads and their typed table.
+Start with `generator.py`. `arrivals.py` is the schedule of an open loop, and `window.py` decides which replies count
+towards throughput and latency.
 """

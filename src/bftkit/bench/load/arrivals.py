@@ -1,10 +1,7 @@
 """The send schedule of an open-loop load."""
 
-import time
 from collections.abc import Iterator
 from math import ceil
-
-import anyio
 
 MAX_MISSED = 10_000
 """Maximum number of buckets that `missed` yields.
@@ -47,12 +44,3 @@ class DueTimes:
 
     def _due(self, number: int) -> float:
         return self._first + number * self.interval_s
-
-
-async def sleep_until(due: float) -> None:
-    """Sleep until the monotonic clock reaches `due`, never returning early.
-
-    Event loops may wake up a millisecond early, and a reply could then arrive before its request was due.
-    """
-    while (pause := due - time.monotonic()) > 0:
-        await anyio.sleep(pause)

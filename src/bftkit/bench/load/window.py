@@ -1,22 +1,20 @@
 """Throughput and latency in a measurement window, for both real and simulated loads.
 
-All times are seconds on one monotonic clock. A *call* submits one or more commands and waits for their results.
-The bulk benchmark counts each payload as a command here.
+All times are seconds on one monotonic clock. A *call* submits one or more payloads and waits for the reply.
 """
 
-from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
 from bftkit.bench.load.arrivals import DueTimes
-from bftkit.bench.percentiles import Latency, percentiles
+from bftkit.bench.percentiles import Histogram, Latency, percentiles
 from bftkit.bench.results import Caveat, Sample
-from bftkit.client.retry_policy import SessionPolicy
-from bftkit.node.monitoring.histograms import LogLinearHistogram
 
 STEP_S = 0.5
-ENVELOPE_COMMANDS = 100
-"""Default number of commands in one call. Large commands reduce this number."""
+ENVELOPE = 100
+"""Default number of payloads in one call."""
+CALL_BYTES = 256 << 10
+"""The length above which a call has fewer payloads than its envelope allows."""
 MAX_OPEN_CALLS = 50_000
 MAX_OPEN_BYTES = 256 << 20
 """Bounds on the calls in flight in an open loop, which are all in the generator's memory."""
@@ -26,12 +24,10 @@ LATE_S = 0.005
 
 
 class Batching(NamedTuple):
-    """How a load combines commands into calls, and calls into signed requests."""
+    """How a load combines payloads into calls."""
 
-    commands_per_call: int = 1
-    calls_per_sample: int = 1
-    """The highest number of calls that begin at the same time and share a request."""
-    most_calls: int = 1
+    payloads_per_call: int
+    most_calls: int
     """The highest number of calls in flight. Each needs a stream of its own."""
 
     def more_streams(self, streams: int, in_flight: int) -> range:
@@ -39,20 +35,11 @@ class Batching(NamedTuple):
         return range(streams, min(self.most_calls, streams + streams // 8 + 1) if in_flight == streams else 0)
 
 
-def batching_of(
-    submit: str, envelope_commands: int, payload_bytes: int, outstanding: int, *, are_independent: bool
-) -> Batching:
-    """Return how a load combines its commands.
-
-    Calls `are_independent` if each has its own client or its own scheduled time.
-    """
-    fitting = SessionPolicy().run_bytes // payload_bytes
-    together = max(1, min(envelope_commands, fitting, outstanding))
-    per_call = 1 if submit == "single" else together
+def batching_of(envelope: int, payload_bytes: int, outstanding: int | None) -> Batching:
+    """Return how a load combines its payloads. Only an open loop may leave `outstanding` unlimited."""
+    per_call = max(1, min(envelope, CALL_BYTES // payload_bytes, outstanding or envelope))
     bound = min(MAX_OPEN_CALLS, MAX_OPEN_BYTES // payload_bytes // per_call)
-    most = min(outstanding // per_call, bound) if are_independent else outstanding // per_call
-    # In a closed loop, one reply releases many calls of a shared client, which then signs them together again.
-    return Batching(per_call, 1 if are_independent else together // per_call, most)
+    return Batching(per_call, outstanding // per_call if outstanding else bound)
 
 
 class Window:
@@ -65,13 +52,10 @@ class Window:
     def __init__(self, began: float, seconds: float, batching: Batching, schedule: DueTimes | None = None) -> None:
         self.began = began
         self._seconds, self._ends, self._batching, self._schedule = seconds, began + seconds, batching, schedule
-        self._latency_us = LogLinearHistogram()
-        self._operations: defaultdict[str, LogLinearHistogram] = defaultdict(LogLinearHistogram)
+        self._latency_us = Histogram()
         self._late_s = self._waited_s = 0.0
-        self.commands: int = 0
-        """The number of commands whose reply arrived inside the window."""
-        self.refused: int = 0
-        """The number of those commands that the application refused or that raised an exception."""
+        self.payloads: int = 0
+        """The number of payloads whose reply arrived inside the window."""
         self.unanswered: int = 0
         """The number of calls for which `close` recorded only a lower bound on the latency."""
 
@@ -79,16 +63,13 @@ class Window:
         """Record when a call that was due at `due` has left the generator."""
         self._late_s += (now - due) * (self.began <= due < self._ends)
 
-    def record(self, due: float, now: float, refused: int = 0, operation: str = "") -> None:
+    def record(self, due: float, now: float) -> None:
         """Record the reply to a call that was due at `due`."""
         if self.began <= now < self._ends:
-            self.commands += self._batching.commands_per_call
-            self.refused += refused
+            self.payloads += self._batching.payloads_per_call
         if self.began <= due < self._ends:
-            self._latency_us.record(latency_us := round((now - due) * 1e6))
+            self._latency_us.record(round((now - due) * 1e6))
             self._waited_s += now - due
-            if operation:
-                self._operations[operation].record(latency_us)
 
     def close(self, now: float, in_flight: Iterable[float]) -> None:
         """Record the calls that have no reply, including unsent calls, as if they were answered now.
@@ -113,28 +94,23 @@ class Window:
 
     @property
     def throughput(self) -> float:
-        """The commands per second that the cluster sustained.
+        """The payloads per second that the chain sustained.
 
         In an open loop, this is the offered rate times the ratio of replies to due calls, so the window need not span
         a whole number of calls. Replies beyond the number of due calls only clear a backlog from the warm-up, and do
         not count. Nor does a lack of one reply, which the window's edges can cause.
         """
         if self._schedule is None:
-            return self.commands / self._seconds
+            return self.payloads / self._seconds
         due = max(1, len(self._schedule.between(self.began, self._ends)))
-        per_call = self._batching.commands_per_call
-        keeps_up = self.commands >= max(1, due - 1) * per_call
-        return (per_call if keeps_up else self.commands / due) / self._schedule.interval_s
+        per_call = self._batching.payloads_per_call
+        keeps_up = self.payloads >= max(1, due - 1) * per_call
+        return (per_call if keeps_up else self.payloads / due) / self._schedule.interval_s
 
     @property
     def latency(self) -> Latency:
         """The latency of all calls that were due inside the window."""
-        return percentiles(self._latency_us, self._batching.calls_per_sample)
-
-    @property
-    def operations(self) -> dict[str, Latency]:
-        """The latency of the answered calls, for each kind of YCSB operation."""
-        return {name: percentiles(each) for name, each in sorted(self._operations.items())}
+        return percentiles(self._latency_us)
 
 
 class Timeline:
@@ -143,7 +119,7 @@ class Timeline:
     def __init__(self, began: float, batching: Batching) -> None:
         self._began, self._batching = began, batching
         self._samples: list[Sample] = []
-        self._latency_us = LogLinearHistogram()
+        self._latency_us = Histogram()
 
     def record(self, due: float, now: float) -> None:
         """Record the reply to a call that was due at `due`."""
@@ -157,7 +133,7 @@ class Timeline:
 
     def _advance(self, now: float) -> None:
         while self._began + (end_s := (len(self._samples) + 1) * STEP_S) <= now:
-            ended, self._latency_us = self._latency_us, LogLinearHistogram()
-            latency = percentiles(ended, self._batching.calls_per_sample)
-            throughput = ended.count * self._batching.commands_per_call / STEP_S
+            ended, self._latency_us = self._latency_us, Histogram()
+            latency = percentiles(ended)
+            throughput = ended.count * self._batching.payloads_per_call / STEP_S
             self._samples.append(Sample(end_s, throughput, latency.p50, latency.max, latency.samples))

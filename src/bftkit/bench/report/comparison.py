@@ -2,16 +2,15 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
-from bftkit.bench.load.environment import comparable_fields
+from bftkit.bench.environment import comparable_fields
 from bftkit.bench.report.figures import FIGURES, Figure
 from bftkit.bench.report.settings import describe_settings, settings_of, warnings_of
 from bftkit.bench.report.statistics import chance_apart
-from bftkit.bench.results import Interval, Run, Runs, read_result
+from bftkit.bench.results import Interval, Run, Runs
 from bftkit.errors import ConfigurationError
 
 MAX_FALSE_POSITIVES = 0.1
@@ -61,18 +60,6 @@ class Comparison(msgspec.Struct, frozen=True):
     def count(self, verdict: Verdict) -> int:
         """Return the number of metrics with the given verdict."""
         return Counter(figure.verdict for pair in self.pairs for figure in pair.figures.values())[verdict]
-
-
-def read_document(path: Path) -> Runs:
-    """Load the saved output of `bench run --json`.
-
-    Raises:
-        ConfigurationError: The file contains anything else.
-    """
-    result = read_result(path)
-    if not isinstance(result, Runs):
-        raise ConfigurationError(f"{path} is the output of `{result.command}`; expected `bftkit bench run --json`")
-    return result
 
 
 def environment_differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:

@@ -32,11 +32,6 @@ class Figure(msgspec.Struct, frozen=True):
         found, value = run.spread.figures.get(self.key) if run.spread else None, self.of(run)
         return found or (None if value is None else Interval(value, value, value, [value]))
 
-    def counting(self, unit: str) -> "Figure":
-        """Return this metric as it is labelled for a result with the given `Observed.unit`."""
-        name, counted = (each.replace("command", unit) for each in (self.name, self.unit))
-        return msgspec.structs.replace(self, name=name, unit=counted)
-
     def text(self, value: float | None) -> str:
         """Format a value for display, without its unit."""
         return "-" if value is None else f"{value:,.{self.digits}f}"
@@ -45,9 +40,9 @@ class Figure(msgspec.Struct, frozen=True):
 THROUGHPUT = Figure(
     "throughput_tx_s",
     "throughput",
-    "commands/s",
+    "payloads/s",
     "more",
-    "Commands or payloads per second that were confirmed to the client by enough replicas, after a warm-up. At a "
+    "Payloads per second that a validator has finalized and confirmed to the client, after a warm-up. At a "
     "fixed rate, replies that only clear a backlog from the warm-up do not count.",
     digits=0,
 )
@@ -57,18 +52,18 @@ LATENCIES = (
         "median latency",
         "ms",
         "less",
-        "Half of the requests were confirmed within this time. With `--rate` it is measured from the time at which a "
-        "request was due, so a pause counts for every request that it delayed.",
+        "Half of the calls were confirmed within this time. With `--rate` it is measured from the time at which a "
+        "call was due, so a pause counts for every call that it delayed.",
         digits=2,
     ),
-    Figure("latency_ms.p99", "p99 latency", "ms", "less", "99% of requests completed within this time.", digits=2),
-    Figure("latency_ms.p999", "p99.9 latency", "ms", "less", "99.9% of requests completed within this time.", digits=2),
+    Figure("latency_ms.p99", "p99 latency", "ms", "less", "99% of calls completed within this time.", digits=2),
+    Figure("latency_ms.p999", "p99.9 latency", "ms", "less", "99.9% of calls completed within this time.", digits=2),
     Figure(
         "latency_ms.max",
         "longest latency",
         "ms",
         None,
-        "The slowest request. It depends on a single event, so comparisons do not judge it.",
+        "The slowest call. It depends on a single event, so comparisons do not judge it.",
         digits=2,
     ),
 )
@@ -76,37 +71,38 @@ COSTS = (
     Figure(
         "cpu_s_per_1000_tx",
         "CPU time",
-        "ms/command",
+        "ms/payload",
         "less",
-        "Total CPU time of all replicas per command or payload, excluding the load generator.",
+        "Total CPU time of all validators per payload, excluding the load generator.",
         digits=4,
     ),
     Figure(
-        "commands_per_block",
-        "commands",
+        "payloads_per_block",
+        "payloads",
         "per decision",
         None,
-        "Commands or payloads decided in one block. Blocks grow with the load.",
-        digits=0,
+        "Payloads decided in one block. Blocks grow with the load.",
     ),
     Figure(
-        "messages_per_block", "messages", "per decision", None, "Messages sent for a block by all replicas together."
+        "messages_per_block", "messages", "per decision", None, "Messages sent for a block by all validators together."
     ),
-    Figure("signatures_per_block", "signatures", "per decision", None, "Signatures made for a block by all replicas."),
-    Figure("verifications_per_block", "verifications", "per decision", None, "Signatures checked by all replicas."),
+    Figure(
+        "signatures_per_block", "signatures", "per decision", None, "Signatures made for a block by all validators."
+    ),
+    Figure("verifications_per_block", "verifications", "per decision", None, "Signatures checked by all validators."),
     Figure(
         "fsyncs_per_block",
         "syncs",
         "per decision",
         None,
-        "Disk syncs for a block by all replicas together. One sync may serve several blocks.",
+        "Disk syncs for a block by all validators together. One sync may serve several blocks.",
     ),
 )
 PAUSE = Figure("commit_gap_ms", "pause", "ms", "less", "The longest time without a reply around a fault or change.", 0)
-DELAYS = Figure("link_delays", "link delays", "per request", "less", "Median latency divided by the link delay.")
+DELAYS = Figure("link_delays", "link delays", "per call", "less", "Median latency divided by the link delay.")
 PURPOSES = {
-    "ordering": "to agree on the order, and on `Validator` to certify it",
-    "spreading": "to spread batches of commands, or blocks",
+    "ordering": "to agree on the order, and to certify it",
+    "spreading": "to spread the proposed blocks",
     "other": "for everything else, such as status messages and checkpoints",
 }
 MESSAGES, BYTES = (
@@ -128,6 +124,5 @@ P99: Figure = LATENCIES[1]
 P999: Figure = LATENCIES[2]
 LONGEST: Figure = LATENCIES[3]
 CPU: Figure = COSTS[0]
-COMMANDS: Figure = COSTS[1]
-ALL_MESSAGES: Figure = COSTS[2]
+PAYLOADS: Figure = COSTS[1]
 FIGURES = (THROUGHPUT, *LATENCIES, PAUSE, DELAYS, *COSTS, *MESSAGES, *BYTES)

@@ -10,9 +10,7 @@ from msgspec.structs import asdict, replace
 
 from bftkit.bench.experiment.network import Topology
 from bftkit.bench.load.window import batching_of
-from bftkit.bench.load.workload import LONGEST_PAYLOAD
-from bftkit.bench.load.ycsb import WORKLOADS
-from bftkit.bench.percentiles import PERCENTILES, Latency, samples_needed
+from bftkit.bench.percentiles import PERCENTILES, samples_needed
 from bftkit.bench.report.comparison import Comparison, Pair, Verdict
 from bftkit.bench.report.figures import (
     BYTES,
@@ -28,8 +26,7 @@ from bftkit.bench.report.figures import (
 )
 from bftkit.bench.report.settings import Alert, common_settings, describe_settings, labels_of, settings_of, warnings_of
 from bftkit.bench.report.statistics import meaning_of
-from bftkit.bench.results import Caveat, DemoResult, Result, Run, RunEvent, Runs, Sample
-from bftkit.client.status.evidence import Equivocation
+from bftkit.bench.results import Caveat, Run, RunEvent, Runs, Sample
 
 
 class ReportTable(NamedTuple):
@@ -45,14 +42,14 @@ Block = ReportTable | str
 """An element of a report, either a table or a paragraph."""
 
 SPEED = {"per s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
-COST_COLUMNS = dict(zip(("cpu ms/{}", "{}s", "messages", "signed", "verified", "syncs"), COSTS, strict=True))
+COST_COLUMNS = dict(zip(("cpu ms/payload", "payloads", "messages", "signed", "verified", "syncs"), COSTS, strict=True))
 MIN_CALLS = 10
 """Call rate per second below which the interval between calls distorts pauses and timelines."""
 MIN_ROUNDS = 10
-"""How many times a closed loop must replace its commands in flight, whose replies may all arrive together."""
-KEYS = {"replicas": "n", "payload_bytes": "bytes", "outstanding": "in flight", "workload": "load"}
-KEYS |= {"envelope_commands": "envelope", "block_size": "block", "leader_region": "leader"}
-KEYS |= {name: name for name in ("host", "options", "limits", "workers", "power", "network")}
+"""How many times a closed loop must replace its calls in flight, whose replies may all arrive together."""
+KEYS = {"validators": "n", "payload_bytes": "bytes", "outstanding": "in flight"}
+KEYS |= {"block_size": "block", "leader_region": "leader"}
+KEYS |= {name: name for name in ("envelope", "options", "limits", "workers", "power", "network")}
 """The column headings of the settings that a sweep can vary."""
 VERDICT_WORDS: dict[Verdict, str] = {
     "better": "better",
@@ -69,12 +66,9 @@ def number(value: float | None, digits: int = 1) -> str:
     return "-" if value is None else f"{value:,.{digits}f}"
 
 
-def layout_of(result: Result) -> list[Block]:
+def layout_of(result: Runs) -> list[Block]:
     """Return the paragraphs and tables that present a result."""
-    if isinstance(result, Runs):
-        return [*summary_of(result), *details_of(result), *notes_of(result)]
-    events = [(describe_event(each), number(each.t_s), PAUSE.text(each.commit_gap_ms)) for each in result.events]
-    return [*demo_lines(result), *([ReportTable(("event", "at s", "pause ms"), events)] if events else [])]
+    return [*summary_of(result), *details_of(result), *notes_of(result)]
 
 
 # --- `bench run` and `bench simulate` -------------------------------------------------------------------------------
@@ -86,10 +80,10 @@ def summary_of(result: Runs) -> Iterator[Block]:
     yield _headline(result)
     yield runs_table(runs)
     yield from warnings_of(runs)
-    fewest = min(each.samples for run in runs for each in (run.latency_ms, *run.operations.values()))
+    fewest = min(run.latency_ms.samples for run in runs)
     needed = {name: samples_needed(share) for name, share in PERCENTILES.items()}
     if missing := ", ".join(f"{name} needs {count:,}" for name, count in needed.items() if fewest < count):
-        yield f"percentiles with too few samples (requests) are omitted: {missing}"
+        yield f"percentiles with too few samples (calls) are omitted: {missing}"
     counts = sorted({run.repeats for run in runs})
     repeats = f"median of {' or '.join(map(str, counts))} runs" if counts[-1] > 1 else "not repeated"
     yield f"settings: {describe_settings(common_settings(runs), ['engine'])}; {repeats}"
@@ -108,7 +102,7 @@ def _headline(result: Runs) -> str:
     latency = f", median latency {bound}{span(medians, 1)} ms" if all(medians) else ""
     rates = [run.rate for run in result.runs]
     offered = f" ({span(rates, 0)} offered)" if all(rates) else ""
-    return f"{kind}{span(map(THROUGHPUT.of, result.runs), 0)} {result.runs[0].unit}s per second{offered}{latency}"
+    return f"{kind}{span(map(THROUGHPUT.of, result.runs), 0)} payloads per second{offered}{latency}"
 
 
 def details_of(result: Runs) -> Iterator[Block]:
@@ -122,10 +116,7 @@ def details_of(result: Runs) -> Iterator[Block]:
             if any(map(each.interval, runs))
         }
         yield _by_run(runs, ends)
-    if any(run.operations for run in runs):
-        yield "by operation:"
-        yield _operations_table(runs)
-    if costs := {name.format(runs[0].unit): each for name, each in COST_COLUMNS.items() if any(map(each.of, runs))}:
+    if costs := {name: each for name, each in COST_COLUMNS.items() if any(map(each.of, runs))}:
         yield "costs of all members together, for each block unless stated:"
         yield _by_run(runs, {name: [each.text(each.of(run)) for run in runs] for name, each in costs.items()})
     if any(run.messages_per_decision for run in runs):
@@ -143,41 +134,28 @@ def notes_of(result: Runs) -> Iterator[str]:
     yield from _notes(result.runs)
     yield from (f"left out: {each.reason}" for each in result.left_out)
     yield from result.notes
-    yield from dict.fromkeys(_workload_note(run) for run in result.runs if run.application is None)
-    if result.mode != "simulated":
-        yield from _machine_notes(result)
+    yield from dict.fromkeys(_load_note(run) for run in result.runs)
+    if result.mode == "real":
+        cpu, cores, python, disk = map(result.environment.get, ("cpu", "cores", "python", "file_system"))
+        yield f"{cpu}, {cores} cores, {python}, {disk}"
+        yield "all processes and the load generator share one machine"
 
 
-def _workload_note(run: Run) -> str:
-    if run.host == "validator":
-        return f"bulk benchmark on Validator: each call carries {_call_size(run):,} opaque payloads to every validator"
-    if run.workload is None:
-        carried = min(_call_size(run), LONGEST_PAYLOAD // run.payload_bytes)
-        return f"bulk benchmark: each typed command carries up to {carried:,} of the opaque payloads and writes one row"
-    mix = " and ".join(f"{share:.0%} {name}s" for name, share in WORKLOADS.get(run.workload, {}).items())
-    records = number(run.records, 0)
-    return f"{run.workload}: {mix} on a typed table of {records} records; each operation counts as a command"
+def _load_note(run: Run) -> str:
+    size = _call_size(run)
+    return f"each call carries {size:,} opaque payload{'s' * (size != 1)} to every validator"
 
 
-def _operations_table(runs: Sequence[Run]) -> ReportTable:
-    """Return a table with one row for each kind of YCSB operation in each run."""
-    settings = _by_run(runs, {})
-    keys = [(*row, name) for row, run in zip(settings.rows, runs, strict=True) for name in run.operations]
-    columns = _latency_columns([(run, each) for run in runs for each in run.operations.values()])
-    rows = [(*row, *cells) for row, *cells in zip(keys, *columns.values(), strict=True)]
-    return ReportTable([*settings.columns, "operation", *columns], rows, settings.keys + 1)
+def _latency_columns(runs: Sequence[Run]) -> dict[str, list[str]]:
+    """Return a column for each percentile that any run has, followed by the sample counts.
 
-
-def _latency_columns(rows: Sequence[tuple[Run, Latency]]) -> dict[str, list[str]]:
-    """Return a column for each percentile that any row has, followed by the sample counts.
-
-    The latencies of a run with unanswered requests are marked as lower bounds.
+    The latencies of a run with unanswered calls are marked as lower bounds.
     """
 
     def cell(run: Run, ms: float | None) -> str:
         return f">={number(ms)}" if ms is not None and Caveat.UNANSWERED in run.warnings else number(ms)
 
-    runs, latencies = zip(*rows, strict=True)
+    latencies = [run.latency_ms for run in runs]
     values = zip(*((each.p50, each.p99, each.p999, each.max) for each in latencies), strict=True)
     named = zip((*PERCENTILES, "max"), values, strict=True)
     columns = {f"{name} ms": [*map(cell, runs, column)] for name, column in named if any(column)}
@@ -222,12 +200,10 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
 def runs_table(runs: Sequence[Run]) -> ReportTable:
     """Return the throughput, latency and verdict of each benchmark run."""
     columns = {"per s": [number(run.throughput_tx_s, 0) for run in runs]}
-    columns |= _latency_columns([(run, run.latency_ms) for run in runs])
-    if any(run.link_delays for run in runs):
+    columns |= _latency_columns(runs)
+    if runs[0].mode == "simulated" and any(run.link_delays for run in runs):
         columns["link delays"] = [DELAYS.text(run.link_delays) for run in runs]
-    columns["safe"] = [
-        "NO" if not run.is_safe else "-" if None in (run.lost, run.equal_state) else "yes" for run in runs
-    ]
+    columns["safe"] = ["yes" if run.is_safe else "NO" for run in runs]
     return _by_run(runs, columns)
 
 
@@ -247,40 +223,19 @@ def network_table(network: Topology) -> ReportTable:
     )
 
 
-def own_load_notes(run: Run) -> list[str]:
-    """Return the caveats for a run of a user's application, or an empty list for the built-in workload."""
-    if run.application is None:
-        return []
-    notes = []
-    if run.refused:
-        notes.append(
-            f"{run.refused:,} commands ({run.refused_share:.1%}) were refused or failed, and are included in the "
-            f"throughput. Most common reason: {run.refusal}"
-        )
-    if run.changed_state is False:
-        notes.append("the load did not change the state: check that the commands do what you want to measure")
-    states = {True: "are equal", False: "DIFFER: see `bftkit check-app`", None: "could not all be compared"}
-    return [*notes, f"the members' states {states[run.equal_state]}; lost or repeated commands are not counted"]
-
-
 def _notes(runs: Sequence[Run]) -> list[str]:
     """Return warnings about conditions that make the results less reliable."""
     notes = []
     for run, name in zip(runs, labels_of(runs), strict=True):
-        if run.workload and not run.is_safe:
-            notes.append(f"{name}: {run.lost} lost, {run.duplicated} duplicated, {run.wrong_answers} wrong answers")
-        if run.workload and run.equal_state is None:
-            notes.append(f"{name}: the members' states could not all be compared")
-        notes += [f"{name}: {note}" if len(runs) > 1 else note for note in own_load_notes(run)]
         if run.unknown:
-            notes.append(f"{name}: {run.unknown:,} {run.unit}s of unknown outcome")
+            notes.append(f"{name}: {run.unknown:,} payloads of unknown outcome")
         if run.is_too_short:
             notes.append(
                 f"{name}: replies took longer than the measurement, so its throughput is unreliable; "
                 "increase --seconds or reduce --outstanding"
             )
     closed = [run for run in runs if not run.rate and not run.is_too_short and run.throughput_tx_s]
-    rounds = min((run.throughput_tx_s * run.measured_s / (run.outstanding or 1) for run in closed), default=MIN_ROUNDS)
+    rounds = min((run.throughput_tx_s * run.seconds / (run.outstanding or 1) for run in closed), default=MIN_ROUNDS)
     if rounds < MIN_ROUNDS:
         notes.append(f"replies arrive in bursts, so throughput may be off by {1 / rounds:.0%}; increase --seconds")
     calls = [run.rate / _call_size(run) for run in runs if run.rate and run.faults]
@@ -293,16 +248,7 @@ def _notes(runs: Sequence[Run]) -> list[str]:
 
 
 def _call_size(run: Run) -> int:
-    sizes = run.envelope_commands, run.payload_bytes, run.outstanding or run.envelope_commands
-    return batching_of(run.submit, *sizes, are_independent=True).commands_per_call
-
-
-def _machine_notes(result: Runs) -> list[str]:
-    machine = result.environment
-    here = f"{machine.get('cpu')}, {machine.get('cores')} cores, {machine.get('python')}"
-    if result.mode == "cluster":
-        return [f"the load generator ran on {here}"]
-    return [f"{here}, {machine.get('file_system')}", "all processes and the load generator share one machine"]
+    return batching_of(run.envelope, run.payload_bytes, run.outstanding).payloads_per_call
 
 
 # --- `bench compare` ------------------------------------------------------------------------------------------------
@@ -311,7 +257,7 @@ def _machine_notes(result: Runs) -> list[str]:
 def pair_table(pair: Pair) -> ReportTable:
     """Return a table of each metric's medians before and after, for one configuration."""
     rows = []
-    for figure in (each.counting(pair.settings["unit"]) for each in FIGURES):
+    for figure in FIGURES:
         found = pair.figures.get(figure.key)
         if found is not None:
             medians = (figure.text(side.median) for side in (found.before, found.after))
@@ -347,42 +293,12 @@ def comparison_summary(comparison: Comparison) -> str:
     return f"{verdicts}; without any change, 1 figure in {one_in:,} would still seem better or worse"
 
 
-# --- `demo` ---------------------------------------------------------------------------------------------------------
-
-
-def evidence_verdict(equivocation: Equivocation | None, wrongly_accused: Sequence[str]) -> list[str]:
-    """Return the lines of the demo's verdict that say against which members there is evidence."""
-    if wrongly_accused:
-        return [f"! evidence against {name}, which is a correct member" for name in wrongly_accused]
-    return [f"evidence against {equivocation.member}, and against no correct member"] if equivocation else []
-
-
-def demo_lines(result: DemoResult) -> list[str]:
-    """Return the demo's closing lines, which list any missing steps, the verdict and the measurements."""
-    unknown = f", {result.unknown:,} unknown" if result.unknown else ""
-    tls, fsync = "mTLS" if result.tls else "no TLS", "fsync to disk" if result.fsync else "no fsync to a disk"
-    return [
-        *warnings_of([result]),
-        *(f"! {missing}" for missing in result.missing),
-        f"verdict {result.verdict}: {result.committed:,} commands committed, {result.lost:,} lost, "
-        f"{result.duplicated:,} duplicated{unknown}, {result.agreeing}/{result.replicas} equal states",
-        *evidence_verdict(result.equivocation, result.wrongly_accused),
-        f"{result.throughput_tx_s:,.0f} commands per second · {result.processes} processes · {tls} · {fsync}",
-    ]
-
-
 # --- CSV ------------------------------------------------------------------------------------------------------------
 
 
-def csv_of(result: Result) -> str:
-    """Return a result as CSV, with one row per timeline interval.
-
-    For benchmark runs, each row also contains the run's settings and totals.
-    """
-    if isinstance(result, Runs):
-        rows = [row for run in result.runs for row in _run_rows(run)]
-    else:
-        rows = [row | {"warnings": " ".join(result.warnings)} for row in _sample_rows(result.timeline, result.events)]
+def csv_of(result: Runs) -> str:
+    """Return a result as CSV, with one row per timeline interval, which also has the run's settings and totals."""
+    rows = [row for run in result.runs for row in _run_rows(run)]
     text = StringIO()
     writer = csv.DictWriter(text, rows[0], lineterminator="\n")
     writer.writeheader()

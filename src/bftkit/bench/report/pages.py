@@ -17,7 +17,6 @@ from bftkit.bench.report.layout import (
     ReportTable,
     comparison_layout,
     details_of,
-    layout_of,
     network_table,
     notes_of,
     options_table,
@@ -25,7 +24,7 @@ from bftkit.bench.report.layout import (
 )
 from bftkit.bench.report.plots import COLOURS, Bar, Plot, bars, with_footer
 from bftkit.bench.report.settings import Alert, describe_settings
-from bftkit.bench.results import DemoResult, Result, Runs
+from bftkit.bench.results import Runs
 
 
 def _tag(name: str, text: str, style: str = "") -> str:
@@ -78,25 +77,20 @@ def page(title: str, blocks: Iterable[Block | Plot], environment: Mapping[str, A
     return _document(title, _blocks(blocks), _definitions("Where it was measured", environment), *html)
 
 
-def result_page(result: Result, plots: Sequence[Plot]) -> str:
+def result_page(result: Runs, plots: Sequence[Plot]) -> str:
     """Render a result as an HTML report that opens with its main figure, unless a safety check has failed."""
-    notes, details, meanings = "", [], {}
     alert, verdict = ("", _verdict(result)) if result.is_safe else (_verdict(result), "")
-    if isinstance(result, Runs):
-        runs, (headline, *summary), details = result.runs, summary_of(result), [*details_of(result)]
-        kind = "Simulated throughput" if result.mode == "simulated" else "Throughput"
-        engines = dict.fromkeys(run.protocol or run.engine for run in runs)
-        title = f"{kind} and latency of {', '.join(engines) if len(engines) <= 3 else f'{len(engines)} engines'}"
-        opening = _tag("p", str(headline), "result") + verdict + _blocks(summary)
-        notes = f"<ul>{''.join(_tag('li', note) for note in notes_of(result))}</ul>"
-        if any(run.engine_options for run in runs):
-            details += ["engine options:", options_table(runs)]
-        for network in {run.network: run.topology for run in runs if run.topology}.values():
-            details += [f"one-way links of {network}:", network_table(network)]
-        meanings = {each.name: each.meaning for each in FIGURES if any(each.of(run) is not None for run in runs)}
-    else:
-        title = f"bftkit demo with {result.engine}"
-        opening = verdict + _blocks(layout_of(result))
+    runs, (headline, *summary), details = result.runs, summary_of(result), [*details_of(result)]
+    kind = "Simulated throughput" if result.mode == "simulated" else "Throughput"
+    engines = dict.fromkeys(run.protocol or run.engine for run in runs)
+    title = f"{kind} and latency of {', '.join(engines) if len(engines) <= 3 else f'{len(engines)} engines'}"
+    opening = _tag("p", str(headline), "result") + verdict + _blocks(summary)
+    notes = f"<ul>{''.join(_tag('li', note) for note in notes_of(result))}</ul>"
+    if any(run.engine_options for run in runs):
+        details += ["engine options:", options_table(runs)]
+    for network in {run.network: run.topology for run in runs if run.topology}.values():
+        details += [f"one-way links of {network}:", network_table(network)]
+    meanings = {each.name: each.meaning for each in FIGURES if any(each.of(run) is not None for run in runs)}
     return _document(
         title,
         alert,
@@ -110,21 +104,14 @@ def result_page(result: Result, plots: Sequence[Plot]) -> str:
     )
 
 
-def _verdict(result: Result) -> str:
-    runs = result.runs if isinstance(result, Runs) else []
-    if isinstance(result, DemoResult) and result.wrongly_accused:
-        return _tag("p", f"There is evidence against correct members: {', '.join(result.wrongly_accused)}.", "bad")
+def _verdict(result: Runs) -> str:
     if not result.is_safe:
-        wrong = "; ".join(describe_settings(run) for run in runs if not run.is_safe)
-        text = "Commands were lost or executed twice, or states or answers were wrong, so these figures mean nothing"
+        wrong = "; ".join(describe_settings(run) for run in result.runs if not run.is_safe)
+        text = "Payloads were lost or executed twice, or states differed, so these figures mean nothing"
         return _tag("p", f"{text}: {wrong}" if wrong else f"{text}.", "bad")
-    if isinstance(result, Runs) and result.has_failed_swap:
+    if result.has_failed_swap:
         return _tag("p", "No violation was found, but a hot swap failed: see the events below.", "bad")
-    if any(None in (run.lost, run.equal_state) for run in runs):
-        return _tag("p", "No violation was found, but not everything could be checked: see the notes below.")
-    if isinstance(result, DemoResult) and result.missing:
-        return _tag("p", f"Safe, but incomplete: {'; '.join(result.missing)}.", "bad")
-    return _tag("p", "No command was lost or executed twice, and all replicas had the same state.", "good")
+    return _tag("p", "No payload was lost or executed twice, and all validators had the same state.", "good")
 
 
 def comparison_page(comparison: Comparison, names: tuple[str, str], environment: Mapping[str, Any]) -> str:
@@ -138,8 +125,7 @@ def comparison_page(comparison: Comparison, names: tuple[str, str], environment:
         before = Bar(names[0], [each.before for each in found.values()])
         after = Bar(names[1], [each.after for each in found.values()], COLOURS[1])
         caption = f"{describe_settings(pair.settings)}. A bar ends at the median, and each dot is a repeat."
-        figures = [each.counting(pair.settings["unit"]) for each in found]
-        footer = f"host: {pair.settings['host']}; {pair.settings['engine']}"
-        plots += with_footer([Plot("comparison", caption, bars(figures, [before, after]))], [footer])
+        footer = f"{pair.settings['mode']}; {pair.settings['engine']}"
+        plots += with_footer([Plot("comparison", caption, bars([*found], [before, after]))], [footer])
     meanings = _definitions("What the numbers mean", {each.name: each.meaning for each in FIGURES})
     return page(" and ".join(names), [*comparison_layout(comparison), *plots], environment, meanings)

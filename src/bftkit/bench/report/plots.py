@@ -15,11 +15,11 @@ from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
 from bftkit.bench.experiment.network import TIMEOUT_OPTIONS
-from bftkit.bench.report.figures import BYTES, COMMANDS, CPU, LONGEST, MESSAGES, P50, P99, PAUSE, THROUGHPUT, Figure
+from bftkit.bench.report.figures import BYTES, CPU, LONGEST, MESSAGES, P50, P99, PAUSE, PAYLOADS, THROUGHPUT, Figure
 from bftkit.bench.report.layout import describe_event
 from bftkit.bench.report.settings import LOADS, SERIES, labels_of, series_of, warnings_of
 from bftkit.bench.report.statistics import interval_of, meaning_of
-from bftkit.bench.results import Caveat, Interval, Observed, Result, Run, RunEvent, Runs, Sample, title_of
+from bftkit.bench.results import Caveat, Interval, Run, RunEvent, Runs, Sample
 
 WIDTH_INCHES = 7.0
 MAX_COLUMNS = 4
@@ -35,7 +35,7 @@ Throughput axes always stay linear.
 """
 PROTOCOLS = ("raft", "pbft", "jolteon", "hotstuff")
 LIMITED = {Caveat.SATURATED_GENERATOR: ("x", "limited by the generator"), Caveat.CAPPED: ("+", "limited by the cap")}
-"""The marker and the label of a point that does not show what the cluster can do."""
+"""The marker and the label of a point that does not show what the validators can do."""
 LABEL_INCHES = 0.8
 """The width of an event's label."""
 COLOURS = (
@@ -66,7 +66,7 @@ STYLE: dict[str, Any] = {
 }
 OVER_TIME = {THROUGHPUT: "throughput_tx_s", P50: "p50_ms", LONGEST: "max_ms"}
 
-Panels = Mapping[str, Sequence[tuple[str, Observed]]]
+Panels = Mapping[str, Sequence[tuple[str, Run]]]
 """The runs in each panel with the name of their curve, by the panel's title."""
 
 
@@ -100,24 +100,16 @@ class Bar(NamedTuple):
 
 
 @matplotlib.style.context(STYLE, after_reset=True)
-def plots_of(result: Result) -> list[Plot]:
+def plots_of(result: Runs) -> list[Plot]:
     """Return every plot for which a result has data."""
-    if isinstance(result, Runs):
-        is_simulated, hosts = result.mode == "simulated", dict.fromkeys(run.host.title() for run in result.runs)
-        where = f"host: {' and '.join(hosts)}; {'simulated, in virtual time' if is_simulated else 'real processes'}"
-        parts = [where]
-        for run, series in zip(result.runs, series_of(result.runs), strict=True):
-            options = " ".join(
-                f"{name}={value}" for name, value in run.options.items() if f"{name}={value}" not in series
-            )
-            parts += [f"{run.protocol or run.engine} with {options}"] * bool(options)
-            parts += [f"swap to {each.target}" for each in run.events if each.kind == "swap"]
-        plots = with_footer(
-            [*_plots_of_runs(result.runs)], ["; ".join(dict.fromkeys(parts)), *warnings_of(result.runs)]
-        )
-        return [plot._replace(name="simulated-" * is_simulated + plot.name) for plot in plots]
-    plots = [_timeline({title_of(result.engine, result.protocol): [("", result)]}, {})] if result.timeline else []
-    return with_footer(plots, ["host: Node; real processes", *warnings_of([result])])
+    is_simulated = result.mode == "simulated"
+    parts = ["simulated, in virtual time" if is_simulated else "real processes"]
+    for run, series in zip(result.runs, series_of(result.runs), strict=True):
+        options = " ".join(f"{name}={value}" for name, value in run.options.items() if f"{name}={value}" not in series)
+        parts += [f"{run.protocol or run.engine} with {options}"] * bool(options)
+        parts += [f"swap to {each.target}" for each in run.events if each.kind == "swap"]
+    plots = with_footer([*_plots_of_runs(result.runs)], ["; ".join(dict.fromkeys(parts)), *warnings_of(result.runs)])
+    return [plot._replace(name="simulated-" * is_simulated + plot.name) for plot in plots]
 
 
 def with_footer(plots: list[Plot], lines: Sequence[str]) -> list[Plot]:
@@ -136,10 +128,10 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
         lower = "" if spread.repeats % 2 else " (the lower of the two middle repeats)"
         repeats = f"Values are medians{lower}. An error bar is the interval {meaning_of(spread)}."
     whole = " The faults are included." if runs[0].faults else ""
-    if runs[0].mode == "clients":
+    if runs[0].mode == "real":
         whole += " All members and the load generator share one machine."
     calm = " Counted before the first fault." if runs[0].faults else ""
-    whole += f" Each latency is from at least {min(run.latency_ms.samples for run in runs):,} requests."
+    whole += f" Each latency is from at least {min(run.latency_ms.samples for run in runs):,} calls."
     # The tail is the same statistic for all runs, so that a slow engine with few samples is not left out.
     latencies = [*([P50] if any(map(P50.of, runs)) else []), P99 if all(map(P99.of, runs)) else LONGEST]
     timelines = _timelines([run for run in runs if run.timeline])
@@ -152,9 +144,9 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
         caption = f"Latency against throughput. Each point is one load.{whole} {repeats}"
         yield Plot("latency-throughput", caption, _curves(runs, latencies, LOADS))
     offered = " Where throughput is the offered rate, it is not the capacity." if all(run.rate for run in runs) else ""
-    purposes = "that all members send to each other for one decision: to order it, to spread its batches, and the rest."
-    has_sizes = len({run.replicas for run in runs}) > 1
-    looks, unit = _looks(runs), runs[0].unit
+    purposes = "that all members send to each other for one decision: to order it, to spread its block, and the rest."
+    has_sizes = len({run.validators for run in runs}) > 1
+    looks = _looks(runs)
     names = [
         ", ".join([label, *(words for caveat, (_, words) in LIMITED.items() if caveat in run.warnings)])
         for label, run in zip(labels_of(runs), runs, strict=True)
@@ -168,15 +160,17 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
         ("pauses", PAUSE.meaning + _timeouts(runs), (PAUSE,)),
         ("messages", f"Messages {purposes}{calm}", MESSAGES),
         ("bytes", f"Bytes {purposes}{calm}", BYTES),
-        ("cost", f"Total CPU time of all members, and {unit}s per decision.{calm}", (CPU, COMMANDS)),
+        ("cost", f"Total CPU time of all members, and payloads per decision.{calm}", (CPU, PAYLOADS)),
     ):
-        if not (known := [each.counting(unit) for each in figures if any(each.of(run) is not None for run in runs)]):
+        if not (known := [each for each in figures if any(each.of(run) is not None for run in runs)]):
             continue
         rows = [
             Bar(label, [each.interval(run) for each in known], looks[series]["color"])
             for label, series, run in zip(names, series_of(runs), runs, strict=True)
         ]
-        yield Plot(name, f"{caption} {repeats}", _curves(runs, known, ["replicas"]) if has_sizes else bars(known, rows))
+        yield Plot(
+            name, f"{caption} {repeats}", _curves(runs, known, ["validators"]) if has_sizes else bars(known, rows)
+        )
     if not runs[0].faults:
         yield from timelines
 
@@ -186,7 +180,7 @@ def _timeouts(runs: Sequence[Run]) -> str:
     sizes: dict[tuple[float, str], set[int]] = {}
     for run in runs:
         for name in run.engine_options.keys() & TIMEOUT_OPTIONS:
-            sizes.setdefault((run.engine_options[name], run.protocol or run.engine), set()).add(run.replicas)
+            sizes.setdefault((run.engine_options[name], run.protocol or run.engine), set()).add(run.validators)
     engines: dict[str, list[str]] = {}
     for (ms, engine), counts in sizes.items():
         engines.setdefault(f"{ms:,} ms with {' or '.join(map(str, sorted(counts)))} members", []).append(engine)
@@ -200,9 +194,8 @@ def _happened(panels: Panels) -> str:
     for title, runs in panels.items():
         engines: dict[str, list[str]] = {}
         for series, run in runs:
-            if isinstance(run, Run):
-                words = ", ".join(describe_event(each, run.topology) for each in run.events)
-                engines.setdefault(words or "no event", []).append(series)
+            words = ", ".join(describe_event(each, run.topology) for each in run.events)
+            engines.setdefault(words or "no event", []).append(series)
         found = "; ".join(f"{words} ({', '.join(names)})" for words, names in engines.items())
         text += f" With {title}: {found}." if title else f" Carried out: {found}."
     return text
@@ -215,7 +208,7 @@ def _panels(runs: Sequence[Run], along: Collection[str]) -> dict[str, list[tuple
     """Group runs into `Panels`, within which they differ only in their curve and in the settings in `along`."""
     panels: dict[str, list[tuple[str, Run]]] = {}
     for title, series, run in zip(labels_of(runs, (*SERIES, *along)), series_of(runs), runs, strict=True):
-        panels.setdefault(title.replace("replicas", "members"), []).append((series, run))
+        panels.setdefault(title, []).append((series, run))
     return panels
 
 
@@ -305,17 +298,17 @@ def _errors(intervals: Sequence[Interval]) -> list[list[float]] | None:
 def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[str]) -> Canvas:
     """Draw one curve for each protocol and its variants.
 
-    The horizontal axis shows the group size if `along` contains "replicas", and the throughput otherwise.
+    The horizontal axis shows the group size if `along` contains "validators", and the throughput otherwise.
     """
-    found, looks, by_size = _panels(runs, along), _looks(runs), "replicas" in along
-    label = "members (log scale)" if by_size else f"{THROUGHPUT.name} ({runs[0].unit}s/s)"
+    found, looks, by_size = _panels(runs, along), _looks(runs), "validators" in along
+    label = "members (log scale)" if by_size else f"{THROUGHPUT.name} ({THROUGHPUT.unit})"
     canvas, panels = _grid([*found], figures, label, stacked=1 < len(found) <= MAX_COLUMNS)
     for shown, panel in zip(found.values(), panels, strict=True):
-        # In the order of the load, not of throughput: the curve of an overloaded cluster bends back.
-        shown.sort(key=lambda each: (each[1].replicas, each[1].rate is None, each[1].rate, each[1].outstanding))
+        # In the order of the load, not of throughput: the curve of an overloaded chain bends back.
+        shown.sort(key=lambda each: (each[1].validators, each[1].rate is None, each[1].rate, each[1].outstanding))
         for figure, axes in zip(figures, panel, strict=True):
             placed = (
-                (series, run, interval_of([run.replicas]) if by_size else THROUGHPUT.interval(run))
+                (series, run, interval_of([run.validators]) if by_size else THROUGHPUT.interval(run))
                 for series, run in shown
             )
             points = [(series, run, x, y) for series, run, x in placed if x and (y := figure.interval(run))]
@@ -332,7 +325,7 @@ def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[st
     axes = panels[0][0]
     if by_size:
         axes.set_xscale("log")
-        axes.set_xticks(_spaced({run.replicas for run in runs}, 18 // axes.get_gridspec().ncols))
+        axes.set_xticks(_spaced({run.validators for run in runs}, 18 // axes.get_gridspec().ncols))
         axes.xaxis.set_minor_locator(NullLocator())
     else:
         axes.set_xlim(0, 1.08 * max(1, *(each.dataLim.x1 for each in panels.flat)))
@@ -341,7 +334,7 @@ def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[st
     _finish(canvas, panels, figures)
     if figures[0] in MESSAGES and axes.get_yscale() == "log":
         for axes in panels.flat:
-            _growth(axes, sorted({run.replicas for run in runs}))
+            _growth(axes, sorted({run.validators for run in runs}))
     return canvas
 
 
@@ -377,22 +370,21 @@ def _timeline(found: Panels, looks: Mapping[str, dict[str, Any]]) -> Plot:
     every = [run for runs in found.values() for _, run in runs]
     solid = {"linestyle": "-"} if len(looks) == 1 else {}
     span_s = max(run.timeline[-1].t_s for run in every)
-    figures = [each.counting(every[0].unit) for each in OVER_TIME]
+    figures = [*OVER_TIME]
     canvas, panels = _grid([*found], figures, "time (s)", stacked=True)
-    caption = f"Throughput and latency over time, in intervals of {every[0].timeline[0].t_s:.2g} s. A command counts "
+    caption = f"Throughput and latency over time, in intervals of {every[0].timeline[0].t_s:.2g} s. A payload counts "
     caption += "when its reply arrives; an interval with too few replies has no median."
     if any(run.events for run in every):
         caption += " Dotted vertical lines mark faults and changes."
-        if isinstance(first := every[0], Run):
-            caption += f" Planned: {', '.join(first.faults)}.{_happened(found)}"
-            caption += " Commands that fall due in a pause add to the throughput after it." if first.rate else ""
-    if any(isinstance(run, Run) and run.repeats > 1 for run in every):
+        caption += f" Planned: {', '.join(every[0].faults)}.{_happened(found)}"
+        caption += " Calls that fall due in a pause add to the throughput after it." if every[0].rate else ""
+    if any(run.repeats > 1 for run in every):
         caption += " A line is the repeat with the median throughput; its band covers all repeats."
     for runs, panel in zip(found.values(), panels, strict=True):
         for key, axes in zip(OVER_TIME.values(), panel, strict=True):
             for series, run in runs:
-                look = looks[series] | {"label": series} if series else {"color": "0.15"}
-                repeats = run.spread.timelines if isinstance(run, Run) and run.spread else []
+                look = looks[series] | {"label": series}
+                repeats = run.spread.timelines if run.spread else []
                 _series(axes, key, run.timeline, repeats, look | {"marker": "", "linewidth": 1} | solid)
         label_s = span_s * len(found) * LABEL_INCHES / (WIDTH_INCHES - 1.5)
         _mark(panel, [event for _, run in runs for event in run.events], label_s)

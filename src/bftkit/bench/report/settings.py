@@ -5,22 +5,11 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from bftkit.bench.load.window import ENVELOPE_COMMANDS
-from bftkit.bench.results import Caveat, Observed, Run, title_of
+from bftkit.bench.load.window import ENVELOPE
+from bftkit.bench.results import Caveat, Run, title_of
 
-GUARANTEES = {"tls": "TLS", "fsync": "syncs", "signature_scheme": "signatures"}
-"""The display names of the guarantees that a benchmark may disable.
-
-A run's description mentions only the disabled guarantees.
-"""
 WORDS = {
     "mode": "{}",
-    "unit": "opaque {}s",
-    "workload": "{}",
-    "records": "{:,} records",
-    "application": "{}",
-    "commands_digest": "commands {}",
-    "host": "{}",
     "engine": "{}",
     "options": "{}",
     "limits": "{}",
@@ -28,30 +17,28 @@ WORDS = {
     "workers": "{} workers",
     "power": "power {}",
     "leader_region": "leader in {}",
-    "replicas": "{} replicas",
+    "validators": "{} validators",
     "payload_bytes": "{:,} bytes",
-    "submit": "{} submission",
     "outstanding": "{:,} outstanding",
-    "callers": "{:,} callers",
-    "rate": "{:,g} {}s/s offered",
+    "rate": "{:,g} payloads/s offered",
     "seconds": "{:g} s",
-    "envelope_commands": "{:,} signed together",
+    "envelope": "{:,} in a call",
     "network": "{}",
     "faults": "{}",
+    "fsync": "no syncs",
 }
 """The display format of each setting."""
-LOADS = ("outstanding", "callers", "rate")
+LOADS = ("outstanding", "rate")
 """The names of the benchmark settings that determine the offered load."""
 
-SERIES = ("engine", "host", "options", "limits", "block_size", "workers", "power", "leader_region")
+SERIES = ("engine", "options", "limits", "block_size", "workers", "power", "leader_region")
 """The settings that give each value its own curve in a plot. Any other setting gives each its own panel."""
 
 
 def settings_of(run: Run | Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a run, or of its fields, as plain values by name."""
     fields = asdict(run) if isinstance(run, Run) else run
-    return {name: fields.get(name) for name in (*WORDS, *GUARANTEES)} | {
-        "host": fields["host"].title(),
+    return {name: fields.get(name) for name in WORDS} | {
         "engine": title_of(fields["engine"], fields["protocol"]),
         "faults": " ".join(fields["faults"]) or None,
         **{
@@ -70,36 +57,30 @@ def common_settings(runs: Sequence[Run | Mapping[str, Any]]) -> dict[str, Any]:
 def describe_settings(run: Run | Mapping[str, Any], without: Collection[str] = ()) -> str:
     """Describe a run's settings, omitting defaults, unset values and the settings in `without`."""
     settings = settings_of(run) if isinstance(run, Run) else run
-    defaults = {"mode": "clients", "unit": "command", "envelope_commands": ENVELOPE_COMMANDS}
-    implied = defaults | {"outstanding": settings.get("callers")}
-    words = []
-    for name, value in settings.items():
-        if name in without or value in (None, implied.get(name)):
-            continue
-        if name in WORDS:
-            words.append(WORDS[name].format(value, settings.get("unit", "command")))
-        elif not value:
-            words.append(f"no {GUARANTEES[name]}")
-    return ", ".join(words)
+    defaults = {"mode": "real", "envelope": ENVELOPE, "fsync": True}
+    shown = (
+        name for name, value in settings.items() if name not in without and value not in (None, defaults.get(name))
+    )
+    return ", ".join(WORDS[name].format(settings[name]) for name in shown)
 
 
 def labels_of(runs: Sequence[Run | Mapping[str, Any]], without: Collection[str] = ()) -> list[str]:
     """Label each run with the settings that distinguish it from the other runs, omitting those in `without`."""
-    silent = {*without, *common_settings(runs).keys() - {"engine"}, "commands_digest", *GUARANTEES}
+    silent = {*without, *common_settings(runs).keys() - {"engine"}, "fsync"}
     return [describe_settings(settings_of(run), silent) for run in runs]
 
 
 def series_of(runs: Sequence[Run]) -> list[str]:
     """Name the curve of each run by its protocol, and by the `SERIES` settings in which that protocol's runs differ."""
-    protocols, hosts = [run.protocol or run.engine for run in runs], {run.host for run in runs}
+    protocols = [run.protocol or run.engine for run in runs]
     shared = {
         name: common_settings([run for run, own in zip(runs, protocols, strict=True) if own == name]).keys()
         for name in protocols
     }
     names = []
     for run, protocol in zip(runs, protocols, strict=True):
-        shown = SERIES[1:] - shared[protocol] | ({"host"} if len(hosts) > 1 else set())
-        names.append(", ".join(filter(None, (protocol, describe_settings(run, {*WORDS, *GUARANTEES} - shown)))))
+        shown = SERIES[1:] - shared[protocol]
+        names.append(", ".join(filter(None, (protocol, describe_settings(run, WORDS.keys() - shown)))))
     return names
 
 
@@ -107,9 +88,9 @@ MAX_NAMED = 3
 """The maximum number of affected runs that a warning names."""
 SENTENCES = {
     Caveat.BUSY_MACHINE: "busy machine: other work took up to {:.0%} of the CPU time",
-    Caveat.SATURATED_GENERATOR: "the load generator could not keep up, so the cluster may be faster",
-    Caveat.CAPPED: "requests waited for the cap on those in flight, so the cluster may be faster",
-    Caveat.UNANSWERED: "requests were still waiting at the end, so latencies are lower bounds",
+    Caveat.SATURATED_GENERATOR: "the load generator could not keep up, so the validators may be faster",
+    Caveat.CAPPED: "calls waited for the cap on those in flight, so the validators may be faster",
+    Caveat.UNANSWERED: "calls were still waiting at the end, so latencies are lower bounds",
     Caveat.STALLED: "replies had not resumed when the run ended, so the pause is a lower bound",
     Caveat.LATE_RELAY: "the machine was too busy to keep the links' delays: one message in 100 was over 10 ms late",
 }
@@ -121,19 +102,18 @@ class Alert(str):
     __slots__ = ()
 
 
-def warnings_of(results: Sequence[Observed]) -> list[str]:
+def warnings_of(runs: Sequence[Run]) -> list[str]:
     """Return one line for each kind of warning, with the affected runs unless all are affected."""
     lines: list[str] = []
-    share = max((each.other_cpu_share or 0 for each in results), default=0)
-    runs = [each for each in results if isinstance(each, Run)]
+    share = max((each.other_cpu_share or 0 for each in runs), default=0)
     for caveat, sentence in SENTENCES.items():
-        if not (affected := [at for at, each in enumerate(results) if caveat in each.warnings]):
+        if not (affected := [at for at, each in enumerate(runs) if caveat in each.warnings]):
             continue
-        if len(affected) == len(results):
+        if len(affected) == len(runs):
             where = ""
         elif len(affected) <= MAX_NAMED:
             where = f" ({'; '.join(dict.fromkeys(labels_of(runs)[at] for at in affected))})"
         else:
-            where = f" ({len(affected)} of {len(results)} runs)"
+            where = f" ({len(affected)} of {len(runs)} runs)"
         lines.append(Alert(f"warning: {sentence.format(share)}{where}"))
     return lines

@@ -8,8 +8,8 @@ import msgspec
 
 from bftkit.bench.experiment.network import Link, Topology
 from bftkit.errors import ConfigurationError
-from bftkit.testing.sim.clock import EventHeap
-from bftkit.testing.sim.network import Network
+from bftkit.testing.simulator.clock import EventHeap
+from bftkit.testing.simulator.network import Network
 
 HIGHEST_US = 10_000.0
 MIN_DELAY_US = 50
@@ -28,8 +28,8 @@ class CpuCosts(msgspec.Struct, frozen=True):
     """Verifying a signature that is not cached."""
     message: float = 0.0
     """Sending or receiving one message."""
-    command: float = 0.0
-    """Executing one command, however many payloads it carries."""
+    call: float = 0.0
+    """Executing one call, however many payloads it carries."""
     kib: float = 0.0
     """Sending or receiving 1,024 bytes."""
 
@@ -58,7 +58,7 @@ def parse_cpu_costs(text: str) -> CpuCosts:
         raise ConfigurationError(f"invalid --cpu-costs {text!r}; expected some or all of {example}") from None
 
 
-class Machine(msgspec.Struct, frozen=True):
+class Hardware(msgspec.Struct, frozen=True):
     """The hardware of each simulated member."""
 
     cpu_costs: CpuCosts = CpuCosts()
@@ -66,17 +66,33 @@ class Machine(msgspec.Struct, frozen=True):
     """The duration of a log sync in milliseconds."""
 
 
+class VirtualTime:
+    """The simulator's events as a `Clock`."""
+
+    def __init__(self, events: EventHeap) -> None:
+        self._events = events
+
+    def now(self) -> float:
+        """Return the virtual time in seconds."""
+        return self._events.now_us / 1e6
+
+    def after(self, seconds: float, function: Callable[..., None], *arguments: Any) -> None:
+        """Schedule a call of a function."""
+        self._events.after(round(seconds * 1e6), function, *arguments)
+
+    def wait(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
+        """Run events for a while, and return whether a condition has come true."""
+        return (until is not None and until()) or self._events.run(self._events.now_us + round(seconds * 1e6), until)
+
+
 class Wires:
     """The links between all simulated machines, each of which transmits one message at a time.
 
-    A member is an index, and None is the clients' machine. `charge(member, size)` charges a member for sending a
-    message, and returns the microseconds until the message leaves.
+    A member is an index, and None is the clients' machine.
     """
 
-    def __init__(
-        self, events: EventHeap, network: Topology | None, members: int, charge: Callable[[int, int], int]
-    ) -> None:
-        self._events, self._charge, self._ends = events, charge, (None, *range(members))
+    def __init__(self, events: EventHeap, network: Topology | None, members: int) -> None:
+        self._events, self._ends = events, (None, *range(members))
         self.use(network)
         self._free_at_us = dict.fromkeys(self._links, 0.0)
         self.slow_us: list[int] = [0] * members
@@ -89,22 +105,17 @@ class Wires:
         ends = self._ends
         self._links = {(one, other): network.link(one, other) if network else Link() for one in ends for other in ends}
 
-    def round_trips_ms(self) -> dict[int, int]:
-        """Return the round-trip time between a client and each member, on idle links."""
-        links = self._links
-        return {each: int(links[None, each].delay_ms + links[each, None].delay_ms) for each in range(len(self.slow_us))}
-
     def count(self, purpose: int, size: int) -> None:
         """Count a message between members."""
         self.traffic[purpose] += 1
         self.traffic[3 + purpose] += size
 
     def delay_us(self, sender: int | None, receiver: int | None, size: int) -> int:
-        """Account for a message's CPU and transmission time, and return the delay until the message arrives."""
+        """Account for a message's transmission time, and return the delay until the message arrives."""
         ends, now_us = (sender, receiver), self._events.now_us
         link, ready_us = self._links[ends], now_us
         if sender is not None:
-            ready_us += self._charge(sender, size) + self.slow_us[sender]
+            ready_us += self.slow_us[sender]
         sent_us = self._free_at_us[ends] = max(ready_us, self._free_at_us[ends]) + link.sending_s(size) * 1e6
         return ceil(sent_us + max(MIN_DELAY_US, link.delay_ms * 1000)) - now_us
 

@@ -7,15 +7,15 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from bftkit.chain.network.hosts import for_resolver, ip_of
 from bftkit.chain.protocol.encoding import encode
+from bftkit.chain.storage.atomic_write import replace_file
+from bftkit.chain.storage.interface import Storage
 from bftkit.core.bounds import Digest, Number, PublicKey, Signature, WireStruct
+from bftkit.core.codec import Codec
 from bftkit.core.ids import MAX_MEMBERS
 from bftkit.errors import ConfigurationError, MalformedMessage
-from bftkit.host.config.hosts import for_resolver, ip_of
-from bftkit.host.storage.atomic_write import replace_file
-from bftkit.host.storage.interface import Storage
-from bftkit.protocol.wire.auth import verify
-from bftkit.protocol.wire.codec import Codec
+from bftkit.signatures import verify
 
 MAX_OTHER_RECORDS: Final = 1_024
 """Maximum number of records of nodes that are not validators. A new record replaces the oldest."""

@@ -15,8 +15,8 @@ from anyio.lowlevel import checkpoint
 
 from bftkit.chain.network.address_book import RECORD, NodeRecord
 from bftkit.chain.network.handshake import MAX_HELLO_BYTES, Session
+from bftkit.chain.network.tls_stream import CONNECTION_ERRORS
 from bftkit.errors import FrameTooLarge, MalformedMessage
-from bftkit.host.network.tls_stream import CONNECTION_ERRORS
 
 HEADER: Final = struct.Struct(">BI")
 MESSAGE: Final = 0

@@ -24,13 +24,13 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from msgspec.structs import replace
 
 from bftkit.chain.network.address_book import NodeRecord
+from bftkit.chain.network.tls_stream import ByteStream, TlsStream
 from bftkit.chain.protocol.encoding import encode
 from bftkit.core.bounds import Digest, Number, Signature, WireStruct
+from bftkit.core.codec import Codec
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage
-from bftkit.host.network.tls_stream import ByteStream, TlsStream
-from bftkit.protocol.wire.auth import SigningKey, verify
-from bftkit.protocol.wire.codec import Codec
+from bftkit.signatures import SigningKey, verify
 
 MAX_HELLO_BYTES: Final = 1_024
 """Maximum size of an encoded `Hello`."""

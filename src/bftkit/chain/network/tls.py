@@ -12,6 +12,8 @@ import anyio
 from anyio.abc import SocketAttribute, SocketListener, SocketStream
 from anyio.lowlevel import checkpoint
 
+from bftkit.chain.event_loop import finish_in_thread
+from bftkit.chain.forks import close_in_children, forget
 from bftkit.chain.network.address_book import (
     RECORD,
     AddressBook,
@@ -23,13 +25,12 @@ from bftkit.chain.network.address_book import (
 )
 from bftkit.chain.network.connection import MESSAGE, Connection, Inbox
 from bftkit.chain.network.handshake import Identity, Session
+from bftkit.chain.network.socket_stream import DirectStream
+from bftkit.chain.network.tls_stream import CONNECTION_ERRORS
+from bftkit.chain.storage.atomic_write import join
+from bftkit.chain.storage.interface import Storage
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, FrameTooLarge, HandshakeRefused, MalformedMessage, StorageError, WireError
-from bftkit.host.embedding.forks import close_in_children, forget
-from bftkit.host.network.socket_stream import DirectStream
-from bftkit.host.network.tls_stream import CONNECTION_ERRORS
-from bftkit.host.storage.atomic_write import join
-from bftkit.host.storage.interface import Storage
 
 BOOK_FILE: Final = "addresses"
 """Name of the file with the address book."""
@@ -200,7 +201,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             listeners = await self._open_listeners(self._listen, stack) if self._listen else []
             serial = await self._load()
             create = partial(Identity, self._key, self._network, self.address or "", serial)
-            self._identity = await anyio.to_thread.run_sync(create)
+            self._identity = await finish_in_thread(create)
             stack.push_async_callback(self._save)
             try:
                 async with anyio.create_task_group() as self._tasks:
@@ -232,7 +233,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     async def _load(self) -> int:
         """Fill the address book from its file, and return the serial for this run's record."""
         try:
-            records = await anyio.to_thread.run_sync(read_records, self._storage, self._path, self._network)
+            records = await finish_in_thread(read_records, self._storage, self._path, self._network)
         except (MalformedMessage, StorageError) as error:
             self._report("address-book", f"ignoring the address book {self._path}: {error}")
             records = []
@@ -251,8 +252,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._is_saved, book = True, self._book
         records = [*book.select(are_validators=False), *book.select(are_validators=True), self._identity.record]
         try:
-            with anyio.CancelScope(shield=True):
-                await anyio.to_thread.run_sync(write_records, self._storage, self._path, records)
+            await finish_in_thread(write_records, self._storage, self._path, records)
         except StorageError as error:
             self._is_saved = False
             self._report("address-book", f"cannot save the address book: {error}")

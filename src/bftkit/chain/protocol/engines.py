@@ -10,7 +10,7 @@ from bftkit.chain.protocol.state import Epoch
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
-from bftkit.core.epoch import EpochConfig, Genesis as EngineGenesis, Limits
+from bftkit.core.epoch import EngineLimits, EpochConfig, EpochStart
 from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 from bftkit.core.leader_schedule import FirstLeaders, LeaderSchedule
 from bftkit.core.membership import Member, Membership
@@ -20,12 +20,12 @@ CHECKPOINT_INTERVAL = 16
 """Positions between the checkpoints of an engine's log. With so few, PBFT's window has room for 256 validators."""
 
 FIRST_POSITION = 1
-"""The position after which each epoch's log starts. It is not 0, so that engines do not wait for a cluster to boot."""
+"""The position after which each epoch's log starts. It is not 0, so that engines do not wait for peers to start."""
 
 FIRST_VIEWS = 8
 """Number of views at the start of an epoch that recent voters lead."""
 
-_LIMITS = Limits(checkpoint_interval=CHECKPOINT_INTERVAL)
+_LIMITS = EngineLimits(checkpoint_interval=CHECKPOINT_INTERVAL)
 
 
 def options_of(spec: EngineSpec, choice: EngineChoice) -> Any:
@@ -44,10 +44,10 @@ def without_defaults(spec: EngineSpec, choice: EngineChoice) -> EngineChoice:
 
 def checkpoint_of(position: int, height: int, block_hash: bytes) -> Checkpoint:
     """Return the checkpoint of a log that has ordered this block last."""
-    return Checkpoint(position, height, block_hash, ZERO_DIGEST, ZERO_DIGEST)
+    return Checkpoint(position, height, block_hash)
 
 
-def set_up(spec: EngineSpec, chain_id: str, epoch: Epoch, own: int) -> tuple[EngineContext, EngineGenesis]:
+def set_up(spec: EngineSpec, chain_id: str, epoch: Epoch, own: int) -> tuple[EngineContext, EpochStart]:
     """Return what an engine needs to run an epoch as the validator with index `own`.
 
     The handoff is in the start checkpoint, and therefore in the domain of every signature of the engine.
@@ -59,10 +59,10 @@ def set_up(spec: EngineSpec, chain_id: str, epoch: Epoch, own: int) -> tuple[Eng
     members = tuple(Member(key.hex(), key, power=power) for key, power in epoch.validators.stakes)
     named = epoch.engine.options.encode()  # without the defaults, which a release may change
     config = EpochConfig(chain_id, epoch.number, spec.name, spec.version, spec.fault_model, named, members, _LIMITS)
-    genesis = EngineGenesis(config, checkpoint_of(FIRST_POSITION, epoch.number, epoch.handoff))
+    genesis = EpochStart(config, checkpoint_of(FIRST_POSITION, epoch.number, epoch.handoff))
     membership = Membership(members, spec.fault_model)
     leaders = _leaders(epoch)
-    context = EngineContext(own, membership, options, _LIMITS, leaders, genesis.start, genesis.domain(), True)
+    context = EngineContext(own, membership, options, _LIMITS, leaders, genesis.start, genesis.domain())
     # Unequal powers are the worst case for the leaders. A client must not be able to stop the chain by moving stake.
     unequal = (Member(str(power), hash_of("trial", power), power=power) for power in range(1_000, 1_004))
     problem = spec.leaders_problem(Membership(tuple(unequal), spec.fault_model), options)

@@ -14,8 +14,9 @@ from typing import Any
 
 from bftkit.chain.protocol.block import Certificate, signed_bytes
 from bftkit.chain.protocol.events import Halt, Input, Output, Received, Report, Scope, Submitted, Tick, Work, Worked
-from bftkit.chain.protocol.intake import run_check
 from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.protocol.mempool.intake import run_check
+from bftkit.chain.protocol.mempool.pool import Entry
 from bftkit.chain.protocol.messages import (
     CODEC,
     OVERHEAD_BYTES,
@@ -28,10 +29,9 @@ from bftkit.chain.protocol.messages import (
     has_type,
 )
 from bftkit.chain.protocol.ordering import codec_of
-from bftkit.chain.protocol.pool import Entry
-from bftkit.core.channel import BULK, CLIENTS, CONTROL, PROPOSALS
 from bftkit.core.engine import EngineSpec
-from bftkit.core.pipeline import WorkerPipeline
+from bftkit.core.routing.channel import BULK, CLIENTS, CONTROL, PROPOSALS
+from bftkit.core.routing.pipeline import WorkerPipeline
 from bftkit.core.statement import SignedBytes, VerifySignature, statement_bytes
 
 JOB_ITEMS = 64

@@ -4,7 +4,7 @@ A proposer sends its block to all validators. Each one validates the block and o
 has decided, each validator that accepts the decided block signs a finality vote, and votes from more than two thirds
 of the power make the block final. Safety rests on these votes alone, whatever the engine does.
 
-Invariants, each with its check in `bftkit.testing.chain.checks`:
+Invariants, each with its check in `bftkit.testing.simulator.checks`:
 
 * `one_signature`: a key signs at most one proposal and one vote for each height, also across restarts. Each is durable
   before it is sent.
@@ -61,9 +61,10 @@ from bftkit.chain.protocol.events import (
     Validate,
     Woken,
 )
-from bftkit.chain.protocol.gossip import Gossip
 from bftkit.chain.protocol.height import Height
-from bftkit.chain.protocol.intake import Intake
+from bftkit.chain.protocol.mempool.gossip import Gossip
+from bftkit.chain.protocol.mempool.intake import Intake
+from bftkit.chain.protocol.mempool.pool import Admission
 from bftkit.chain.protocol.messages import (
     BATCH_BYTES,
     CODEC,
@@ -93,7 +94,6 @@ from bftkit.chain.protocol.messages import (
 )
 from bftkit.chain.protocol.ordering import Ordering
 from bftkit.chain.protocol.peers import Peers
-from bftkit.chain.protocol.pool import Admission
 from bftkit.chain.protocol.records import LiveRecords
 from bftkit.chain.protocol.state import ChainState, block_problem, result_problem
 from bftkit.chain.protocol.state_sync import Download, Saved, Snapshot, lacks_state

@@ -9,8 +9,8 @@ from bftkit.chain.protocol.block import Block, Certificate, Evidence, FinalBlock
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.bounds import Digest, Number, Payload, Positive, WireStruct
 from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.codec import Codec
 from bftkit.core.log import CommitEntry
-from bftkit.protocol.wire.codec import Codec
 
 MAX_BLOCKS = 256
 """Maximum number of blocks in one reply."""

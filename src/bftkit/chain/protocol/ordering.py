@@ -35,14 +35,14 @@ from bftkit.core import inputs, outputs
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.codec import Codec
 from bftkit.core.engine import EngineStatus
 from bftkit.core.ids import DIGEST_BYTES, canonical, digest_of
 from bftkit.core.log import CommitEntry
 from bftkit.core.quorum import FaultModel
+from bftkit.core.signing_guard import SigningGuard
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement, statement_bytes
 from bftkit.errors import BftkitError, EngineError, MalformedMessage
-from bftkit.protocol.signing_guard import SigningGuard
-from bftkit.protocol.wire.codec import Codec
 
 REQUESTS_PER_VALIDATOR = 4
 """Number of blocks that the engine may request at one height, for each validator.

@@ -9,7 +9,7 @@ from bftkit.chain.protocol.block import EngineChoice
 from bftkit.chain.protocol.messages import Proposal, Vote
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.log import CommitEntry
-from bftkit.protocol.signing_guard import StepRecord
+from bftkit.core.signing_guard import StepRecord
 
 
 class Preference(msgspec.Struct, frozen=True, array_like=True, tag=101):

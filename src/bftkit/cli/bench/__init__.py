@@ -24,4 +24,4 @@ class Bench(LazyGroup):
 
 @click.group(cls=Bench)
 def bench() -> None:
-    """Benchmark real and simulated clusters."""
+    """Benchmark validators on real processes and in virtual time."""

@@ -40,11 +40,12 @@ def compare(
     """
     import msgspec
 
-    from bftkit.bench.report.comparison import compare, environment_differences, read_document
+    from bftkit.bench.report.comparison import compare, environment_differences
     from bftkit.bench.report.layout import comparison_layout
+    from bftkit.bench.results import read_result
     from bftkit.errors import ConfigurationError
 
-    first, second = read_document(before), read_document(after)
+    first, second = read_result(before), read_result(after)
     differences = environment_differences(first.environment, second.environment)
     if differences and not across_environments:
         raise ConfigurationError(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import rich_click as click
 from click import get_current_context
 
-from bftkit.cli.bench.options import MAX_CALLERS, MAX_OUTSTANDING, MAX_REPLICAS, listed, payloads_of, submit_option
+from bftkit.cli.bench.options import MAX_OUTSTANDING, MAX_VALIDATORS, listed
 from bftkit.cli.bench.output import Output
 from bftkit.cli.help import Command
 from bftkit.cli.options import Decorator, F, Number, add_options, in_a_dir, named_values, refuse_options
@@ -24,19 +24,21 @@ CLASSICS = ("block-sizes", "group-sizes", "commit-rules", "crash-and-swap")
 """The built-in experiments."""
 VERBS = ("run", "simulate")
 OUTSTANDING = 6400
-FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
+SHORTEST_PAYLOAD = 16
+"""A call needs room for its two numbers, and for a byte that an equivocating validator changes."""
+SET_BY_CALLERS = ("--outstanding", "--envelope")
 
-ONLY_TYPED = ("--html", "--plots", "--csv", "--json", "--save", "--cluster", "--dask")
+ONLY_TYPED = ("--html", "--plots", "--csv", "--json", "--save", "--dask")
 """What a file from someone else must not decide."""
 REPLACES: dict[str, tuple[str, ...]] = {
     "--network": ("--regions", "--link-ms", "--link-mbit"),
     **dict.fromkeys(("--regions", "--link-ms", "--link-mbit"), ("--network",)),
-    "--callers": FOR_ONE_CLIENT,
+    "--callers": SET_BY_CALLERS,
     "--rate": ("--outstanding",),
 }
 """The further options of a file that an option on the command line replaces."""
 NARROWED = "bench.narrowed"
-"""Whether the command line has replaced a file's engines or hosts, so that some of its settings may not apply."""
+"""Whether the command line has replaced a file's engines, so that some of its settings may not apply."""
 
 
 class ExperimentCommand(Command):
@@ -51,7 +53,7 @@ class ExperimentCommand(Command):
             known, words = {name for parameter in self.params for name in parameter.opts}, []
             typed = {word.partition("=")[0] for word in args}
             replaced = {other for option in typed for other in REPLACES.get(option, ())}
-            ctx.meta[NARROWED] = bool(typed & {"--engine", "--host"})
+            ctx.meta[NARROWED] = "--engine" in typed
             for option, value in _options_in(args[-1], str(self.name)):
                 if option not in known or option in ONLY_TYPED:
                     raise click.UsageError(
@@ -94,7 +96,7 @@ def _options_in(source: str, verb: str) -> Iterator[tuple[str, str]]:
         if isinstance(value, dict):
             pairs = [f"{inner}={text(each)}" for inner, each in value.items()]
             value = {"network": str(file), "cpu-costs": ",".join(pairs)}.get(name, pairs)
-        is_repeated = name in ("fault", "option", "limit", "command", "genesis-argument") and isinstance(value, list)
+        is_repeated = name in ("fault", "option", "limit") and isinstance(value, list)
         yield from ((f"--{name}", text(each)) for each in (value if is_repeated else [value]))
 
 
@@ -111,36 +113,25 @@ def _named(name: str, text: str) -> Decorator:
 _OPTIONS = (
     click.argument("experiment", required=False, expose_value=False),
     _list("--engine", click.STRING, "Engines.", "pbft", "NAMES"),
-    _list("--host", click.Choice(["node", "validator"]), "What runs the engine: node, validator.", "node", "NAMES"),
-    _list("--replicas", click.IntRange(1, MAX_REPLICAS), "Numbers of members.", "4"),
+    _list("--validators", click.IntRange(1, MAX_VALIDATORS), "Numbers of validators.", "4"),
     _named("--option", "An option of the engines that have it, such as rules=jolteon,three_chain. Repeatable."),
-    _named("--limit", "A limit of the host, such as open_batches=2,6 or block_interval_ms=100. Repeatable."),
-    _list("--block-size", click.IntRange(1024, 1 << 24), "The most bytes of requests in one block."),
+    _named("--limit", "block_interval_ms or proposer_timeout_ms, such as block_interval_ms=0,100. Repeatable."),
+    _list("--block-size", click.IntRange(1024, 1 << 24), "The most bytes of calls in one block."),
     _list(
         "--power", click.STRING, "Voting powers of validators: equal, zipf, or numbers such as 3:1:1:1.", None, "KINDS"
     ),
-    click.option(
-        "--payload",
-        default="128",
-        show_default=True,
-        metavar="NUMBERS",
-        callback=payloads_of,
-        help="Payload sizes in bytes.",
-    ),
-    _list("--rate", Number(0, min_open=True), "Payloads or commands per second, whatever the latency (open loop)."),
+    _list("--payload", click.IntRange(SHORTEST_PAYLOAD, 1 << 24), "Payload sizes in bytes.", "128"),
+    _list("--rate", Number(0, min_open=True), "Payloads per second, whatever the latency (open loop)."),
     _list(
         "--outstanding",
         click.IntRange(1, MAX_OUTSTANDING),
-        f"Payloads or commands in flight (closed loop), by default {OUTSTANDING}. With --rate, a cap on them.",
+        f"Payloads in flight (closed loop), by default {OUTSTANDING}. With --rate, a cap on them.",
     ),
-    _list("--callers", click.IntRange(1, MAX_CALLERS), "Callers, each with its own client and one command in flight."),
-    _list(
-        "--envelope", click.IntRange(1, 65_536), "The most payloads or commands that a client signs together.", "100"
-    ),
-    submit_option,
+    _list("--envelope", click.IntRange(1, 65_536), "The most payloads in one call.", "100"),
+    _list("--callers", click.IntRange(1, MAX_OUTSTANDING), "Short for --outstanding NUMBERS --envelope 1."),
     _list("--network", click.STRING, "TOML files of regions and links, or the built-in `five-regions`.", None, "FILES"),
     _list(
-        "--regions", click.IntRange(1, MAX_REPLICAS), "Numbers of regions, --link-ms apart. Clients are in the first."
+        "--regions", click.IntRange(1, MAX_VALIDATORS), "Numbers of regions, --link-ms apart. Clients are in the first."
     ),
     _list("--link-ms", Number(0), "One-way delay between regions; without --regions, on every link, also of clients."),
     _list("--link-mbit", Number(0), "Bandwidth of each link and direction, in Mbit/s."),
@@ -185,30 +176,29 @@ def plans_from(
     return plans_of(kind, axes, is_strict=not get_current_context().meta.get(NARROWED))
 
 
-def axes_of(given: Mapping[str, Any], callers: Sequence[int]) -> "list[Axis]":
-    """Return the axes for the shared options other than `--payload`."""
+def axes_of(given: Mapping[str, Any]) -> "list[Axis]":
+    """Return the axes for the shared options."""
     from bftkit.bench.experiment.faults import parse_fault
     from bftkit.bench.sweep import axis, combinations
 
     def named(option: str, kind: Callable[[str], Any]) -> list[dict[str, Any]]:
         return combinations({name: [kind(each.strip()) for each in text.split(",")] for name, text in given[option]})
 
-    loads = axis("outstanding", given["outstanding"] or [None if given["rate"] else OUTSTANDING])
-    if callers:
-        refuse_options(FOR_ONE_CLIENT, "does not apply with --callers: each caller sends one command at a time")
-        loads = [{"outstanding": each, "callers": each, "submit": "single"} for each in callers]
+    if given["callers"]:
+        refuse_options(SET_BY_CALLERS, "does not apply with --callers: each caller sends one payload at a time")
     return [
-        [{"submit": given["submit"], "seconds": given["seconds"], "faults": tuple(map(parse_fault, given["fault"]))}],
-        *(axis(name, given[name]) for name in ("host", "engine", "replicas")),
+        [{"seconds": given["seconds"], "faults": tuple(map(parse_fault, given["fault"]))}],
+        *(axis(name, given[name]) for name in ("engine", "validators")),
         axis("options", named("option", click.STRING)),
         axis("limits", named("limit", click.INT)),
         axis("block_size", given["block_size"]),
         axis("power", [None if each == "equal" else each for each in given["power"]]),
         axis("network", _networks(given)),
         axis("leader_region", given["leader_region"]),
-        axis("envelope_commands", given["envelope"]),
-        loads,
+        axis("envelope", [1] if given["callers"] else given["envelope"]),
+        axis("outstanding", given["callers"] or given["outstanding"] or [None if given["rate"] else OUTSTANDING]),
         axis("rate", given["rate"] or [None]),
+        axis("payload_bytes", given["payload"]),
     ]
 
 

@@ -1,4 +1,4 @@
-"""Print the result of a benchmark or the demo, and optionally save it as HTML, CSV and plots."""
+"""Print the result of a benchmark, and optionally save it as HTML, CSV and plots."""
 
 import shlex
 from collections.abc import Callable, Iterable
@@ -17,7 +17,7 @@ from bftkit.cli.options import add_options, emit, for_plots, html_option, in_a_d
 
 if TYPE_CHECKING:
     from bftkit.bench.report.layout import Block
-    from bftkit.bench.results import Result
+    from bftkit.bench.results import Runs
 
 NAME_WIDTH = 24
 """The length above which a name in the first column is wrapped, so that the figures fit beside it."""
@@ -49,19 +49,11 @@ class Output:
     plots: Path | None
     csv: Path | None
 
-    def show(self, result: "Result", text: str | None = None) -> int:
-        """Call `write`, first setting the result's `command` to the current command line if it is empty."""
-        return self.write(msgspec.structs.replace(result, command=result.command or repeating_command()), text)
-
-    def write(self, result: "Result", text: str | None = None) -> int:
-        """Print a result, write the requested files, and return the exit code.
-
-        If `text` is given, it is printed instead of the result's tables.
-        """
+    def write(self, result: "Runs") -> int:
+        """Print a result, write the requested files, and return the exit code."""
         from bftkit.bench.report.layout import csv_of, layout_of
-        from bftkit.bench.results import Runs
 
-        emit(msgspec.to_builtins(result), text or as_text(layout_of(result)), as_json=self.as_json)
+        emit(msgspec.to_builtins(result), as_text(layout_of(result)), as_json=self.as_json)
         if self.csv is not None:
             self.csv.write_text(csv_of(result), encoding="utf-8")
         if self.html is not None or self.plots is not None:
@@ -78,9 +70,7 @@ class Output:
                     (self.plots / f"{plot.name}.pdf").write_bytes(plot.render("pdf"))
         if not result.is_safe:
             return UNSAFE
-        has_failed = isinstance(result, Runs) and (
-            result.has_failed_swap or any(each.kind == "failed" for each in result.left_out)
-        )
+        has_failed = result.has_failed_swap or any(each.kind == "failed" for each in result.left_out)
         return CHECK_FAILED if has_failed else FINE
 
 

@@ -14,7 +14,7 @@ from bftkit.cli.options import EXISTING_FILE
 def report(*, file: Path, output: Output) -> int:
     """Print and plot a saved result without measuring again.
 
-    FILE is the file of a sweep, finished or not, or the --json output of a benchmark or of `demo`.
+    FILE is the file of a sweep, finished or not, or the --json output of a benchmark.
     """
     from bftkit.bench.results import read_result
 

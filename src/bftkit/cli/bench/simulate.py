@@ -25,7 +25,7 @@ LINK_MS = 10.0
     "--cpu-costs",
     default="",
     metavar="NAME=US,...",
-    help="CPU microseconds for any of sign, verify, message, command and kib. By default, work takes no time.",
+    help="CPU microseconds for any of sign, verify, message, call and kib. By default, work takes no time.",
 )
 @click.option("--sync-ms", default=0.1, show_default=True, type=Number(0), help="How long a disk sync takes.")
 @click.option("--seed", default=0, show_default=True, type=Integer(0), help="First seed; each repeat adds 1.")
@@ -50,25 +50,23 @@ def simulate(
     network, every link takes 10 ms. The same options give the same results on every machine.
     """
     from bftkit.bench.plan import SimulatedPlan
-    from bftkit.bench.simulated.hosts import simulate_run
-    from bftkit.bench.simulated.model import Machine, parse_cpu_costs
-    from bftkit.bench.sweep import Sweep, axis, notes_on
-    from bftkit.host.platform import allowed_cores
+    from bftkit.bench.simulated.model import Hardware, parse_cpu_costs
+    from bftkit.bench.simulated.run import simulate_run
+    from bftkit.bench.sweep import Sweep, notes_on
+    from bftkit.platform import allowed_cores
     from bftkit.testing.campaign.process_pool import worker_pool
-    from bftkit.testing.checks.safety import Violation
+    from bftkit.testing.violation import Violation
 
     if not (given["network"] or given["link_ms"] or given["regions"]):
         given["link_ms"] = [LINK_MS]
-    machine = Machine(parse_cpu_costs(cpu_costs), sync_ms)
-    plans, left_out = plans_from(
-        SimulatedPlan, [*axes_of(given, given["callers"]), axis("payload_bytes", given["payload"])], save, output
-    )
-    model = f"each member has its own CPU, and these costs in microseconds: {machine.cpu_costs}"
+    hardware = Hardware(parse_cpu_costs(cpu_costs), sync_ms)
+    plans, left_out = plans_from(SimulatedPlan, axes_of(given), save, output)
+    model = f"each member has its own CPU, and these costs in microseconds: {hardware.cpu_costs}"
     fields = {
         "mode": "simulated",
         "left_out": left_out,
-        "notes": [model if str(machine.cpu_costs) else "work takes no time without --cpu-costs", *notes_on(plans)],
-        "environment": msgspec.to_builtins(machine) | {"seed": seed},
+        "notes": [model if str(hardware.cpu_costs) else "work takes no time without --cpu-costs", *notes_on(plans)],
+        "environment": msgspec.to_builtins(hardware) | {"seed": seed},
         "command": repeating_command(),
     }
     sweep = Sweep(plans, repeat, fields, save)
@@ -77,7 +75,7 @@ def simulate(
         if executor is None and (count := min(jobs or allowed_cores(), len(sweep.missing))) > 1:
             executor = stack.enter_context(worker_pool(count))
         try:
-            result = sweep.run(partial(simulate_run, machine=machine, first_seed=seed), executor, print_progress)
+            result = sweep.run(partial(simulate_run, hardware=hardware, first_seed=seed), executor, print_progress)
         except Violation as violation:
             emit({"error": str(violation), "kind": "Violation"}, str(violation), as_json=output.as_json)
             return UNSAFE

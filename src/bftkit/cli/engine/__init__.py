@@ -1,4 +1,4 @@
-"""`bftkit engine`: list, create, test and swap engines.
+"""`bftkit engine`: list, create and test engines.
 
 Start with `Engine.verbs`, which maps each subcommand to its module.
 """
@@ -17,11 +17,6 @@ class Engine(LazyGroup):
 
     verbs: ClassVar[Mapping[str, str]] = {
         "list": "engine:list_engines",
-        "swap": "engine.swap:swap_engine",
-        "sign": "engine.sign:sign_change",
-        "submit": "engine.sign:submit_change",
-        "cancel": "engine.sign:cancel_change",
-        "history": "engine.history:show_history",
         "new": "engine.new:new_engine",
         "test": "engine.conformance:test_engine",
     }
@@ -29,7 +24,7 @@ class Engine(LazyGroup):
 
 @click.group(cls=Engine)
 def engine() -> None:
-    """List, create and test engines, or hot-swap the engine of a running cluster."""
+    """List, create and test engines."""
 
 
 @click.command("list")

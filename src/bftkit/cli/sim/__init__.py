@@ -1,4 +1,4 @@
-"""`bftkit sim`: simulate groups of replicas with faults.
+"""`bftkit sim`: simulate chains with faults.
 
 Start with `run.py`. Each schedule is determined by a seed, so it can be replayed exactly.
 """
@@ -24,4 +24,4 @@ class Sim(LazyGroup):
 
 @click.group(cls=Sim)
 def sim() -> None:
-    """Simulate groups of replicas with faults, to find violations of safety and liveness."""
+    """Simulate chains and engines with faults, to find violations of safety and liveness."""

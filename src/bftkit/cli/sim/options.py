@@ -1,6 +1,6 @@
 """Options and output helpers shared by the simulator commands."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,18 +18,15 @@ if TYPE_CHECKING:
     from bftkit.testing.campaign.state import Finding
 
 
-DEFAULT_ENGINE = "pbft"
-DEFAULT_PROFILE = "all"
-DEFAULT_SIZE = "4, or the engine's minimum"
-
-
 def number_range(_: click.Context, __: click.Parameter, value: str | None) -> range | None:
     """Parse an option value of the form A:B as a half-open range."""
     if value is None:
         return None
     first, colon, beyond = value.partition(":")
     if not (colon and first.isdecimal() and beyond.isdecimal() and int(first) < int(beyond)):
-        raise click.BadParameter(f"expected integers A:B with A below B (B is excluded), got {value!r}")
+        raise click.BadParameter(
+            f"expected a range A:B with A below B, such as 0:3 for 0, 1 and 2, or 3:4 for only 3; got {value!r}"
+        )
     if int(beyond) > LARGEST_INTEGER or int(beyond) - int(first) > LARGEST:
         raise click.BadParameter(
             f"a range may contain at most {LARGEST:,} numbers and must not extend beyond {LARGEST_INTEGER}, got "
@@ -38,23 +35,20 @@ def number_range(_: click.Context, __: click.Parameter, value: str | None) -> ra
     return range(int(first), int(beyond))
 
 
-def profile_option(default: str | None) -> Callable[[F], F]:
-    """Return a decorator that adds the `--profile` option."""
+def profile_option(function: F) -> F:
+    """Add the `--profile` option."""
     return click.option(
         "--profile",
-        default=default,
-        show_default=DEFAULT_PROFILE,
-        help=(
-            "Fault profile: calm, network, crash, disk, clock, byzantine, changes, clocks, governed, signer or all. "
-            "With chain, all faults strike a chain of validators instead of a cluster."
-        ),
-    )
+        default="all",
+        show_default=True,
+        help="Fault profile: calm, network, crash, disk, clock, byzantine or all.",
+    )(function)
 
 
-def engine_option(default: str | None) -> Callable[[F], F]:
-    """Return a decorator that adds the `--engine` option."""
-    return click.option(
-        "--engine", default=default, show_default=DEFAULT_ENGINE, help="The consensus engine; see `engine list`."
+def engine_option(function: F) -> F:
+    """Add the `--engine` option."""
+    return click.option("--engine", default="pbft", show_default=True, help="The first engine; see `engine list`.")(
+        function
     )
 
 
@@ -71,11 +65,11 @@ def settings_option(function: F) -> F:
 
 
 def _scheduler(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
-    """Validate the scheduler address given with `--dask`."""
-    from bftkit.host.config.schema import address_rule
+    """Raise ConfigurationError if the scheduler address given with `--dask` is malformed."""
+    if value is not None and not value.startswith("inproc://"):
+        from bftkit.chain.network.address_book import split_address
 
-    if value is not None and not value.startswith("inproc://") and (problem := address_rule(value.split("://")[-1])):
-        raise click.BadParameter(problem)
+        split_address(value.split("://")[-1])
     return value
 
 
@@ -105,7 +99,7 @@ def cluster_at(scheduler: str | None) -> "AbstractContextManager[DaskExecutor | 
 def findings_text(findings: "Sequence[Finding]") -> str:
     """Format each violation together with the command that replays it."""
     return "\n".join(
-        f"seed {each.seed}, {each.replicas} replicas: {each.property}\n    {each.replay}" for each in findings
+        f"seed {each.seed}, {each.validators} validators: {each.property}\n    {each.replay}" for each in findings
     )
 
 
@@ -116,33 +110,30 @@ def counts(found: Mapping[str, int]) -> str:
 
 def case_options(function: F) -> F:
     """Add the SEED argument and the options that determine a simulation schedule."""
-    function = settings_option(profile_option(DEFAULT_PROFILE)(function))
+    function = settings_option(profile_option(function))
     function = click.option(
-        "--replicas", show_default=DEFAULT_SIZE, type=click.IntRange(1, 31), help="Number of replicas."
+        "--validators", default=4, show_default=True, type=click.IntRange(1, 31), help="Number of validators."
     )(function)
-    function = engine_option(DEFAULT_ENGINE)(function)
+    function = engine_option(function)
     return click.argument("seed", type=Integer(0))(function)
 
 
 def case_of(
-    seed: int, engine: str, replicas: int | None, profile: str, settings: tuple[tuple[str, str], ...], file: Path | None
+    seed: int, engine: str, validators: int, profile: str, settings: tuple[tuple[str, str], ...], file: Path | None
 ) -> "RecordedCase":
     """Record the random decisions for a seed, or read them from a `sim shrink` file.
 
     Raises ConfigurationError if the file contradicts the command line.
     """
-    from bftkit.testing.campaign.campaign import default_size
     from bftkit.testing.campaign.shrink import RecordedCase, record_case
 
     if file is None:
-        if replicas is None:
-            replicas = default_size(engine, settings)
-        return record_case(seed, engine=engine, replicas=replicas, profile=profile, settings=settings)[0]
+        return record_case(seed, engine=engine, validators=validators, profile=profile, settings=settings)[0]
     case = RecordedCase.read(file)
-    given = {"engine": engine, "replicas": replicas, "profile": profile, "settings": settings}
+    given = {"engine": engine, "validators": validators, "profile": profile, "settings": settings}
     recorded = {
         "engine": case.engine,
-        "replicas": case.replicas,
+        "validators": case.validators,
         "profile": case.profile.name,
         "settings": case.settings,
     }
@@ -162,4 +153,4 @@ def case_of(
 def _in_words(parameter: str, value: Any) -> str:
     if parameter == "settings":
         return f"options {', '.join(f'{name}={each}' for name, each in value)}" if value else "no options"
-    return f"{value} replicas" if parameter == "replicas" else f"{parameter} {value}"
+    return f"{value} validators" if parameter == "validators" else f"{parameter} {value}"

@@ -11,8 +11,8 @@ from bftkit.cli.options import EXISTING_FILE, Integer, emit, json_option, wrappe
 from bftkit.cli.sim.options import case_of, case_options, counts
 
 if TYPE_CHECKING:
-    from bftkit.testing.campaign.journal import JournalEntry
-    from bftkit.testing.simulation import Outcome
+    from bftkit.testing.simulator.journal import JournalEntry
+    from bftkit.testing.simulator.outcome import Outcome
 
 
 @click.command()
@@ -30,7 +30,7 @@ def replay(
     seed: int,
     *,
     engine: str,
-    replicas: int | None,
+    validators: int,
     profile: str,
     settings: tuple[tuple[str, str], ...],
     decisions: Path | None,
@@ -40,26 +40,22 @@ def replay(
     as_json: bool,
 ) -> int:
     """Replay the schedule for SEED, and print the result."""
-    from bftkit.testing.campaign.chart import instance_names, write_chart
-    from bftkit.testing.campaign.journal import Journal
-    from bftkit.testing.simulation import finish
+    from bftkit.testing.campaign.chart import write_chart
+    from bftkit.testing.simulator.journal import Journal
 
-    case = case_of(seed, engine, replicas, profile, settings, decisions)
+    case = case_of(seed, engine, validators, profile, settings, decisions)
     journal = Journal()
-    if chain := case.chain(journal):
-        outcome, names, rules = chain.finish(), chain.world.names, chain.world.applied
-    else:
-        world = case.world(journal)
-        outcome, names, rules = finish(world), instance_names(world), world.adversary.applied
+    schedule = case.schedule(journal)
+    outcome, rules = schedule.finish(), schedule.world.applied
     if trace is not None:
         journal.write(trace)
     if chart is not None:
         write_chart(
             chart,
             journal,
-            title=f"{case.engine}, seed {case.seed}, {case.replicas} members",
+            title=f"{case.engine}, seed {case.seed}, {case.validators} validators",
             violation=outcome.violations[0] if outcome.violations else None,
-            names=names,
+            names=schedule.world.names,
         )
     document: dict[str, Any] = msgspec.to_builtins(outcome)
     document["rules"] = rules
@@ -72,8 +68,8 @@ def replay(
 def _text(outcome: "Outcome", rules: list[str], entries: "list[JournalEntry]") -> str:
     profile = outcome.profile
     lines = [
-        f"seed {outcome.seed}: {outcome.engine}, {outcome.replicas} replicas, profile {profile.name}; "
-        f"{outcome.events:,} events in {outcome.virtual_ms:,} ms of virtual time, {outcome.commits:,} commits, "
+        f"seed {outcome.seed}: {outcome.engine}, {outcome.validators} validators, profile {profile.name}; "
+        f"{outcome.events:,} events in {outcome.virtual_ms:,} ms of virtual time, {outcome.commits:,} blocks, "
         f"trace {outcome.trace_hash}"
     ]
     if outcome.faults_hit:
@@ -84,8 +80,5 @@ def _text(outcome: "Outcome", rules: list[str], entries: "list[JournalEntry]") -
 
 def line_of(entry: "JournalEntry") -> str:
     """Format a simulator event as a line of text."""
-    from bftkit.testing.campaign.journal import CLIENTS_EVENTS
-
-    who = f"client {entry.who}" if entry.kind in CLIENTS_EVENTS else f"n{entry.who}"
     to = f" -> n{entry.to}" if entry.to is not None else ""
-    return f"{entry.at_us / 1_000:12.3f} ms  {who}{to}  {entry.kind} {entry.what} {entry.text}".rstrip()
+    return f"{entry.at_us / 1_000:12.3f} ms  n{entry.who}{to}  {entry.kind} {entry.what} {entry.text}".rstrip()

@@ -10,9 +10,6 @@ from bftkit.cli.main import FINE, UNSAFE
 from bftkit.cli.options import emit, json_option, progress_of, whole_numbers, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import (
-    DEFAULT_ENGINE,
-    DEFAULT_PROFILE,
-    DEFAULT_SIZE,
     cluster_at,
     counts,
     dask_option,
@@ -40,21 +37,23 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
 
 
 @click.command("run")
-@engine_option(DEFAULT_ENGINE)
+@engine_option
 @click.option(
     "--seeds",
+    metavar="A:B",
     default="0:100",
     show_default=True,
     callback=number_range,
-    help="Seed range A:B, excluding B.",
+    help="Run the seeds from A to B, excluding B. For only seed 3, write 3:4.",
 )
-@profile_option(DEFAULT_PROFILE)
+@profile_option
 @settings_option
 @click.option(
-    "--replicas",
-    show_default=DEFAULT_SIZE,
+    "--validators",
+    default="4",
+    show_default=True,
     callback=whole_numbers,
-    help="Number of replicas. Schedules cycle through a comma-separated list.",
+    help="Number of validators. Schedules cycle through a comma-separated list.",
 )
 @click.option("--jobs", show_default="all cores", type=click.IntRange(1, 1024), help="Number of processes.")
 @dask_option
@@ -71,7 +70,7 @@ def run(
     seeds: range,
     profile: str,
     settings: tuple[tuple[str, str], ...],
-    replicas: list[int],
+    validators: list[int],
     jobs: int | None,
     scheduler: str | None,
     shard: tuple[int, int] | None,
@@ -90,7 +89,7 @@ def run(
         result = run_campaign(
             seeds,
             engine=engine,
-            replicas=replicas or None,
+            validators=validators,
             profile=profile,
             settings=settings,
             executor=cluster,
@@ -108,7 +107,7 @@ def document_of(result: "CampaignResult") -> dict[str, Any]:
     figures = result.figures
     return {
         "engine": result.plan.engine,
-        "replicas": list(result.plan.replicas),
+        "validators": list(result.plan.validators),
         "profile": result.plan.profile,
         "options": dict(result.plan.settings),
         "seeds": list(result.seeds),
@@ -118,12 +117,9 @@ def document_of(result: "CampaignResult") -> dict[str, Any]:
         "violated": figures.violated,
         "violations": msgspec.to_builtins(figures.findings),
         "faults_hit": dict(sorted(figures.faults_hit.items())),
-        "failpoints_not_hit": list(result.failpoints_not_hit),
         "behaviours_not_hit": list(result.behaviours_not_hit),
         "commits": figures.commits,
         "swaps": figures.swaps,
-        "commands": figures.commands,
-        "acknowledged": figures.acknowledged,
         "virtual_s": figures.virtual_ms // 1000,
         "counters": dict(sorted(figures.counters.items())),
         "trace_hash": figures.trace_hash,
@@ -134,26 +130,17 @@ def document_of(result: "CampaignResult") -> dict[str, Any]:
 
 def _text(result: "CampaignResult") -> str:
     plan, figures = result.plan, result.figures
-    sizes = " or ".join(map(str, plan.replicas))
+    sizes = " or ".join(map(str, plan.validators))
     verdict = f"{figures.violated:,} with violations" if figures.violated else "no violation"
     lines = [
-        f"{figures.schedules:,} schedules of {plan.engine}, {sizes} replicas, profile {plan.profile}: {verdict}",
-        f"{figures.events:,} events, {result.events_per_s:,.0f} per second per core; {figures.commits:,} commits, "
-        f"{figures.acknowledged:,} commands acknowledged; {result.elapsed_s:.1f} s",
+        f"{figures.schedules:,} schedules of {plan.engine}, {sizes} validators, profile {plan.profile}: {verdict}",
+        f"{figures.events:,} events, {result.events_per_s:,.0f} per second per core; {figures.commits:,} blocks; "
+        f"{result.elapsed_s:.1f} s",
     ]
     if figures.faults_hit:
         lines.append(f"faults: {counts(figures.faults_hit)}")
-    if result.failpoints_hit:
-        lines.append(f"failpoints never hit: {', '.join(result.failpoints_not_hit) or 'none'}")
-    if plan.profile == "chain":
-        changes = figures.counters.get("validator_changes", 0)
-        lines.append(f"{changes:,} changes of the validators, {figures.swaps:,} hot swaps")
-    else:
-        upgrades, transfers = (figures.counters.get(name, 0) for name in ("upgrades", "state transfers"))
-        lines.append(f"{figures.swaps:,} reconfigurations, {upgrades:,} upgrades, {transfers:,} state transfers")
-    if result.behaviours_hit:
-        used, unused = len(result.behaviours_hit), len(result.behaviours_not_hit)
-        lines.append(f"Byzantine behaviours used: {used} of {used + unused}; --json lists the rest")
+    changes, syncs = (figures.counters.get(name, 0) for name in ("validator_changes", "state syncs"))
+    lines.append(f"{changes:,} changes of the validators, {figures.swaps:,} hot swaps, {syncs:,} state syncs")
     # Findings are not wrapped, so that their replay commands can be copied.
     lines = wrapped(lines)
     if figures.findings:

@@ -23,7 +23,7 @@ def shrink(
     seed: int,
     *,
     engine: str,
-    replicas: int | None,
+    validators: int,
     profile: str,
     settings: tuple[tuple[str, str], ...],
     runs: int,
@@ -31,10 +31,10 @@ def shrink(
     as_json: bool,
 ) -> int:
     """Minimize the schedule for SEED while preserving its violation."""
-    from bftkit.testing.campaign.journal import Journal
     from bftkit.testing.campaign.shrink import shrink_case
+    from bftkit.testing.simulator.journal import Journal
 
-    case = case_of(seed, engine, replicas, profile, settings, None)
+    case = case_of(seed, engine, validators, profile, settings, None)
     with ends_on_signals(), progress_of("runs") as show:
         shrunk = shrink_case(
             case, max_runs=runs, progress=lambda done, left: show(done, runs, f"{left:,} decisions left")

@@ -43,7 +43,6 @@ PROGRESS_EVERY_S = 2.0
 )
 @click.option("--aimed", is_flag=True, help="Also drop these messages for a single instance only.")
 @click.option("--restarts", is_flag=True, help="Also restart an instance in each view; faulty ones lose their state.")
-@click.option("--change", is_flag=True, help="Also reconfigure the group, with whole replicas instead of bare engines.")
 @click.option("--seed", type=Integer(0), help="Shuffle the scenarios with this seed.")
 @click.option("--range", "places", metavar="A:B", callback=number_range, help="Run only scenarios A to B, excluding B.")
 @click.option("--jobs", type=click.IntRange(1, 1024), help="Number of processes. By default one per core.")
@@ -67,7 +66,6 @@ def twins(
     lose: tuple[str, ...],
     aimed: bool,
     restarts: bool,
-    change: bool,
     seed: int | None,
     places: range | None,
     jobs: int | None,
@@ -87,14 +85,12 @@ def twins(
     options = _options(engine, settings)
     if files:
         refuse_options((*FOR_NUMBERED, "--jobs", "--dask"), "does not apply with --scenario")
-        if change and trace:
-            raise click.UsageError("--trace cannot be combined with --change")
-        return _play_files(engine, files, options, change=change, trace=trace, as_json=as_json)
+        return _play_files(engine, files, options, trace=trace, as_json=as_json)
     refuse_options(("--trace",), "needs --scenario")
     if twins is None:
         twins = _max_twins(engine, members)
     losses = ("", *dict.fromkeys(lose))
-    plan = TwinsPlan(engine, members, twins, views, losses, aimed, restarts, seed, options, change=change)
+    plan = TwinsPlan(engine, members, twins, views, losses, aimed, restarts, seed, options)
     problem = plan.problem()
     if problem is not None:
         raise click.UsageError(problem)
@@ -135,7 +131,7 @@ def _play_numbered(
     *,
     as_json: bool,
 ) -> int:
-    from bftkit.host.platform import cores
+    from bftkit.platform import cores
     from bftkit.plugins import load_engine
     from bftkit.testing.campaign.process_pool import worker_pool
     from bftkit.testing.engines.twins import CHUNK, run_twins
@@ -161,7 +157,6 @@ def _play_numbered(
         "losses": [kind for kind in plan.losses if kind],
         "aimed": plan.aimed,
         "restarts": plan.restarts,
-        "change": plan.change,
         "seed": plan.seed,
         "range": [places.start, places.stop],
         "all_scenarios": plan.space().size,
@@ -181,7 +176,7 @@ def _finding(plan: Any, settings: tuple[tuple[str, str], ...], violation: Any) -
     words = ["bftkit sim twins", f"--engine {plan.engine} --views {plan.views}"]
     words.append(f"--members {plan.members} --twins {plan.twins}")
     words += [f"--lose '{kind}'" for kind in plan.losses if kind]
-    words += ["--aimed"] * plan.aimed + ["--restarts"] * plan.restarts + ["--change"] * plan.change
+    words += ["--aimed"] * plan.aimed + ["--restarts"] * plan.restarts
     words += [f"--option {name}={value}" for name, value in settings]
     words.append(f"--range {violation.index}:{violation.index + 1}")
     return {**msgspec.structs.asdict(violation), "replay": " ".join(words)}
@@ -205,9 +200,7 @@ def _words(document: dict[str, Any]) -> str:
 # --- Files ----------------------------------------------------------------------------------------------------------
 
 
-def _play_files(engine: str, files: tuple[Path, ...], options: Any, *, change: bool, trace: bool, as_json: bool) -> int:
-    from bftkit.plugins import load_engine
-    from bftkit.testing.engines.twins_reconfig import run_change_case
+def _play_files(engine: str, files: tuple[Path, ...], options: Any, *, trace: bool, as_json: bool) -> int:
     from bftkit.testing.engines.twins_run import run_twins_case
     from bftkit.testing.engines.twins_scenarios import parse_scenario
 
@@ -217,10 +210,7 @@ def _play_files(engine: str, files: tuple[Path, ...], options: Any, *, change: b
             scenario = parse_scenario(path.read_text(encoding="utf-8"))
         except ValueError as error:
             raise click.UsageError(f"{path}: {error}") from None
-        if change:
-            case = run_change_case(load_engine(engine), scenario, options=options)
-        else:
-            case = run_twins_case(engine, scenario, options=options, traced=trace)
+        case = run_twins_case(engine, scenario, options=options, traced=trace)
         found: dict[str, Any] = {"file": str(path), "problem": case.problem, "events": case.events}
         lines += [*case.trace, f"{path}: {case.problem or 'no violation'}"]
         played.append({**found, "trace": list(case.trace)} if trace else found)

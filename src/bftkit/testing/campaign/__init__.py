@@ -1,4 +1,4 @@
-"""Run campaigns of many simulations, and replay, shrink and chart failures.
+"""Run campaigns of many simulations, and shrink and chart failures.
 
 Start with `campaign.py`.
 """

@@ -18,26 +18,15 @@ from pathlib import Path
 import msgspec
 
 from bftkit.core.engine import EngineSpec
-from bftkit.core.quorum import FaultModel
-from bftkit.errors import BftkitError, ConfigurationError, EngineError
-from bftkit.host.platform import cores
-from bftkit.testing.byzantine.attacks import ATTACKS
-from bftkit.testing.byzantine.behaviours import BEHAVIOURS
-from bftkit.testing.byzantine.members import BYZANTINE_HIT, TWINS
+from bftkit.errors import ConfigurationError, EngineError
+from bftkit.platform import cores
 from bftkit.testing.campaign.process_pool import worker_pool
 from bftkit.testing.campaign.state import CampaignState, Figures, Finding, Plan, read_state
+from bftkit.testing.campaign.tasks import CampaignError
 from bftkit.testing.campaign.version import installation
-from bftkit.testing.chain.schedule import ChainSchedule, chain_profile
 from bftkit.testing.engine_specs import Settings, named, spec_of
-from bftkit.testing.faults.crash_points import FAILPOINT_HIT
-from bftkit.testing.faults.plan import FAILPOINTS
-from bftkit.testing.faults.profile import CHAIN_PROFILE, PROFILES, Profile
-from bftkit.testing.faults.random_choices import Choices
-from bftkit.testing.sim.workload import Workload
-from bftkit.testing.simulation import run_schedule, size_problem
-
-DEFAULT_REPLICAS = 4
-"""Default group size, which is the minimum for tolerating one Byzantine member."""
+from bftkit.testing.faults.profile import Profile, profile_of
+from bftkit.testing.simulator.schedule import ROLES, expect_possible, run_schedule
 
 TASK_CPU_S = 0.5
 """Target CPU time per task.
@@ -56,10 +45,6 @@ One task is queued while another runs, so that workers are never idle.
 
 WRITE_EVERY_S = 1.0
 """Interval between writes of the resume file."""
-
-
-class CampaignError(BftkitError):
-    """Raised when a worker dies during a campaign."""
 
 
 class CampaignProgress(msgspec.Struct, frozen=True):
@@ -89,41 +74,18 @@ class CampaignResult(msgspec.Struct, frozen=True):
         return not self.figures.violated
 
     @property
-    def failpoints_hit(self) -> tuple[str, ...]:
-        """Return the failpoints at which members crashed."""
-        return tuple(name for name in FAILPOINTS if FAILPOINT_HIT + name in self.figures.faults_hit)
-
-    @property
-    def failpoints_not_hit(self) -> tuple[str, ...]:
-        """Return the failpoints at which no member crashed."""
-        return tuple(name for name in FAILPOINTS if FAILPOINT_HIT + name not in self.figures.faults_hit)
-
-    @property
-    def behaviours_hit(self) -> tuple[str, ...]:
-        """Return the Byzantine behaviours that members used."""
-        return tuple(name for name in self._behaviours if BYZANTINE_HIT + name in self.figures.faults_hit)
-
-    @property
     def behaviours_not_hit(self) -> tuple[str, ...]:
-        """Return the Byzantine behaviours that no member used.
-
-        The result is empty if the engine tolerates only crashes.
-        """
-        return tuple(name for name in self._behaviours if BYZANTINE_HIT + name not in self.figures.faults_hit)
-
-    @property
-    def _behaviours(self) -> tuple[str, ...]:
-        byzantine = spec_of(self.plan.spec_or_name).fault_model is FaultModel.BYZANTINE
-        return tuple(dict.fromkeys((*BEHAVIOURS, *ATTACKS, TWINS))) if byzantine else ()
+        """Return the Byzantine behaviours that no validator used."""
+        return tuple(role for role in ROLES if f"validator {role}" not in self.figures.faults_hit)
 
     @property
     def events_per_s(self) -> float:
-        """Return the number of replica inputs handled per CPU second."""
+        """Return the number of node inputs handled per CPU second."""
         return events_per_s(self.figures)
 
 
 def events_per_s(figures: Figures) -> float:
-    """Return the number of replica inputs handled per CPU second, or 0 if nothing has run yet."""
+    """Return the number of node inputs handled per CPU second, or 0 if nothing has run yet."""
     return figures.events / figures.cpu_s if figures.cpu_s else 0.0
 
 
@@ -131,10 +93,9 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
     seeds: range,
     *,
     engine: str | EngineSpec,
-    replicas: int | Sequence[int] | None = None,
+    validators: int | Sequence[int] = 4,
     profile: str | Profile = "all",
     settings: Settings = (),
-    workload: Workload | None = None,
     executor: Executor | None = None,
     jobs: int | None = None,
     shard: tuple[int, int] | None = None,
@@ -144,21 +105,20 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
 ) -> CampaignResult:
     """Run one simulation for each seed in a range.
 
-    A custom engine or workload must be defined in a module that worker processes can import.
+    A custom engine must be defined in a module that worker processes can import.
 
     Args:
         seeds: Consecutive, non-negative seeds.
         engine: Name of an installed engine, or an engine specification.
-        replicas: Group size; four or the engine's minimum by default. Given several sizes, each seed uses
-            `replicas[seed % len(replicas)]`.
+        validators: Number of validators in the genesis. Given several numbers, each seed uses
+            `validators[seed % len(validators)]`.
         profile: A fixed `Profile`, or the name of a profile to draw from each seed.
         settings: Overrides for engine options.
-        workload: The state machine and its commands.
         executor: Runs the tasks. By default, the campaign starts and stops its own process pool.
         jobs: Number of processes to start, or the parallelism of `executor`. Defaults to the number of cores.
         shard: `(i, n)` runs only part i of n, counting from 1.
         resume: File to save progress to, and to resume from if it exists. It is rejected if the library or engine
-            sources have changed, and cannot be used with a custom engine or workload.
+            sources have changed, and cannot be used with a custom engine.
         progress: Called as tasks complete.
         chunk_size: Number of seeds per task. By default, it adapts to the measured speed.
 
@@ -170,7 +130,7 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
         EngineError: The engine is not installed.
         CampaignError: A worker dies.
     """
-    plan = make_plan(engine, replicas, profile, settings, workload)
+    plan = make_plan(engine, validators, profile, settings)
     part = shard_of(seeds, *(shard or (1, 1)))
     state = _state(plan, part, resume)
     began = time.monotonic()
@@ -190,42 +150,24 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
 
 def make_plan(
     engine: str | EngineSpec,
-    replicas: int | Sequence[int] | None,
+    validators: int | Sequence[int],
     profile: str | Profile,
     settings: Settings = (),
-    workload: Workload | None = None,
 ) -> Plan:
     """Validate a campaign's arguments and combine them into a plan.
 
     Raises:
-        ConfigurationError: The profile, a group size or an engine option is invalid.
+        ConfigurationError: The profile, a number of validators or an engine option is invalid.
         EngineError: The engine is not installed.
     """
-    spec_of(engine)
-    if isinstance(profile, str) and profile not in (*PROFILES, CHAIN_PROFILE):
-        raise ConfigurationError(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}, {CHAIN_PROFILE}")
-    if replicas is None:
-        replicas = default_size(engine, settings)
-    sizes = (replicas,) if isinstance(replicas, int) else tuple(replicas)
+    profile_of(profile, 0)
+    sizes = (validators,) if isinstance(validators, int) else tuple(validators)
     if not sizes:
-        raise ConfigurationError("`replicas` is empty: pass at least one group size")
+        raise ConfigurationError("`validators` is empty: pass at least one number")
     for size in sizes:
-        # A chain may have fewer validators than a cluster needs.
-        is_chain = chain_profile(profile, 0) is not None and size > 0
-        problem = size_problem(engine, max(size, spec_of(engine).smallest_cluster) if is_chain else size, settings)
-        if problem is not None:
-            raise ConfigurationError(problem)
+        expect_possible(engine, size, settings)
     name, own = named(engine)
-    return Plan(name, sizes, profile, settings, own, workload)
-
-
-def default_size(engine: str | EngineSpec, settings: Settings = ()) -> int:
-    """Return the default group size for an engine.
-
-    The size is four if the engine supports four members, and the engine's minimum otherwise.
-    """
-    usual = size_problem(engine, DEFAULT_REPLICAS, settings) is None
-    return DEFAULT_REPLICAS if usual else spec_of(engine).smallest_cluster
+    return Plan(name, sizes, profile, settings, own)
 
 
 def _state(plan: Plan, seeds: range, file: Path | None) -> CampaignState:
@@ -236,27 +178,23 @@ def _state(plan: Plan, seeds: range, file: Path | None) -> CampaignState:
     """
     if file is None:
         return CampaignState(plan)
-    if plan.is_custom:
-        raise ConfigurationError(f"cannot store a custom engine or workload in {file}: omit `resume`")
+    if plan.spec is not None:
+        raise ConfigurationError(f"cannot store a custom engine in {file}: omit `resume`")
     return read_state(file, plan, installation(), seeds)
 
 
 def _expect_portable(plan: Plan) -> None:
-    """Raise ConfigurationError if worker processes cannot import a custom engine or workload."""
-    if not plan.is_custom:
+    """Raise ConfigurationError if worker processes cannot import a custom engine."""
+    if plan.spec is None:
         return
-    advice = "define the engine and workload in an importable module, or use an executor with threads"
+    advice = "define the engine in an importable module, or use an executor with threads"
     try:
         data = pickle.dumps(plan)
     except (pickle.PicklingError, AttributeError, TypeError) as error:
-        raise ConfigurationError(
-            f"cannot pickle the engine or workload for a worker process: {error}; {advice}"
-        ) from error
+        raise ConfigurationError(f"cannot pickle the engine for a worker process: {error}; {advice}") from error
     main = sys.modules["__main__"]
     if b"__main__" in data and getattr(main, "__spec__", None) is None and not hasattr(main, "__file__"):
-        raise ConfigurationError(
-            f"cannot import an interactively defined engine or workload in a worker process; {advice}"
-        )
+        raise ConfigurationError(f"cannot import an interactively defined engine in a worker process; {advice}")
 
 
 def shard_of(seeds: range, part: int, parts: int) -> range:
@@ -289,39 +227,29 @@ def run_chunk(plan: Plan, seeds: range) -> Figures:
 
 
 def _run_one(plan: Plan, seed: int) -> Figures:
-    replicas = plan.replicas_of(seed)
+    validators = plan.validators_of(seed)
     try:
-        if faults := chain_profile(plan.profile, seed):
-            outcome = ChainSchedule(Choices(seed), faults, plan.spec_or_name, replicas, plan.settings).finish()
-        else:
-            outcome = run_schedule(
-                seed,
-                engine=plan.spec_or_name,
-                replicas=replicas,
-                profile=plan.profile,
-                settings=plan.settings,
-                workload=plan.workload,
-            )
+        outcome = run_schedule(
+            seed, engine=plan.spec_or_name, validators=validators, profile=plan.profile, settings=plan.settings
+        )
     except (ConfigurationError, EngineError):
         raise
     except Exception as error:
         # Any other exception is a defect that this seed reproduces, so report it like a violation.
         place = traceback.extract_tb(error.__traceback__)[-1]
         text = f"the simulation raised {type(error).__name__}: {error} ({Path(place.filename).name}:{place.lineno})"
-        return Figures(schedules=1, violated=1, findings=[Finding(seed, replicas, text, plan.replay(seed))])
+        return Figures(schedules=1, violated=1, findings=[Finding(seed, validators, text, plan.replay(seed))])
     return Figures(
         schedules=1,
         violated=bool(outcome.violations),
         events=outcome.steps,
         commits=outcome.commits,
         swaps=outcome.swaps,
-        commands=outcome.commands,
-        acknowledged=outcome.acknowledged,
         virtual_ms=outcome.virtual_ms,
         trace_hash=outcome.trace_hash,
         counters=outcome.counters,
         faults_hit=outcome.faults_hit,
-        findings=[Finding(seed, replicas, text, plan.replay(seed)) for text in outcome.violations],
+        findings=[Finding(seed, validators, text, plan.replay(seed)) for text in outcome.violations],
     )
 
 

@@ -1,6 +1,6 @@
 """Render a simulated run as a message sequence chart in a self-contained HTML file.
 
-Each instance has a line, time runs downwards, and arrows are messages; marks show crashes, timers and decisions. The
+Each instance has a line, time runs downwards, and arrows are messages; marks show crashes, faults and final blocks. The
 page opens at the end, where the violation is, and has filters. Rows are events, not equal steps of time, so that busy
 and quiet periods are both readable.
 """
@@ -8,14 +8,11 @@ and quiet periods are both readable.
 from collections.abc import Sequence
 from importlib.resources import files
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
-from bftkit.testing.campaign.journal import CLIENTS_EVENTS, Journal
-
-if TYPE_CHECKING:
-    from bftkit.testing.sim.world import World
+from bftkit.testing.simulator.journal import Journal
 
 PLACE = "__DATA__"
 """Placeholder for the events in the template."""
@@ -45,20 +42,9 @@ def chart_page(
 
 
 def _names(journal: Journal) -> list[str]:
-    instances = [entry.who for entry in journal.entries if entry.kind not in CLIENTS_EVENTS]
+    instances = [entry.who for entry in journal.entries]
     instances += [entry.to for entry in journal.entries if entry.to is not None]
     return [f"n{index}" for index in range(max(instances, default=-1) + 1)]
-
-
-def instance_names(world: "World") -> list[str]:
-    """Return a label for each instance in a world, with an annotation for faulty members."""
-    suspects, members = world.checkers.suspects, len(world.instances)
-    names = []
-    for node in world.nodes:
-        name = f"n{node.index}" if node.instance < members else f"n{node.index}, its twin"
-        why = suspects.get(node.index)
-        names.append(name if why is None else f"{name}: {why}")
-    return names
 
 
 def write_chart(

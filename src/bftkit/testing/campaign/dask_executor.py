@@ -9,7 +9,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from bftkit.errors import ConfigurationError
 from bftkit.extras import needs
-from bftkit.testing.campaign.campaign import CampaignError
+from bftkit.testing.campaign.tasks import CampaignError
 from bftkit.testing.campaign.version import installation
 
 P = ParamSpec("P")

@@ -14,7 +14,7 @@ from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from typing import ParamSpec, TypeVar
 
-from bftkit.host.platform import MAX_POOL_WORKERS, block_sigint
+from bftkit.platform import MAX_POOL_WORKERS, block_sigint
 
 P = ParamSpec("P")
 T = TypeVar("T")

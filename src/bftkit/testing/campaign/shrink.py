@@ -1,37 +1,28 @@
-"""Shrink a failing schedule by removing members, clients, faults and random decisions.
+"""Shrink a failing schedule by removing validators, faults and random decisions.
 
-Delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", TSE 2002) removes recorded
-random decisions as long as the same rule is broken. The result is a `RecordedCase`, which can be stored in a file and
-replayed on any machine.
+Delta debugging removes recorded random decisions as long as the same rule is broken. The result is a `RecordedCase`,
+which can be stored in a file and replayed on any machine.
 """
 
-import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
-from bftkit.testing.campaign.journal import Journal
-from bftkit.testing.chain.schedule import ChainSchedule, chain_profile
-from bftkit.testing.engine_specs import Settings, named, spec_of
-from bftkit.testing.faults.profile import CALM, Profile
+from bftkit.testing.delta_debugging import minimal
+from bftkit.testing.engine_specs import Settings, named
+from bftkit.testing.faults.profile import CALM, Profile, profile_of
 from bftkit.testing.faults.random_choices import Choices, Decisions, Name
-from bftkit.testing.sim.workload import Workload
-from bftkit.testing.sim.world import World
-from bftkit.testing.simulation import Outcome, finish, size_problem
-
-T = TypeVar("T")
+from bftkit.testing.simulator.journal import Journal
+from bftkit.testing.simulator.outcome import Outcome
+from bftkit.testing.simulator.schedule import ChainSchedule, expect_possible
+from bftkit.testing.violation import rule_of
 
 MAX_RUNS = 600
 """Default maximum number of simulations to run while shrinking a case."""
-
-_NUMBERS = re.compile(r"[0-9]+|b'[^']*'|0x[0-9a-f]+")
-_RULE_CHARACTERS = 48
-"""Length of the prefix of a violation message that identifies the violated rule."""
 
 
 class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -39,7 +30,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
 
     seed: int
     engine: str
-    replicas: int
+    validators: int
     profile: Profile
     decisions: list[tuple[Name, int]]
     """Every random decision that is not the default, in order."""
@@ -49,74 +40,70 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
     """Overrides for engine options."""
     spec: EngineSpec | None = None
     """The custom engine, if any, which is omitted when the case is saved."""
-    workload: Workload | None = None
-    """The custom workload, if any, which is omitted when the case is saved."""
-    needs: tuple[str, ...] = ()
-    """Names of the arguments ("engine", "workload") that `read` needs to load this case."""
+    needs_spec: bool = False
+    """Whether a saved case was recorded with a custom engine, which `read` then needs."""
 
     @property
     def spec_or_name(self) -> str | EngineSpec:
         """Return the custom engine's specification, or the name of the installed engine."""
         return self.spec or self.engine
 
-    def data(self) -> "RecordedCase":
-        """Return a serialisable copy, without the custom engine and workload."""
-        own = {"engine": self.spec, "workload": self.workload}
-        needs = tuple(name for name, value in own.items() if value is not None)
-        return msgspec.structs.replace(self, spec=None, workload=None, needs=needs)
-
     def write(self, path: str | Path) -> None:
-        """Write the case to a JSON file, omitting any custom engine or workload."""
-        Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(self.data())) + b"\n")
+        """Write the case to a JSON file, omitting any custom engine.
+
+        Args:
+            path: The output file.
+        """
+        data = msgspec.structs.replace(self, spec=None, needs_spec=self.spec is not None)
+        Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(data)) + b"\n")
 
     @classmethod
-    def read(
-        cls, path: str | Path, *, engine: EngineSpec | None = None, workload: Workload | None = None
-    ) -> "RecordedCase":
+    def read(cls, path: str | Path, *, engine: EngineSpec | None = None) -> "RecordedCase":
         """Read a recorded case from a file.
 
-        If the case was recorded with a custom engine or workload, pass the same `engine` or `workload` again.
+        Args:
+            path: A file from `write`.
+            engine: The custom engine, if the case was recorded with one.
+
+        Returns:
+            The case.
 
         Raises:
-            ConfigurationError: The file is invalid, or a required engine or workload is missing.
+            ConfigurationError: The file is invalid, or a required engine is missing.
         """
         try:
             case = msgspec.json.decode(Path(path).read_bytes(), type=cls)
         except (OSError, *DECODE_ERRORS) as error:
             raise ConfigurationError(f"cannot load a recorded case from {path}: {error}") from error
-        whole = msgspec.structs.replace(case, spec=engine, workload=workload, needs=())
-        missing = [name for name in case.needs if name not in whole.data().needs]
-        if missing:
+        if case.needs_spec and engine is None:
             raise ConfigurationError(
-                f"{path} was recorded with a custom {' and '.join(missing)}: load it in Python "
-                f"with RecordedCase.read({str(path)!r}, {', '.join(f'{name}=...' for name in missing)})"
+                f"{path} was recorded with a custom engine: load it in Python "
+                f"with RecordedCase.read({str(path)!r}, engine=...)"
             )
-        return whole
+        return msgspec.structs.replace(case, spec=engine, needs_spec=False)
 
-    def world(self, journal: Journal | None = None) -> World:
-        """Create the simulated cluster for this case."""
-        return World(
-            self.seed,
-            self.profile,
-            engine=self.spec_or_name,
-            replicas=self.replicas,
-            decisions=dict(self.decisions),
-            settings=self.settings,
-            workload=self.workload,
-            journal=journal,
-        )
+    def schedule(self, journal: Journal | None = None) -> ChainSchedule:
+        """Create the schedule that follows the recorded decisions.
 
-    def chain(self, journal: Journal | None = None) -> ChainSchedule | None:
-        """Create the simulated chain for this case, or return None if the case is one of a cluster."""
-        if chain_profile(self.profile, self.seed) is None:
-            return None
+        Args:
+            journal: Records all events.
+
+        Returns:
+            The schedule, which has not started.
+        """
         choices = Choices(self.seed, decisions=dict(self.decisions))
-        return ChainSchedule(choices, self.profile, self.spec_or_name, self.replicas, self.settings, journal)
+        return ChainSchedule(choices, self.profile, self.spec_or_name, self.validators, self.settings, journal)
 
     def run(self, journal: Journal | None = None) -> Outcome:
-        """Replay the case, recording its events in `journal` if given."""
-        chain = self.chain(journal)
-        return finish(self.world(journal)) if chain is None else chain.finish()
+        """Replay the case.
+
+        Args:
+            journal: Records all events.
+
+        Returns:
+            The outcome of the run.
+        """
+        return self.schedule(journal).finish()
 
 
 class Shrunk(msgspec.Struct, frozen=True):
@@ -132,42 +119,34 @@ def record_case(
     seed: int,
     *,
     engine: str | EngineSpec = "pbft",
-    replicas: int = 4,
+    validators: int = 4,
     profile: str | Profile = "all",
     settings: Settings = (),
-    workload: Workload | None = None,
 ) -> tuple[RecordedCase, Outcome]:
     """Run a schedule, and record its random decisions for replay or shrinking.
 
     Args:
         seed: Determines every random decision.
         engine: Name of an installed engine, or an engine specification.
-        replicas: Number of members.
+        validators: Number of validators in the genesis.
         profile: A fixed `Profile`, or the name of a profile to draw from the seed.
         settings: Overrides for engine options.
-        workload: The state machine and its commands.
 
     Returns:
         The recorded case and the outcome of the run.
+
+    Raises:
+        ConfigurationError: The arguments do not describe a valid simulation.
+        EngineError: The engine is not installed.
     """
-    if faults := chain_profile(profile, seed):
-        choices = Choices(seed, record=True)
-        outcome = ChainSchedule(choices, faults, engine, replicas, settings).finish()
-    else:
-        world = World(
-            seed, profile, engine=engine, replicas=replicas, record=True, settings=settings, workload=workload
-        )
-        outcome, choices, faults = finish(world), world.choices, world.context.drawn
+    expect_possible(engine, validators, settings)
+    choices, faults = Choices(seed, record=True), profile_of(profile, seed)
+    outcome = ChainSchedule(choices, faults, engine, validators, settings).finish()
     decisions: Decisions = choices.recorded or {}
     violation = outcome.violations[0] if outcome.violations else ""
     name, own = named(engine)
-    case = RecordedCase(seed, name, replicas, faults, list(decisions.items()), violation, settings, own, workload)
+    case = RecordedCase(seed, name, validators, faults, list(decisions.items()), violation, settings, own)
     return case, outcome
-
-
-def rule_of(violation: str) -> str:
-    """Identify the violated rule by stripping numbers and details from a violation message."""
-    return _NUMBERS.sub("#", violation)[:_RULE_CHARACTERS]
 
 
 def shrink_case(
@@ -191,7 +170,7 @@ def shrink_case(
         raise ConfigurationError(
             f"seed {case.seed} does not reproduce the recorded violation: record the case again with the current code"
         )
-    attempt.have_fewer_members()
+    attempt.have_fewer_validators()
     attempt.simplify_profile()
     attempt.leave_out_groups()
     attempt.leave_out_decisions()
@@ -221,37 +200,31 @@ class _Attempts:
         self._progress(self.runs, len(self.best.decisions))
         return True
 
-    def have_fewer_members(self) -> None:
-        """Try to reproduce the failure with fewer members, drawing new random decisions from the same seed."""
-        best, spec = self.best, spec_of(self.best.spec_or_name)
-        for replicas in range(spec.smallest_cluster, best.replicas):
+    def have_fewer_validators(self) -> None:
+        """Try to reproduce the failure with fewer validators, drawing new random decisions from the same seed."""
+        best = self.best
+        for validators in range(1, best.validators):
             if self.runs >= self._max_runs:
                 return
-            if size_problem(best.spec_or_name, replicas, best.settings) is not None:
-                continue
             self.runs += 1
             case, _ = record_case(
                 best.seed,
                 engine=best.spec_or_name,
-                replicas=replicas,
+                validators=validators,
                 profile=best.profile,
                 settings=best.settings,
-                workload=best.workload,
             )
             if case.violation and rule_of(case.violation) == self._rule and self.fails(case):
                 return
 
     def simplify_profile(self) -> None:
-        """Try to reduce the profile's clients, requests, duration and faults."""
-        for field, smaller in (("clients", 1), ("envelopes", 1), ("envelopes", 4), ("duration_ms", 500)):
+        """Try to reduce the profile's transactions, duration and faults."""
+        for field, smaller in (("transactions", 1), ("transactions", 4), ("duration_ms", 500)):
             if getattr(self.best.profile, field) > smaller:
                 self._try_profile(**{field: smaller})
         for field in Profile.__struct_fields__:
             calm = getattr(CALM, field)
-            if (
-                field not in ("name", "clients", "envelopes", "duration_ms")
-                and getattr(self.best.profile, field) != calm
-            ):
+            if field not in ("name", "transactions", "duration_ms") and getattr(self.best.profile, field) != calm:
                 self._try_profile(**{field: calm})
 
     def _try_profile(self, **changes: object) -> None:
@@ -273,29 +246,3 @@ class _Attempts:
 
     def _keep(self, decisions: Sequence[tuple[Name, int]]) -> bool:
         return self.fails(msgspec.structs.replace(self.best, decisions=list(decisions)))
-
-
-def minimal(
-    items: Sequence[T], fails: Callable[[Sequence[T]], bool], should_continue: Callable[[], bool] = lambda: True
-) -> list[T]:
-    """Return a subset of the items that still fails, and from which no single item can be removed.
-
-    Parts are removed in order: halves, then quarters, down to single items, repeated while that helps. It may stop
-    earlier if `should_continue` returns False.
-    """
-    kept = list(items)
-    size = max(1, len(kept) // 2)
-    while kept and should_continue():
-        smaller = False
-        start = 0
-        while start < len(kept) and should_continue():
-            candidate = kept[:start] + kept[start + size :]
-            if fails(candidate):
-                kept, smaller = candidate, True
-            else:
-                start += size
-        if size == 1 and not smaller:
-            break
-        if size > 1:
-            size = max(1, size >> 1)
-    return kept

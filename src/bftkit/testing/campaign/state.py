@@ -4,14 +4,13 @@ from pathlib import Path
 
 import msgspec
 
+from bftkit.chain.storage.plain_file import replace_file
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
-from bftkit.host.storage.plain_file import replace_file
-from bftkit.testing.campaign.replay import as_python, replay_line
 from bftkit.testing.engine_specs import Settings
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.sim.workload import Workload
+from bftkit.testing.simulator.replay import as_python, replay_line
 
 MAX_FINDINGS = 1_000
 """Maximum number of findings to store.
@@ -19,7 +18,7 @@ MAX_FINDINGS = 1_000
 Findings with the lowest seeds are kept.
 """
 
-FORMAT = 2
+FORMAT = 3
 """Version of the file format."""
 
 
@@ -30,10 +29,10 @@ class Plan(msgspec.Struct, frozen=True):
     """
 
     engine: str
-    replicas: tuple[int, ...]
-    """Group sizes.
+    validators: tuple[int, ...]
+    """Numbers of validators.
 
-    Each seed uses `replicas[seed % len(replicas)]`.
+    Each seed uses `validators[seed % len(validators)]`.
     """
     profile: str | Profile
     """The name of a profile, from which each seed draws its faults, or one profile for all seeds."""
@@ -41,34 +40,27 @@ class Plan(msgspec.Struct, frozen=True):
     """Overrides for engine options."""
     spec: EngineSpec | None = None
     """The custom engine's specification, or None for an installed engine."""
-    workload: Workload | None = None
-    """The custom workload, or None for the default workload."""
 
     @property
     def spec_or_name(self) -> str | EngineSpec:
         """Return the custom engine's specification, or the name of the installed engine."""
         return self.spec or self.engine
 
-    @property
-    def is_custom(self) -> bool:
-        """Return whether the engine or the workload is defined by the calling program."""
-        return self.spec is not None or self.workload is not None
-
-    def replicas_of(self, seed: int) -> int:
-        """Return the group size for a seed."""
-        return self.replicas[seed % len(self.replicas)]
+    def validators_of(self, seed: int) -> int:
+        """Return the number of validators for a seed."""
+        return self.validators[seed % len(self.validators)]
 
     def replay(self, seed: int) -> str:
         """Return the shell command or Python call that reproduces the run for `seed`."""
-        size = self.replicas_of(seed)
-        return replay_line(seed, self.spec_or_name, size, self.profile, settings=self.settings, workload=self.workload)
+        size = self.validators_of(seed)
+        return replay_line(seed, self.spec_or_name, size, self.profile, self.settings)
 
 
 class Finding(msgspec.Struct, frozen=True, order=True):
     """A violation in one schedule."""
 
     seed: int
-    replicas: int
+    validators: int
     property: str
     """The violation message."""
     replay: str
@@ -85,13 +77,11 @@ class Figures(msgspec.Struct):
     violated: int = 0
     """Number of schedules with a violation."""
     events: int = 0
-    """Number of inputs that replicas handled."""
+    """Number of inputs that the nodes handled."""
     commits: int = 0
-    """Number of committed positions that contain batches."""
+    """Number of final blocks."""
     swaps: int = 0
-    """Number of epoch transitions."""
-    commands: int = 0
-    acknowledged: int = 0
+    """Number of hot swaps."""
     virtual_ms: int = 0
     cpu_s: float = 0.0
     """CPU time spent running the schedules, in seconds."""

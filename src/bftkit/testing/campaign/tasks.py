@@ -6,7 +6,7 @@ from concurrent.futures import BrokenExecutor, Executor, Future
 from itertools import islice
 from typing import TypeVar
 
-from bftkit.testing.campaign.campaign import CampaignError
+from bftkit.errors import BftkitError
 
 P = TypeVar("P")
 T = TypeVar("T")
@@ -14,6 +14,10 @@ R = TypeVar("R")
 
 MAX_IN_FLIGHT = 32
 """Maximum number of tasks in flight."""
+
+
+class CampaignError(BftkitError):
+    """Raised when a worker dies during a campaign."""
 
 
 def map_ordered(work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executor: Executor | None) -> Iterator[R]:

@@ -18,7 +18,7 @@ DIGEST_BYTES = 8
 def installation() -> str:
     """Return the versions of Python, the library and all installed engines, with a digest of their sources.
 
-    A simulated group may switch to any installed engine, so all of them count. The result is cached, because this
+    A simulated chain may switch to any installed engine, so all of them count. The result is cached, because this
     process keeps running the code that it has loaded, even if the files change.
     """
     return f"Python {sys.version_info.major}.{sys.version_info.minor}, {_described(installed_engines())}"

@@ -9,15 +9,13 @@ from bftkit.testing.engines.powers import draw_faulty, tolerated
 from bftkit.testing.engines.scenario import all_decided
 from bftkit.testing.engines.search import Search
 
-_FAULTS = tuple(tactic for tactic in Tactic if tactic is not Tactic.READ)
-
 _CHOSEN_LEADERS = 32
 """Number of views whose leaders the adversary chooses."""
 
 
 def attacks(
     trial: Trial,
-    tactics: Sequence[Tactic] = _FAULTS,
+    tactics: Sequence[Tactic] = tuple(Tactic),
     then: Sequence[str] = (),
     *,
     after_checkpoint: bool = False,
@@ -57,17 +55,7 @@ def eventful_then_attacks(trial: Trial) -> Iterator[Trial]:
     """Yield the first trial and then attacks without forgeries, whose view changes report various certificates."""
     yield trial
     if trial.spec.signing:
-        yield from attacks(trial, [tactic for tactic in _FAULTS if tactic is not Tactic.FORGE], chooses_leaders=False)
-
-
-def attacks_with_reads(trial: Trial) -> Iterator[Trial]:
-    """Yield attacks during which members read. Clocks do not jump, because reads may rely on leases."""
-    tactics = [tactic for tactic in Tactic if tactic is not Tactic.TIMEOUT]
-    then = [f"transfer leader to {trial.random.randrange(trial.members)}", "run 5", "read leader", "run 50"]
-    for attacked in attacks(trial, tactics, then):
-        yield attacked
-        if not trial.spec.answers_reads:
-            return
+        yield from attacks(trial, [tactic for tactic in Tactic if tactic is not Tactic.FORGE], chooses_leaders=False)
 
 
 @promise("adversary", "order", search=attacks, seeds=2, deep_seeds=1, steps=10_000, deep_steps=600_000)

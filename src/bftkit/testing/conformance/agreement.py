@@ -10,13 +10,13 @@ from bftkit.core.inputs import EngineInput
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.outputs import Commit, EngineOutput
 from bftkit.core.quorum import FaultModel
-from bftkit.testing.byzantine.mutation import alterations
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful, repeated, rough
 from bftkit.testing.conformance.recordings import Recording
 from bftkit.testing.engines.group import EngineGroup, Instance
+from bftkit.testing.engines.mutation import alterations
 from bftkit.testing.engines.powers import near_quorums
+from bftkit.testing.violation import Violation
 
 
 def _expect_once(trial: Trial) -> None:

@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 
 from bftkit.core.quorum import FaultModel
-from bftkit.testing.byzantine.mutation import with_value
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful
 from bftkit.testing.conformance.recordings import EngineSandbox, Recording
 from bftkit.testing.engines.forger import mutable_parts
+from bftkit.testing.engines.mutation import with_value
 from bftkit.testing.engines.powers import tolerated
 
 _FLOOD = 300

@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from bftkit.testing.byzantine.mutation import alterations
 from bftkit.testing.engines.group import EngineGroup, Rewrite
+from bftkit.testing.engines.mutation import alterations
 from bftkit.testing.engines.scenario import Lie
 
 _REMEMBERED = 64

@@ -14,15 +14,15 @@ import msgspec
 from bftkit.core.engine import EngineSpec
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.plugins import installed_engines
-from bftkit.testing.campaign.shrink import minimal, rule_of
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.byzantine import LIES
+from bftkit.testing.delta_debugging import minimal
 from bftkit.testing.engines.adversarial_group import AdversarialGroup
 from bftkit.testing.engines.group import OnStep
 from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.engines.powers import draw_shared_powers
 from bftkit.testing.engines.scenario import BEGIN_OF_TRACE, Scenario, ScenarioError
 from bftkit.testing.engines.search import Attack
+from bftkit.testing.violation import Violation, rule_of
 
 BOUND_MS = 60_000
 """Default timeout for deciding all submitted batches after the faults end."""

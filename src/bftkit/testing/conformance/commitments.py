@@ -26,14 +26,14 @@ from bftkit.core.outputs import (
     SetTimer,
 )
 from bftkit.core.statement import SignedMessage, Statement
-from bftkit.testing.byzantine.message_kinds import describe_batches, describe_message
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.adversary import attacks
 from bftkit.testing.conformance.case import Trial, promise
 from bftkit.testing.conformance.recordings import MAX_OWN_MESSAGES, EngineSandbox, Recording, restored_records
 from bftkit.testing.engines.group import START, EngineGroup
 from bftkit.testing.engines.instance import caught_up
+from bftkit.testing.engines.message_kinds import describe_batches, describe_message
 from bftkit.testing.engines.moves import Tactic
+from bftkit.testing.violation import Violation
 
 _CUTS = 2
 """Number of cuts to try for each member of an attack."""
@@ -303,7 +303,7 @@ class _Comparison:
 
 
 def _attacks_without_restarts(trial: Trial) -> Iterator[Trial]:
-    tactics = [each for each in Tactic if each not in (Tactic.RESTART, Tactic.COMPACT, Tactic.READ)]
+    tactics = [each for each in Tactic if each not in (Tactic.RESTART, Tactic.COMPACT)]
     return attacks(trial, tactics, after_checkpoint=True)
 
 

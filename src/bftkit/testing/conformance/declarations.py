@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.engine import EngineContext, SigningRule, widest_window
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EngineLimits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel
 from bftkit.testing.conformance.case import Trial, expect, promise
@@ -32,7 +32,7 @@ def declared(trial: Trial) -> None:
     expect(problem is None, f"{problem}")
     interval = 16
     context = EngineContext(
-        0, membership_of(spec, trial.members), spec.options_type(), Limits(checkpoint_interval=interval)
+        0, membership_of(spec, trial.members), spec.options_type(), EngineLimits(checkpoint_interval=interval)
     )
     window = spec.window(context)
     expect(

@@ -13,10 +13,10 @@ from pathlib import Path
 from bftkit.core.engine import EngineSpec
 from bftkit.core.inputs import EngineInput
 from bftkit.core.outputs import EngineOutput
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful, rough
 from bftkit.testing.engines.group import Instance
+from bftkit.testing.violation import Violation
 
 _LATER_MS = 86_400_000_000
 """Clock offset used to check that outputs do not depend on absolute time."""

@@ -19,11 +19,11 @@ from bftkit.core.ids import canonical
 from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
 from bftkit.core.statement import SignedMessage
-from bftkit.testing.byzantine.message_kinds import describe_message
-from bftkit.testing.byzantine.mutation import leaves
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import EngineSandbox, Recording
+from bftkit.testing.engines.message_kinds import describe_message
+from bftkit.testing.engines.mutation import leaves
 
 _RESTARTS = 2
 """Number of restarts per member for each kind of vote. Every log compaction causes a restart too."""
@@ -143,7 +143,8 @@ class _Audit:
         """Check that the view survives, and that a rival whom the running engine refuses is still refused."""
         running = self._recording.sandbox(self._number, count)
         restarted = self._recording.restarted(running, durable)
-        view = restarted.engine.view
+        # The crash may lose the commits of this step, whose proofs would reveal the view.
+        view = self._recording.restarted(self._recording.sandbox(self._number, count - 1), durable).engine.view
         self._expect(view >= running.engine.view, vote, f"in view {running.engine.view}, but restarts in view {view}")
         for rival in range(self._recording.group.members):
             is_possible = self._spec.check(running.context, rival, request.message) is None
@@ -163,7 +164,9 @@ def _busy_then_eventful(trial: Trial) -> list[str]:
     load = [
         line for number in range(15) for line in (f"submit a{number} of 0", f"run {1 + (trial.seed + number // 5) % 3}")
     ]
-    return [cluster, "submit first of 0", f"settle {trial.bound_ms}", *load, *rest]
+    # Without signatures, views are checked too. A member that misses the first election adopts a view without a vote.
+    absence = [] if trial.spec.signing else [f"cut {trial.members - 1}", "run 1000", "heal"]
+    return [cluster, *absence, "submit first of 0", f"settle {trial.bound_ms}", *load, *rest]
 
 
 @promise("durable-votes", "records", _busy_then_eventful, seeds=2)

@@ -8,6 +8,7 @@ from bftkit.core.outputs import EngineOutput
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import long_cut, rough, under_loss, with_followers_gone, with_gone
 from bftkit.testing.engines.group import Instance
+from bftkit.testing.engines.invariants import KnowsItsTimers
 
 _STUCK_MS = 20_000
 
@@ -70,9 +71,12 @@ def armed(trial: Trial) -> None:
     def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
         if not instance.alive:
             return  # it has crashed in this step, and receives its batches again after the restart
+        assert trial.group is not None
+        if instance.honest and isinstance(watch := trial.group.watch, KnowsItsTimers):
+            work = watch.forgotten(instance.engine, instance.timers)
+            expect(work is None, f"{instance.name} has {work} pending, and no timer for them")
         known.note(instance, event)
         if known.is_pending(instance):
-            assert trial.group is not None
             expect(trial.group.has_pending_events(instance), f"{instance.name} has pending work, but no timer is armed")
 
     trial.play(check)

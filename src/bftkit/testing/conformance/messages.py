@@ -6,21 +6,23 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.codec import Codec
 from bftkit.core.ids import SIGNATURE_BYTES, canonical
 from bftkit.core.inputs import EngineInput, Received
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import SignedMessage
-from bftkit.protocol.wire.codec import Codec
-from bftkit.protocol.wire.envelope import ROUTING_KEY_BYTES
-from bftkit.testing.byzantine.message_kinds import describe_message
-from bftkit.testing.byzantine.mutation import alterations, leaves, with_value
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.adversary import eventful_then_attacks
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import Recording, SentMessage
 from bftkit.testing.engines.group import EngineGroup, Instance
+from bftkit.testing.engines.message_kinds import describe_message
+from bftkit.testing.engines.mutation import alterations, leaves, with_value
+from bftkit.testing.violation import Violation
+
+ROUTING_KEY_BYTES = 32
+"""Maximum length of a routing key, which is that of a digest."""
 
 _MOMENTS = 4
 """Number of random states per engine in which redundant messages are tested."""

@@ -6,10 +6,10 @@ from typing import Any
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import TimerFired
 from bftkit.core.outputs import EngineOutput
-from bftkit.testing.byzantine.mutation import alterations, exchanges
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import EngineSandbox, Recording, SentMessage
+from bftkit.testing.engines.mutation import alterations, exchanges
 
 _VARIANTS = 40
 """Maximum number of altered variants to try per message."""

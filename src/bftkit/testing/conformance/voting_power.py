@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 from bftkit.core.quorum import Quorum
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.case import Trial, promise
 from bftkit.testing.engines.group import EngineGroup, GroupSettings
 from bftkit.testing.engines.powers import SHAPES, bare_quorums, draw_powers, near_quorums
+from bftkit.testing.violation import Violation
 
 _CUT_OFF_MS = 10_000
 """How long members without a quorum get to decide wrongly."""

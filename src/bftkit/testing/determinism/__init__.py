@@ -1,6 +1,7 @@
 """Check that a state machine is deterministic.
 
-Start with `check.py`.
+Start with `check.py`, which `bftkit check-app` calls.
 
-* `check.py`: `bftkit check-app`.
+* `conditions.py`: the conditions that the check varies, and the processes that it starts.
+* `runs.py`: what one such process executes.
 """

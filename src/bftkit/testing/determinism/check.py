@@ -13,16 +13,16 @@ from typing import Any
 
 import msgspec
 
-from bftkit.app.execution.requests import CommandFailure, Result
-from bftkit.app.typed.machine import Application
-from bftkit.app.typed.transaction import large_field_warning
-from bftkit.core.epoch import Limits
-from bftkit.core.genesis_arguments import decode_arguments, encode_arguments
+from bftkit.apps.replicated.execution.error_codes import ErrorCode
+from bftkit.apps.replicated.execution.first_state import plain_arguments, run_genesis
+from bftkit.apps.replicated.execution.limits import Limits
+from bftkit.apps.replicated.execution.results import CommandFailure, Result
+from bftkit.apps.replicated.loading import load_application
+from bftkit.apps.replicated.model.machine import Application
+from bftkit.apps.replicated.model.transaction import large_field_warning
 from bftkit.errors import ConfigurationError
 from bftkit.extras import missing_extra
-from bftkit.node.load_application import load_application, try_genesis
 from bftkit.testing.determinism.conditions import CAUSES, Laboratory
-from bftkit.testing.determinism.group import first_config
 from bftkit.testing.determinism.runs import Trace
 
 COMMANDS = 300
@@ -40,7 +40,7 @@ DAMAGED = 0.2
 """Fraction of generated commands that are corrupted, after the initial intact commands."""
 LONGEST_RANDOM_COMMAND = 24
 UNNAMED_CALLERS = (b"\x01" * 32, b"\x02" * 32)
-"""Public keys of synthetic clients, used in addition to the keys found in the genesis arguments."""
+"""Public keys of synthetic callers, used in addition to the keys found in the genesis arguments."""
 
 UNTESTED_MIGRATION = (
     "the @migration was not tested: it fails after random commands, or the previous version needs other "
@@ -80,12 +80,17 @@ class ApplicationVerdict(msgspec.Struct, frozen=True, kw_only=True):
     commands: int
     seed: int
     raised: dict[str, int]
-    """Number of commands that raised an exception, by exception type name."""
+    """Number of commands that raised an exception, by exception type name.
+
+    Generated commands that are malformed do not count, because they never reach the application.
+    """
     changed_state: bool
     """Whether any command changed the state.
 
     If the state never changed, the check is inconclusive.
     """
+    examples: dict[str, str] = {}
+    """The message and the place of the first exception of each type in `raised`, except for `Rejected`."""
     finding: ApplicationFinding | None = None
     warnings: tuple[str, ...] = ()
     """Performance warnings about plain fields of a typed class that have grown large."""
@@ -106,13 +111,13 @@ def check_application(
 ) -> ApplicationVerdict:
     """Execute commands under varying conditions, and compare the results and states after each batch.
 
-    The application governs a synthetic group of seven members, and receives request outcomes and evidence. Callers are
-    the public keys in the genesis arguments plus two synthetic keys. The first caller submits all of `commands`.
+    Callers are the public keys in the genesis arguments plus two synthetic keys. The first caller submits all of
+    `commands`.
 
     Args:
         application: The state machine class, or "package.module:Class". Other processes must be able to import it.
         commands: Commands to execute first.
-        count: Pad `commands` to this length with random commands, as in `simulate`, and with corrupted copies.
+        count: Pad `commands` to this length with random commands and with corrupted copies.
         seed: Determines every random choice.
         genesis_arguments: Arguments for the `@genesis` methods, which also run under every condition.
 
@@ -128,21 +133,27 @@ def check_application(
         raise ConfigurationError(f"cannot import {name} in a subprocess: move the class to an importable module")
     if problem := missing_extra("checking an application", "time_machine"):
         raise ConfigurationError(problem)
-    random, arguments = Random(seed), encode_arguments(genesis_arguments)
-    try_genesis(name, arguments, Limits(), first_config())
-    given, keys = list(commands), [*_keys_in(decode_arguments(arguments)), *UNNAMED_CALLERS]
-    chosen = _enough(list(given), load_application(name).make_command, count, random)
+    random, arguments = Random(seed), plain_arguments(genesis_arguments)
+    machine = load_application(name)
+    run_genesis(machine, arguments, machine.application_version, Limits())  # only for its exceptions
+    given, keys = list(commands), [*_keys_in(arguments), *UNNAMED_CALLERS]
+    chosen = _enough(list(given), machine.make_command, count, random)
     batches = _in_batches(chosen, random)
     callers = keys[:1] * len(given) + random.choices(keys, k=len(chosen) - len(given))
     with Laboratory(name, arguments, callers) as laboratory:
         usual = laboratory.execute(batches)
         finding = _find(laboratory, batches, usual)
-    results = [result for step in usual.steps for result in step.results]
+    raised = Counter(
+        result.exception
+        for index, result in enumerate(result for step in usual.steps for result in step.results)
+        if isinstance(result, CommandFailure) and (index < len(given) or result.code != ErrorCode.NO_SUCH_COMMAND)
+    )
     return ApplicationVerdict(
         application=name,
         commands=len(chosen),
         seed=seed,
-        raised=dict(Counter(result.exception for result in results if isinstance(result, CommandFailure))),
+        raised=dict(raised),
+        examples=usual.examples,
         changed_state=usual.start is None or any(step.root != usual.start.root for step in usual.steps),
         finding=finding,
         warnings=tuple(large_field_warning(*field) for field in usual.large_fields.items())
@@ -218,7 +229,7 @@ def _find(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace) 
 
 
 def _first_overflow(batches: Sequence[list[bytes]], usual: Trace) -> ApplicationFinding | None:
-    """Return the first command that exceeds the recursion limit, whose exact depth differs between members."""
+    """Return the first command that exceeds the recursion limit, whose exact depth differs between nodes."""
     pairs = (
         pair for batch, step in zip(batches, usual.steps, strict=True) for pair in zip(batch, step.results, strict=True)
     )
@@ -292,8 +303,6 @@ def _describe(
         indexes = [each.command for each in pair if each is not None]
         if None not in indexes:  # otherwise a hook emitted it
             first, together = min(index or 0 for index in indexes), 1
-    elif here.requests != there.requests:
-        effect, detail = "state", f"it requests {list(here.requests)} / {list(there.requests)}"
     else:
         effect, detail = "state", f"state digest {here.root.hex()[:12]} / {there.root.hex()[:12]}"
     if usual.start is not None and other.start is not None and usual.start.root != other.start.root:

@@ -1,4 +1,4 @@
-"""Conditions that may differ between members, and processes that run a state machine under them."""
+"""Conditions that may differ between nodes, and processes that run a state machine under them."""
 
 import os
 import signal
@@ -8,26 +8,24 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from random import Random
-from typing import Self
+from typing import Any, Self
 
 import msgspec
 
-from bftkit.core.genesis_arguments import EncodedArguments
 from bftkit.errors import ApplicationError
-from bftkit.host.platform import require_posix
-from bftkit.testing.determinism.group import first_config
+from bftkit.platform import require_posix
 from bftkit.testing.determinism.runs import ApplicationRun, Interruption, Trace, read_message, write_message
 
 CAUSES = {
     "chance": "two executions under equal conditions differ: look for uuid4, secrets, os.urandom, id(), threads, files",
     "hash seed": "it depends on the order of a set, or on hash(): sort where order matters, and use hashlib",
-    "clock": "it reads the clock: put the time into the command instead",
-    "random numbers": "it draws random numbers: the client must draw them and put them into the command",
+    "clock": "it reads the clock: call `now()` instead, on which all nodes agree",
+    "random numbers": "it draws random numbers: the caller must draw them and put them into the command",
     "time zone": "it depends on the machine's time zone: use UTC, or name the zone",
     "locale": "it depends on the machine's locale or default encoding: name the encoding",
     "snapshot": "a new instance with the same rows behaves differently: look for caches that are keyed by the instance",
     "restart": "it keeps state outside of its fields: look for attributes of classes and modules",
-    "query": "a query has a side effect, but only the replica that answers it executes it: make it a command",
+    "query": "a query has a side effect, but not every node executes it: make it a command",
 }
 """The conditions that the check varies, each with the advice to show if it causes a difference.
 
@@ -45,8 +43,8 @@ INTERRUPTED, RESTARTED = 0.3, 0.02
 class Laboratory:
     """Runs a state machine in subprocesses, with one process for each combination of hash seed and locale."""
 
-    def __init__(self, application: str, arguments: EncodedArguments, callers: list[bytes]) -> None:
-        """Prepare to run an application, where `callers` holds the client's public key for each command."""
+    def __init__(self, application: str, arguments: dict[str, Any], callers: list[bytes]) -> None:
+        """Prepare to run an application, where `callers` holds the caller's public key for each command."""
         require_posix("the determinism check")
         self._callers = callers
         self._arguments = arguments
@@ -68,15 +66,13 @@ class Laboratory:
         `variant` selects the altered values. If restarts are enabled, the trace combines the results from several
         processes.
         """
-        whole, state, config = Trace(), None, first_config()
+        whole, state = Trace(), None
         for begin, end in pairwise((0, *_restarts(len(batches), variant, changed), len(batches))):
             run = ApplicationRun(
                 application=self._application,
                 arguments=self._arguments,
                 state=state,
                 height=begin,
-                config=config,
-                requests=whole.steps[-1].requests if whole.steps else (),
                 batches=list(batches[begin:end]),
                 callers=self._callers[sum(map(len, batches[:begin])) :],
                 interruptions=_interruptions(begin, end, variant, changed),
@@ -88,14 +84,13 @@ class Laboratory:
             trace = self._execute(run, variant if "hash seed" in changed else 0, in_utf8="locale" not in changed)
             if whole.steps and trace.start is not None:
                 last = whole.steps[-1]
-                whole.steps[-1] = msgspec.structs.replace(
-                    trace.start, results=last.results, events=last.events, requests=last.requests
-                )
+                whole.steps[-1] = msgspec.structs.replace(trace.start, results=last.results, events=last.events)
             whole.start = whole.start or trace.start
             whole.migrated = whole.migrated if begin else trace.migrated
             whole.steps += trace.steps
             whole.large_fields |= trace.large_fields
-            whole.digests, state, config = trace.digests, trace.state, trace.config or config
+            whole.examples = trace.examples | whole.examples
+            whole.digests, state = trace.digests, trace.state
             if whole.steps[-1].error:
                 break
         return whole

@@ -9,7 +9,7 @@ import os
 import random
 import sys
 import time
-from collections.abc import Iterator
+import traceback
 from contextlib import suppress
 from hashlib import sha256
 from importlib import import_module
@@ -18,21 +18,19 @@ from typing import IO, Any, Literal
 
 import msgspec
 
-from bftkit.app.execution.blocks import BlockHeader, after_block
-from bftkit.app.execution.events import BlockEvent
-from bftkit.app.execution.first_state import run_genesis
-from bftkit.app.execution.governing import GroupView, in_group
-from bftkit.app.execution.requests import Result
-from bftkit.app.execution.user_code import CommandRunner
-from bftkit.app.typed.machine import TypedMachine, state_machine_of
-from bftkit.core.batch import CommittedBatch
-from bftkit.core.epoch import EpochConfig, Limits
-from bftkit.core.genesis_arguments import EncodedArguments, decode_arguments, encode_arguments
+from bftkit.apps.replicated.execution.blocks import BlockHeader, after_block
+from bftkit.apps.replicated.execution.events import BlockEvent
+from bftkit.apps.replicated.execution.first_state import run_genesis
+from bftkit.apps.replicated.execution.limits import Limits
+from bftkit.apps.replicated.execution.results import Result
+from bftkit.apps.replicated.execution.user_code import CommandRunner, FailedCall, failure_of, shown
+from bftkit.apps.replicated.model.machine import TypedMachine, state_machine_of
+from bftkit.core.bounds import clipped
 from bftkit.errors import ConfigurationError
-from bftkit.protocol.reconfig.governance import RequestedChange
-from bftkit.testing.determinism.group import first_config, next_view
 
 _LENGTH_BYTES = 4
+_VALIDATORS = 7
+_EXAMPLE_CHARACTERS = 500
 _FIRST_BLOCK_MS = 1_700_000_000_000
 
 Interruption = Literal["snapshot", "restore"]
@@ -44,19 +42,15 @@ class ApplicationRun(msgspec.Struct, kw_only=True):
 
     application: str
     """The class of the state machine, as "package.module:Class"."""
-    arguments: EncodedArguments = msgspec.UNSET
-    """The encoded genesis arguments."""
+    arguments: dict[str, Any] = {}
+    """The genesis arguments."""
     state: bytes | None = None
     """The snapshot to start from, or None to start from genesis."""
     height: int = 0
     """The height of the starting snapshot."""
-    config: EpochConfig = msgspec.field(default_factory=first_config)
-    """The group's configuration at the starting height."""
-    requests: tuple[RequestedChange, ...] = ()
-    """The reconfigurations requested by the block at the starting height."""
     batches: list[list[bytes]]
     callers: list[bytes]
-    """The client's public key for each command, across all batches."""
+    """The caller's public key for each command, across all batches."""
     interruptions: dict[int, Interruption] = {}
     """The snapshot or restore to perform after a batch, keyed by batch index."""
     now: float
@@ -77,8 +71,6 @@ class BatchResult(msgspec.Struct, frozen=True):
     detail: str = ""
     """The exception message, which may differ between runs."""
     events: tuple[BlockEvent, ...] = ()
-    requests: tuple[RequestedChange, ...] = ()
-    """The reconfigurations that the batch requested."""
 
 
 class Trace(msgspec.Struct):
@@ -89,41 +81,51 @@ class Trace(msgspec.Struct):
     steps: list[BatchResult] = []
     state: bytes = b""
     """The final snapshot, or empty bytes if an exception ended the execution."""
-    config: EpochConfig | None = None
-    """The group's configuration at the end of the run."""
     digests: dict[bytes, bytes] = {}
     """Digests of the rows at the end, by name."""
     migrated: bytes | None = b""
     """The state root after a rehearsal of the migration, if there was one, or None if the rehearsal failed."""
     large_fields: dict[str, int] = {}
     """Plain fields of a typed class that have become large, with their sizes in bytes."""
+    examples: dict[str, str] = {}
+    """The first exception of each type that a command raised, with its place. Rejections are omitted."""
+
+    def note_failure(self, failed: FailedCall) -> None:
+        """Add a command's exception to `examples`, with the innermost line of the application that it passed."""
+        kind = failure_of(failed.error).exception
+        if failed.index is None or failed.index < 0 or kind in self.examples:
+            return
+        place = ""
+        for frame, line in traceback.walk_tb(failed.error.__traceback__):
+            package = str(frame.f_globals.get("__name__")).partition(".")[0]
+            if package != "bftkit" and package not in sys.stdlib_module_names:
+                place = clipped(f" at {frame.f_code.co_filename}:{line}, in {frame.f_code.co_name}")
+        self.examples[kind] = clipped(shown(failed.error), _EXAMPLE_CHARACTERS) + place
 
 
 def execute_run(run: ApplicationRun) -> Trace:
     """Execute the batches of an `ApplicationRun` in this process and return the trace."""
     trace = Trace()
-    machine, config, requests = _make(run.application, trace), run.config, run.requests
+    machine = _make(run.application, trace)
     try:
         if run.state is not None:
             machine.restore(run.state)
         else:
-            run_genesis(machine, run.arguments, machine.application_version, Limits(), config)
+            run_genesis(machine, run.arguments, machine.application_version, Limits())
             trace.migrated = _rehearse_migration(run, machine)
         trace.start = BatchResult(root=machine.state_root())
         callers = iter(run.callers)
         for place, commands in enumerate(run.batches):
-            height = run.height + place + 1
-            group, runner = next_view(config, requests, height), CommandRunner(machine)
-            batch = _block(height, commands, callers, machine.application_version, group)
-            results = tuple(runner.run(batch))
-            config = trace.config = group.config or config
-            requests = runner.group_calls.requests if runner.group_calls is not None else ()
+            header, results = _header(run.height + place + 1), list[Result]()
+            runner = CommandRunner(machine, trace.note_failure)
+            calls = [(next(callers), command) for command in commands]
+            runner.run(header, machine.application_version, Limits(), calls, results)
             machine = _interrupted(machine, run, run.interruptions.get(place), trace)
             if run.queries:
-                with after_block(BlockHeader.of(batch), batch.limits), in_group(config), suppress(Exception):
-                    machine.query(machine.make_query(random.Random(height)))  # a query may legitimately raise
+                with after_block(header, Limits()), suppress(Exception):
+                    machine.query(machine.make_query(random.Random(header.height)))  # a query may legitimately raise
             root, events = machine.state_root(), tuple(runner.emitted.events)
-            trace.steps.append(BatchResult(results, root, events=events, requests=requests))
+            trace.steps.append(BatchResult(tuple(results), root, events=events))
         trace.state = machine.snapshot()
         trace.digests = dict(machine.digests())
     except Exception as error:
@@ -143,40 +145,25 @@ def _rehearse_migration(run: ApplicationRun, newest: TypedMachine) -> bytes | No
         return b""
     machine, (previous, current) = _make(run.application, Trace()), newest.interface.versions[-2:]
     known = {name for _, method in previous.genesis for name in method.parameters}
-    arguments = {name: value for name, value in decode_arguments(run.arguments).items() if name in known}
+    arguments = {name: value for name, value in run.arguments.items() if name in known}
     try:
-        run_genesis(machine, encode_arguments(arguments), previous.version, Limits(), run.config)
+        run_genesis(machine, arguments, previous.version, Limits())
     except ConfigurationError:
         return None
-    source, runner = random.Random(0), CommandRunner(machine, config=lambda: run.config)
-    commands = [previous.make_command(source) for _ in run.callers]
-    batch = _block(1, commands, iter(run.callers), previous.version, next_view(run.config, (), 1))
-    runner.run(batch)
-    runner.upgrade(BlockHeader.of(batch), current.version, current.program.digest, batch.limits)
+    source, runner = random.Random(0), CommandRunner(machine)
+    calls = [(caller, previous.make_command(source)) for caller in run.callers]
+    runner.run(_header(1), previous.version, Limits(), calls, [])
+    runner.upgrade(_header(1), current.version, Limits())
     return None if machine.schema.has_failed_migration() else machine.state_root()
 
 
-def _block(
-    height: int, commands: list[bytes], callers: Iterator[bytes], version: int, group: GroupView
-) -> CommittedBatch:
-    """Build a deterministic block for `height`.
+def _header(height: int) -> BlockHeader:
+    """Build a deterministic block header for `height`.
 
     Block time accelerates with the height, so that timers in the distant future also fire.
     """
     time_ms, parent = _FIRST_BLOCK_MS + 100 * height**3, sha256(b"%d" % height).digest()
-    names = group.config.names() if group.config is not None else ("",)
-    origin = names[height % len(names)]
-    return CommittedBatch(
-        0,
-        height,
-        list(commands),
-        tuple((next(callers), 1) for _ in commands),
-        application_version=version,
-        time_ms=time_ms,
-        parent=parent,
-        origin=origin,
-        group=group,
-    )
+    return BlockHeader(height, time_ms, parent, f"n{height % _VALIDATORS}")
 
 
 def _make(application: str, trace: Trace) -> TypedMachine:

@@ -7,7 +7,10 @@ Start with `group.py`. The adversary consists of `moves.py`, `adversarial_group.
 * `coalition.py`, `forger.py`: the votes of Byzantine members; forged messages.
 * `group.py`: running engines without replicas.
 * `moves.py`, `adversarial_group.py`: the adversary's moves; making them, phase by phase.
+* `invariants.py`: the checks that an engine's own package supplies.
+* `message_kinds.py`, `mutation.py`: classifying and describing messages; changing one of their fields.
 * `powers.py`: drawing unequal powers; choosing faulty members by power.
 * `search.py`, `protocol_state.py`: choosing the next attack; the protocol states that guide the choice.
+* `twins.py`, `twins_scenarios.py`, `twins_run.py`: the Twins method; its scenarios; running one of them.
 * `values.py`: what a vote is for, in traces and in the search.
 """

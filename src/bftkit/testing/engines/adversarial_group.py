@@ -18,18 +18,18 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex, canonical
-from bftkit.core.inputs import EngineInput, ReadIndexRequest
+from bftkit.core.inputs import EngineInput
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Commit, EngineOutput, FetchBatches, ForwardBatches, Persist, SetTimer
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
-from bftkit.testing.byzantine.message_kinds import describe_batches
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.barriers import Barriers, Packet
 from bftkit.testing.engines.coalition import Coalition
 from bftkit.testing.engines.forger import Forger
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Handler, Instance
+from bftkit.testing.engines.message_kinds import describe_batches
 from bftkit.testing.engines.moves import BODIES, DECISION, Move, Phase, Tactic
+from bftkit.testing.violation import Violation
 
 HOSTED = (FetchBatches, ForwardBatches, CommitEntry, CheckpointCertificate)
 """Payloads that replicas exchange for their engines."""
@@ -101,17 +101,12 @@ class AdversarialGroup(EngineGroup):
         self._paused_timers: list[tuple[Instance, tuple[str, int]]] = []
         self._idle_timers: set[str] = set()
         """The names of the timers whose last expiry had no new effect. They fire late, together with the next one."""
-        self._read_token = self._batches = 0
+        self._batches = 0
         self._first_deciders: dict[int, tuple[str, int]] = {}
 
     def plan(self, move: Move) -> None:
         """Add a move to the next attack."""
         self.moves.setdefault(move.phase, []).append(move)
-
-    def read(self, instance: Instance) -> None:
-        """Start a linearizable read at an instance."""
-        self._read_token += 1
-        self.step(instance, ReadIndexRequest(self.now, self._read_token))
 
     def attack(self, phases: int) -> None:
         """Attack the group for some phases, or until it stalls. Messages that are then held back are lost."""
@@ -337,11 +332,6 @@ class AdversarialGroup(EngineGroup):
                 self._time_out(instance)
             case Tactic.SUBMIT:
                 self._submit_own(instance)
-            case Tactic.READ:
-                self.read(instance)
-                for packet in list(self._known.values()) if self.barriers.is_isolated(instance) else ():
-                    if packet.sender is not instance and packet.receivers.get(instance):
-                        self._hand_over(instance, packet)
 
     def _isolate(self, members: Iterable[int]) -> None:
         self.barriers.isolated = set(members)

@@ -8,10 +8,10 @@ from random import Random
 from typing import Any
 
 from bftkit.core.statement import Statement
-from bftkit.testing.byzantine.message_kinds import describe_message
 from bftkit.testing.engines.barriers import Packet
 from bftkit.testing.engines.forger import Forger
 from bftkit.testing.engines.group import EngineGroup, Instance
+from bftkit.testing.engines.message_kinds import describe_message
 from bftkit.testing.engines.moves import Move
 
 

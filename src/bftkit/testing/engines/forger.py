@@ -13,8 +13,8 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import DIGEST_BYTES, ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.statement import SignedMessage, Statement
-from bftkit.testing.byzantine.mutation import Path, with_value
 from bftkit.testing.engines.group import EngineGroup, Instance
+from bftkit.testing.engines.mutation import Path, with_value
 from bftkit.testing.engines.values import Log, conflict
 
 _ATTEMPTS = 32

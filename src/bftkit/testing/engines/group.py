@@ -24,8 +24,8 @@ import msgspec
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
-from bftkit.core.epoch import Genesis
-from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
+from bftkit.core.epoch import EpochStart
+from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, TimerFired
 from bftkit.core.log import CommitEntry, extend_log_root
 from bftkit.core.membership import Membership
@@ -37,7 +37,6 @@ from bftkit.core.outputs import (
     FetchBatches,
     ForwardBatches,
     Persist,
-    ReadIndexReady,
     Reject,
     ReportEquivocation,
     Send,
@@ -46,12 +45,12 @@ from bftkit.core.outputs import (
 )
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import SignedMessage
-from bftkit.testing.byzantine.message_kinds import describe_batches, describe_message
-from bftkit.testing.checks.engine_invariants import EngineInvariants, JudgesProofs, RemembersRecords, load_invariants
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.instance import NEVER, START, GroupSettings, Instance, Rewrite, genesis_of, membership_of
+from bftkit.testing.engines.invariants import EngineInvariants, JudgesProofs, RemembersRecords, load_invariants
+from bftkit.testing.engines.message_kinds import describe_batches, describe_message
 from bftkit.testing.engines.signing import GroupSigning
 from bftkit.testing.engines.values import Values
+from bftkit.testing.violation import Violation
 
 __all__ = ["START", "Deliverable", "EngineGroup", "GroupSettings", "Instance", "OnStep", "Rewrite"]
 
@@ -110,7 +109,7 @@ class EngineGroup:
         self.options: Any = spec.options_type() if self.settings.options is None else self.settings.options
         self.membership: Membership = membership_of(spec, members, self.settings.powers)
         self.quorum: Quorum = self.membership.quorum
-        self.genesis: Genesis = genesis_of(spec, self.membership, self.options, self.settings.interval)
+        self.genesis: EpochStart = genesis_of(spec, self.membership, self.options, self.settings.interval)
         self.now: int = self.settings.begin_ms
         self.steps: int = 0
         """Number of inputs that the engines have handled."""
@@ -136,7 +135,6 @@ class EngineGroup:
         """The name that traces show for each batch and for each value that has received a vote, keyed by digest."""
         self.values: Values = Values(spec, self.names)
         self.accused: list[tuple[Instance, ReportEquivocation]] = []
-        self.reads: list[tuple[Instance, ReadIndexReady]] = []
         self.watch: EngineInvariants | None = load_invariants(spec.name, members) if self.settings.invariants else None
         """The invariant checker that the engine's package provides, if enabled."""
         self._remembering = self.watch if isinstance(self.watch, RemembersRecords) else None
@@ -398,7 +396,6 @@ class EngineGroup:
             StartCatchUp: self._on_start_catch_up,
             ReportEquivocation: self._on_report_equivocation,
             Reject: self._on_reject,
-            ReadIndexReady: self._on_read_ready,
         }
 
     def _perform(self, instance: Instance, outputs: list[EngineOutput]) -> None:
@@ -473,11 +470,6 @@ class EngineGroup:
             self.add_trace(f"{instance.name} rejects n{output.sender}: {output.reason}")
         if instance.honest and all(one.honest for one in self.of_identity[output.sender]):
             raise Violation(f"{instance.name} rejects a message from honest member n{output.sender}: {output.reason}")
-
-    def _on_read_ready(self, instance: Instance, output: ReadIndexReady) -> None:
-        if self.traced:
-            self.add_trace(f"{instance.name} READS at {output.position}")
-        self.reads.append((instance, output))
 
     # --- Messages ---
 
@@ -639,7 +631,7 @@ class EngineGroup:
     # --- Checkpoints ---
 
     def _vote(self, instance: Instance, position: int) -> None:
-        checkpoint = Checkpoint(position, instance.height, instance.log_root, ZERO_DIGEST, ZERO_DIGEST)
+        checkpoint = Checkpoint(position, instance.height, instance.log_root)
         certificate = self.certificates.get(position)
         if certificate is None:
             votes = self._votes.setdefault(position, {}).setdefault(checkpoint, [])

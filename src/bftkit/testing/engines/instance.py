@@ -9,13 +9,13 @@ import msgspec
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
-from bftkit.core.epoch import EpochConfig, Genesis, Limits
+from bftkit.core.epoch import EngineLimits, EpochConfig, EpochStart
 from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.inputs import CaughtUp
 from bftkit.core.leader_schedule import LeaderSchedule
 from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Member, Membership
-from bftkit.protocol.signing_guard import SigningGuard
+from bftkit.core.signing_guard import SigningGuard
 
 START = CheckpointCertificate(EMPTY_CHECKPOINT, None)
 """The stable checkpoint from which every engine starts."""
@@ -105,7 +105,7 @@ class GroupSettings(msgspec.Struct, frozen=True):
     begin_ms: int = 0
     """Time on the virtual clock when the group starts."""
     invariants: bool = False
-    """Whether to check the engine's own invariants, as described in `bftkit.testing.checks.engine_invariants`."""
+    """Whether to check the engine's own invariants, as described in `bftkit.testing.engines.invariants`."""
     thorough: bool = False
     """Whether to round-trip every message and record through the codec.
 
@@ -136,9 +136,9 @@ def membership_of(spec: EngineSpec, members: int, powers: Sequence[int] | None =
     return Membership(tuple(replicas), spec.fault_model)
 
 
-def genesis_of(spec: EngineSpec, membership: Membership, options: Any, interval: int) -> Genesis:
+def genesis_of(spec: EngineSpec, membership: Membership, options: Any, interval: int) -> EpochStart:
     """Return the genesis of an epoch with these members and options."""
-    limits = Limits(checkpoint_interval=interval)
+    limits = EngineLimits(checkpoint_interval=interval)
     members, encoded = membership.members, canonical(options)
     config = EpochConfig("group", 0, spec.name, spec.version, spec.fault_model, encoded, members, limits)
-    return Genesis(config, EMPTY_CHECKPOINT)
+    return EpochStart(config, EMPTY_CHECKPOINT)

@@ -52,11 +52,6 @@ class Tactic(StrEnum):
     """The members' clocks jump ahead until their timers have made them enter a new phase."""
     SUBMIT = "submit"
     """Each member receives a new batch that no other member has."""
-    READ = "read"
-    """Each member starts a linearizable read.
-
-    An isolated member then receives its old messages again, which must not confirm the read.
-    """
     FORGE = "forge"
     """The members receive a variant of each Byzantine message before the original, with its certificate."""
     HIDE = "hide"

@@ -7,7 +7,6 @@ replayed, it must give the same trace, so a change of the protocol shows as a ch
 
     cluster MEMBERS [twins=T] [interval=K] [seed=S] [powers=A,B,...] [first_leaders=A,B,...] [ENGINE_OPTION=VALUE ...]
     submit BATCH of ORIGIN [to MEMBER ...]        make a batch durable at some members, or at all
-    read MEMBER | transfer MEMBER to MEMBER | seal MEMBER at POSITION
     cut MEMBER ...                                partition these members from the others
     lose TYPE [of MEMBER to MEMBER ...]           drop the messages of a type on these links, or on all
     loss PERCENT | repeat PERCENT | delay SHORTEST LONGEST
@@ -41,13 +40,12 @@ import msgspec
 
 from bftkit.core.checkpoint import CHECKPOINT_KIND
 from bftkit.core.engine import EngineSpec
-from bftkit.core.inputs import EpochEnded, TransferLeadership
 from bftkit.core.leader_schedule import FirstLeaders
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.adversarial_group import HOSTED, AdversarialGroup
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Rewrite
 from bftkit.testing.engines.instance import NEVER, Instance, membership_of
 from bftkit.testing.engines.moves import BODIES, DECISION, Move, Phase, Tactic
+from bftkit.testing.violation import Violation
 
 BEGIN_OF_TRACE = "----"
 
@@ -165,20 +163,6 @@ class Scenario:
     def _submit(self, batch: str, origin: str, to: str | None) -> None:
         receivers = self._instances(to) if to is not None else None
         self.group.submit(batch, _below(self.group.members, origin), receivers)
-
-    def _read(self, member: str) -> None:
-        (reader,) = self._instances(member)
-        self.group.read(self.group.instances[reader])
-
-    def _transfer(self, member: str, target: str) -> None:
-        giver, taker = self._instances(f"{member} {target}")
-        self.group.step(
-            self.group.instances[giver], TransferLeadership(self.group.now, self.group.instances[taker].identity)
-        )
-
-    def _seal(self, member: str, position: str) -> None:
-        (sealed,) = self._instances(member)
-        self.group.step(self.group.instances[sealed], EpochEnded(self.group.now, int(position)))
 
     def _cut(self, members: str) -> None:
         self._away = self._instances(members)
@@ -312,14 +296,11 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
         rf"(\S+) of {_NUMBER}(?: to {_MEMBERS})?",
         Scenario._submit,
     ),
-    "read": ("read MEMBER", _MEMBER, Scenario._read),
-    "transfer": ("transfer MEMBER to MEMBER", f"{_MEMBER} to {_MEMBER}", Scenario._transfer),
-    "seal": ("seal MEMBER at POSITION", f"{_MEMBER} at {_NUMBER}", Scenario._seal),
     "cut": ("cut MEMBER ...", _MEMBERS, Scenario._cut),
     "lose": ("lose TYPE [of MEMBER to MEMBER ...]", rf"(\w+)(?: of {_MEMBER} to {_MEMBERS})?", Scenario._lose),
     "on": (
         "on KIND vVIEW pPOSITION, followed by `withhold from MEMBER ...`, `reveal KIND vVIEW pPOSITION to MEMBER ...`, "
-        "`forge|thin #NUMBER to MEMBER ...`, `mute|isolate|compact|restart|timeout|submit|read MEMBER ...` "
+        "`forge|thin #NUMBER to MEMBER ...`, `mute|isolate|compact|restart|timeout|submit MEMBER ...` "
         "or `hide|forget`",
         rf"{_PHASE} ({'|'.join(Tactic)})(?: {_PHASE} to| #{_NUMBER} to| from)?(?: {_MEMBERS})?",
         Scenario._move,

@@ -206,12 +206,12 @@ def _has_certificate(group: AdversarialGroup, phase: Phase) -> bool:
 def _tactics_for(group: AdversarialGroup, phase: Phase) -> Iterator[Tactic]:
     """Yield the tactics that can have an effect in a phase."""
     if phase.kind == DECISION:
-        yield from (Tactic.HIDE, Tactic.FORGET, Tactic.READ, Tactic.SUBMIT)
+        yield from (Tactic.HIDE, Tactic.FORGET, Tactic.SUBMIT)
         return
     yield from (Tactic.WITHHOLD, Tactic.THIN)
     if phase.kind == BODIES:
         return
-    yield from (Tactic.MUTE, Tactic.ISOLATE, Tactic.RESTART, Tactic.TIMEOUT, Tactic.SUBMIT, Tactic.READ)
+    yield from (Tactic.MUTE, Tactic.ISOLATE, Tactic.RESTART, Tactic.TIMEOUT, Tactic.SUBMIT)
     if group.checkpoints:
         yield Tactic.COMPACT
     if any(each in group.phases for each in group.packets):

@@ -10,10 +10,10 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.membership import Membership
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement
-from bftkit.testing.checks.engine_invariants import EngineInvariants
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.instance import Instance
-from bftkit.testing.sim.signing import SignatureRegistry
+from bftkit.testing.engines.invariants import EngineInvariants
+from bftkit.testing.simulator.signing import SignatureRegistry
+from bftkit.testing.violation import Violation
 
 
 class GroupSigning:

@@ -14,12 +14,10 @@ from typing import Any
 import msgspec
 
 from bftkit.core.engine import EngineSpec
-from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.plugins import load_engine
 from bftkit.testing.campaign.tasks import map_ordered
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.instance import GroupSettings
-from bftkit.testing.engines.twins_reconfig import run_change_case
 from bftkit.testing.engines.twins_run import TwinsCase, TwinsTiming, run_twins_case
 from bftkit.testing.engines.twins_scenarios import ScenarioSpace, scenario_text
 
@@ -46,9 +44,7 @@ class TwinsPlan(msgspec.Struct, frozen=True):
     options: Any = None
     """An instance of the engine's `options_type`, or None for its defaults."""
     timing: TwinsTiming = TwinsTiming()
-    """Timing parameters for the scenarios, used only if `change` is false."""
-    change: bool = False
-    """Whether to run full replicas and reconfigure the group during the scenario."""
+    """Timing parameters for the scenarios."""
 
     def space(self) -> ScenarioSpace:
         """Return the plan's scenario space.
@@ -75,11 +71,6 @@ class TwinsPlan(msgspec.Struct, frozen=True):
         spec = self.spec()
         if self.members < spec.min_members:
             return f"{spec.name} needs at least {spec.min_members} members, not {self.members}"
-        faults = Quorum.of(spec.fault_model, self.members).faults if spec.fault_model is FaultModel.BYZANTINE else 0
-        if self.change and self.twins > faults:
-            return (
-                f"with whole replicas, {spec.name} can be checked with at most {faults} twins of {self.members} members"
-            )
         try:
             self.space()
             EngineGroup(spec, self.members, settings=GroupSettings(options=self.options)).start()
@@ -134,10 +125,7 @@ def twins_cases(plan: TwinsPlan, places: range) -> Iterator[tuple[int, TwinsCase
     for place in places:
         index = place if plan.seed is None else space.shuffled(place, plan.seed)
         scenario = space.scenario(index)
-        if plan.change:
-            yield index, run_change_case(spec, scenario, options=plan.options)
-        else:
-            yield index, run_twins_case(spec, scenario, options=plan.options, timing=plan.timing)
+        yield index, run_twins_case(spec, scenario, options=plan.options, timing=plan.timing)
 
 
 def run_slice(plan: TwinsPlan, places: range) -> TwinsResult:

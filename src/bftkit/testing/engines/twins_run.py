@@ -19,12 +19,12 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.log import CommitEntry
 from bftkit.plugins import load_engine
-from bftkit.testing.byzantine.message_kinds import sort_of
-from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import scripted_options
 from bftkit.testing.engines.group import START, EngineGroup
 from bftkit.testing.engines.instance import GroupSettings
+from bftkit.testing.engines.message_kinds import sort_of
 from bftkit.testing.engines.twins_scenarios import TwinsScenario, instance_name
+from bftkit.testing.violation import Violation
 
 _LEARNT = (CommitEntry, CheckpointCertificate)
 """Payload types that are withheld until the network heals."""

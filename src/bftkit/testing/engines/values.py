@@ -13,7 +13,7 @@ from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.inputs import BatchesAvailable, EngineInput, Received, TimerFired
 from bftkit.core.statement import SignedMessage, Statement
-from bftkit.testing.byzantine.message_kinds import describe_batches
+from bftkit.testing.engines.message_kinds import describe_batches
 
 _PROPOSALS_KEPT = 4
 

@@ -1,8 +1,6 @@
-"""Plan and inject the faults of a simulated run.
+"""The faults of a simulated run. Start with `profile.py`, which lists every kind of fault.
 
-This package owns fault profiles, seeded random choices, the simulated disk, and the injection of crashes, link faults
-and reconfigurations. Start with `profile.py`, which lists every kind of fault.
-
-* `adversary.py`, `bftkit.testing.sim.cluster_adversary`: the simulator's adversarial scheduler; its effect on that
-  cluster.
+* `plan.py`, `random_choices.py`: the faults that are drawn before a run; the decisions that are drawn during it.
+* `adversary.py`: the adversarial scheduler, which attacks by view, message kind and receiver.
+* `disk.py`, `disk_files.py`, `disk_faults.py`, `database.py`: the simulated disk.
 """

@@ -7,7 +7,7 @@ message for several timeouts (round-based faults; Winter et al., "Randomized Tes
 Algorithms", OOPSLA 2023). A rule takes effect after a random number of events, like a change point in probabilistic
 concurrency testing (Burckhardt et al., ASPLOS 2010).
 
-The scheduler only makes decisions, and the simulator applies them to whole members. A simulated run is too expensive to
+The scheduler only makes decisions, and the simulator applies them to whole nodes. A simulated run is too expensive to
 replay thousands of times, so each schedule is independent. For bare engines, see `bftkit.testing.engines.search`.
 """
 
@@ -144,11 +144,6 @@ class Adversary:
         if rule.action is not Action.ISOLATE:
             return True
         return member in rule.members and (rule.kind == DECISION or self._decider_until <= now)
-
-    def confirm(self, member: int) -> None:
-        """Note that a second member has made the latest decision, so hiding it is no longer useful."""
-        if self._decider_until and member != self._isolated:
-            self._isolated_until = self._decider_until = 0
 
     def connects(self, now: int, sender: int, receiver: int) -> bool:
         """Return whether neither member is isolated."""

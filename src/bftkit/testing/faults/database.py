@@ -1,9 +1,9 @@
-"""The state's database on a simulated disk, subject to power loss and bit rot."""
+"""A database on a simulated disk, subject to power loss."""
 
 from collections.abc import Callable, Iterable, Mapping
 from random import Random
 
-from bftkit.protocol.state.database import MemoryDatabase
+from bftkit.chain.storage.database import MemoryDatabase
 
 _Undo = dict[int, bytes | None]
 """An undo record that holds the previous values of the blobs changed by a commit."""
@@ -39,19 +39,6 @@ class DatabaseOnDisk(MemoryDatabase):
         self._unsynced.clear()
         return had_unsynced
 
-    def rot(self, random: Random) -> None:
-        """Flip a bit in one blob, delete one blob, or delete all blobs."""
-        self.sync()
-        number, kind = random.choice(sorted(self.blobs)), random.random()
-        if kind < 0.6:
-            blob = bytearray(self.blobs[number])
-            blob[random.randrange(len(blob))] ^= 1 << random.randrange(8)
-            self.blobs[number] = bytes(blob)
-        elif kind < 0.8:
-            del self.blobs[number]
-        else:
-            self.blobs.clear()
-
 
 class SimulatedDatabase:
     """An open database whose commits and syncs are subject to the faults of a `SimulatedDisk`."""
@@ -63,8 +50,6 @@ class SimulatedDatabase:
         self._after = after
         self.blob: Callable[[int], bytes | None] = content.blob
         self.close: Callable[[], None] = content.close
-        self.reclaim: Callable[..., bool] = content.reclaim
-        self.request_rewrite: Callable[[], None] = content.request_rewrite
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
         """Commit the changes unless the disk is full."""

@@ -1,4 +1,4 @@
-"""A simulated disk that loses, tears, reorders, misdirects and corrupts writes, fills up and slows down.
+"""A simulated disk that loses, tears, reorders and corrupts writes, fills up and slows down.
 
 Written data is readable immediately, as from a page cache. A seeded random generator decides which unsynced writes
 survive a crash. A *hook* is called around each operation and may raise `SimulatedCrash`; after that the disk refuses
@@ -11,36 +11,27 @@ from collections.abc import Callable, Sequence
 from copy import deepcopy
 from functools import partial
 from random import Random
-from typing import NoReturn
 
+from bftkit.chain.storage.database import Database
+from bftkit.chain.storage.interface import Buffer
 from bftkit.errors import StorageError, StorageFull, StorageLocked
-from bftkit.host.storage.interface import Buffer
-from bftkit.protocol.state.database import Database
 from bftkit.testing.faults.database import DatabaseOnDisk, SimulatedDatabase
 from bftkit.testing.faults.disk_faults import (
     DiskFaults,
     FailureKind,
-    FlippedBit,
-    Misdirection,
     Pending,
-    Place,
-    misdirect,
 )
 from bftkit.testing.faults.disk_files import CrashMode, DirectoryTree, FileOnDisk, SimulatedCrash, SimulatedLock
 
 Hook = Callable[[str, str], None]
 """A callback that receives a disk operation's name and path, and may raise an exception to inject a fault."""
 
-Then = Callable[[], None]
-"""A callback that runs when a disk operation triggers a planned fault."""
-
 
 class SimulatedDisk:
     """A `Storage` with methods that inject faults.
 
-    `crash`, `overwrite` and `flip_bit` take effect immediately. `crash_after`, `fail`, `short_write`, `misdirect_read`,
-    `misdirect_write` and the hooks `before` and `after` affect later operations. `fill` and `slow` stay in effect until
-    they are cancelled.
+    `crash`, `overwrite` and `flip_bit` take effect immediately. `crash_after`, `fail`, `short_write` and the hooks
+    `before` and `after` affect later operations. `fill` and `slow` stay in effect until they are cancelled.
     """
 
     def __init__(self, stream: Random) -> None:
@@ -54,8 +45,6 @@ class SimulatedDisk:
         self._locked: set[str] = set()
         self._faults = DiskFaults()
         self._crash_countdown = -1
-        self._at_crash: Then | None = None
-        self._at_refusal: Then | None = None
         self._dead = False
         self._before: Hook | None = None
         self._after: Hook | None = None
@@ -71,8 +60,6 @@ class SimulatedDisk:
 
         While this flag is False, operations skip all other fault checks.
         """
-        self.misdirected: int = 0
-        """Number of operations that were misdirected."""
         self.latency_us: int = 0
         """Total latency of the operations since the last call to `take_latency_us`."""
         self.failed: bool = False
@@ -94,15 +81,7 @@ class SimulatedDisk:
     def read(self, path: str, offset: int, length: int) -> bytes:
         """Return up to `length` bytes from `offset`."""
         self.enter("read", path)
-        file = self._tree.require(path)
-        data = bytes(file.content[offset : offset + length])
-        if not (self.watched and data):
-            return data
-        self._faults.report_flipped_bits(file, offset, length)
-        if (astray := self._misdirect("read", path, offset, len(data))) is None:
-            return data
-        other = self._tree.files[astray.path].content[astray.offset : astray.offset + astray.length]
-        return data[: astray.begin - offset] + bytes(other) + data[astray.begin - offset + astray.length :]
+        return bytes(self._tree.require(path).content[offset : offset + length])
 
     def size(self, path: str) -> int:
         """Return the file's length in bytes."""
@@ -170,12 +149,6 @@ class SimulatedDisk:
             self.databases.setdefault(path, DatabaseOnDisk()), before, partial(self.done, path=path)
         )
 
-    def remove_database(self, path: str) -> None:
-        """Remove a database if it exists."""
-        self.enter("remove_database", path)
-        self.databases.pop(path, None)
-        self.done("remove_database", path)
-
     def random_bytes(self, count: int) -> bytes:
         """Return bytes from the disk's random generator."""
         return self._random.randbytes(count)
@@ -192,8 +165,8 @@ class SimulatedDisk:
         """Simulate a crash, and return whether unsynced data was at risk.
 
         `mode` determines which unsynced writes and directory entries survive. Pass `random` to make the result
-        independent of earlier draws from the disk's own generator. Pending errors are cancelled. Misdirection and
-        latency are hardware faults, so they persist.
+        independent of earlier draws from the disk's own generator. Pending errors are cancelled. Latency is a
+        hardware fault, so it persists.
         """
         unsynced = mode is not CrashMode.KILL and self._tree.crash(mode, random or self._random)
         for database in self.databases.values():
@@ -216,12 +189,10 @@ class SimulatedDisk:
             raise StorageError(f"cannot overwrite {len(data)} bytes at offset {offset}: {path!r} is too short", path)
         file.content[offset : offset + len(data)] = data
 
-    def flip_bit(
-        self, path: str, offset: int | None = None, random: Random | None = None, *, then: Then | None = None
-    ) -> int:
+    def flip_bit(self, path: str, offset: int | None = None, random: Random | None = None) -> int:
         """Flip one bit in a file, and return the offset of the damaged byte.
 
-        If `offset` is None, the byte is chosen at random. `then` is called when the damaged byte is first read.
+        If `offset` is None, the byte is chosen at random.
         """
         random = self._random if random is None else random
         file = self._tree.require(path)
@@ -230,64 +201,28 @@ class SimulatedDisk:
             raise StorageError(f"cannot flip a bit: {path!r} is empty", path)
         at = random.randrange(len(content)) if offset is None else offset
         content[at] ^= 1 << random.randrange(8)
-        if then is not None:
-            self._faults.flipped.append(FlippedBit(file, at, content[at], then))
-            self.watched = True
         return at
 
-    # Faults in later operations. `path` restricts a fault to paths that contain it; `then` is called on each
-    # occurrence.
+    # Faults in later operations. `path` restricts a fault to paths that contain it.
 
-    def crash_after(self, operations: int, then: Then | None = None) -> None:
+    def crash_after(self, operations: int) -> None:
         """Schedule a `SimulatedCrash` after the given number of additional disk operations."""
-        self._crash_countdown, self._at_crash = operations, then
+        self._crash_countdown = operations
         self.watched = True
 
-    def fail(self, operation: str, count: int = 1, path: str | None = None, *, then: Then | None = None) -> None:
+    def fail(self, operation: str, count: int = 1, path: str | None = None) -> None:
         """Make the next `count` calls of an operation fail.
 
         A failing "sync" marks the pages clean, as Linux does: they remain readable, the next sync succeeds, and only a
         power loss shows that they never reached the disk.
         """
-        self._expect(operation, FailureKind.ERROR, count, path, then=then)
+        self._faults.add(Pending(operation, FailureKind.ERROR, path, self._random), count)
+        self.watched = True
 
-    def short_write(
-        self, count: int = 1, path: str | None = None, random: Random | None = None, *, then: Then | None = None
-    ) -> None:
+    def short_write(self, count: int = 1, path: str | None = None) -> None:
         """Make the next `count` writes fail after writing only part of their data."""
-        self._expect("write", FailureKind.SHORT, count, path, random, then=then)
-
-    def misdirect_read(
-        self,
-        path: str | None = None,
-        count: int = 1,
-        *,
-        place: Place | None = None,
-        random: Random | None = None,
-        then: Then | None = None,
-    ) -> None:
-        """Make the next `count` reads return data from the wrong location, entirely or for one sector.
-
-        `place` is the path and offset to read instead; by default it is chosen at random. If no location is large
-        enough, the read succeeds and the fault applies to the next read.
-        """
-        self._expect("read", FailureKind.MISDIRECTED, count, path, random, place, then)
-
-    def misdirect_write(
-        self,
-        path: str | None = None,
-        count: int = 1,
-        *,
-        place: Place | None = None,
-        random: Random | None = None,
-        then: Then | None = None,
-    ) -> None:
-        """Make the next `count` writes go to the wrong location, entirely or for one sector.
-
-        The location is chosen as in `misdirect_read`, and the intended location reads as zeros. The damage is
-        immediately visible and durable.
-        """
-        self._expect("write", FailureKind.MISDIRECTED, count, path, random, place, then)
+        self._faults.add(Pending("write", FailureKind.SHORT, path, Random(self._random.getrandbits(64))), count)
+        self.watched = True
 
     @property
     def before(self) -> Hook | None:
@@ -309,11 +244,6 @@ class SimulatedDisk:
         self._after = hook
         self.watched = True
 
-    def power_off(self, reason: str) -> NoReturn:
-        """Cut the power immediately by raising `SimulatedCrash` and refusing all later operations."""
-        self._dead = self.watched = True
-        raise SimulatedCrash(reason)
-
     # Ongoing faults.
 
     def slow(self, operation: str, latency_us: int, path: str | None = None) -> None:
@@ -326,13 +256,9 @@ class SimulatedDisk:
         taken, self.latency_us = self.latency_us, 0
         return taken
 
-    def fill(self, free_bytes: int = 0, *, then: Then | None = None) -> None:
-        """Limit the disk's free space to `free_bytes`.
-
-        `then` is called when the first operation fails for lack of space.
-        """
+    def fill(self, free_bytes: int = 0) -> None:
+        """Limit the disk's free space to `free_bytes`."""
         self.capacity_bytes = self.used_bytes() + free_bytes
-        self._at_refusal = then
 
     def make_room(self) -> None:
         """Remove the capacity limit set by `fill`."""
@@ -352,14 +278,6 @@ class SimulatedDisk:
         """Return the content of every file by path, sorted."""
         return {path: bytes(self._tree.files[path].content) for path in sorted(self._tree.files)}
 
-    @property
-    def paths(self) -> tuple[str, ...]:
-        """The paths of all files, in no particular order.
-
-        Reading this property is not a disk operation.
-        """
-        return tuple(self._tree.files)
-
     # Shared with the handles.
 
     def enter(self, operation: str, path: str) -> None:
@@ -377,8 +295,6 @@ class SimulatedDisk:
             self._crash_countdown -= 1
             if self._crash_countdown < 0:
                 self._dead = True
-                if self._at_crash is not None:
-                    self._at_crash()
                 raise SimulatedCrash(f"simulated crash before {operation} of {path!r}")
         if self._before is not None:
             self._call(self._before, operation, path)
@@ -402,10 +318,8 @@ class SimulatedDisk:
             raise
 
     def _fail_if_wanted(self, operation: str, path: str) -> None:
-        pending = self._faults.take(operation, path, FailureKind.ERROR)
-        if pending is not None:
+        if self._faults.take(operation, path, FailureKind.ERROR) is not None:
             self.failed = True
-            pending.happens()
             raise StorageError(f"cannot {operation} {path!r}: injected I/O error", path)
 
     def written(self, path: str, file: FileOnDisk, start: int) -> None:
@@ -415,19 +329,14 @@ class SimulatedDisk:
             excess = self.used_bytes() - self.capacity_bytes
             if excess > 0:
                 del content[max(start, len(content) - excess) :]
-                self._refuse(f"cannot write {path!r}: no space left", path)
+                raise StorageFull(f"cannot write {path!r}: no space left", path)
         if not self._faults or len(content) == start:
             return
         short = self._faults.take("write", path, FailureKind.SHORT)
         if short is not None:
             del content[short.random.randrange(start, len(content)) :]
             self.failed = True
-            short.happens()
             raise StorageError(f"cannot write {path!r}: injected I/O error after a partial write", path)
-        if (astray := self._misdirect("write", path, start, len(content) - start)) is not None:
-            intended = slice(astray.begin, astray.begin + astray.length)
-            data, content[intended] = content[intended], bytes(astray.length)
-            self._tree.files[astray.path].content[astray.offset : astray.offset + astray.length] = data
 
     def syncing(self, path: str) -> None:
         """Raise an injected sync error if such an error is pending for `path`."""
@@ -439,45 +348,10 @@ class SimulatedDisk:
         if generation == self.generation:
             self._locked.discard(path)
 
-    def _expect(
-        self,
-        operation: str,
-        failure: FailureKind,
-        count: int,
-        path: str | None,
-        random: Random | None = None,
-        place: Place | None = None,
-        then: Then | None = None,
-    ) -> None:
-        # Errors need no randomness, and drawing a seed for them would change all later draws.
-        if random is None:
-            random = self._random if failure is FailureKind.ERROR else Random(self._random.getrandbits(64))
-        self._faults.add(Pending(operation, failure, path, random, place, then), count)
-        self.watched = True
-
-    def _misdirect(self, operation: str, path: str, begin: int, length: int) -> Misdirection | None:
-        """Return the target of a pending misdirection, or None if none is pending or no location fits."""
-        pending = self._faults.take(operation, path, FailureKind.MISDIRECTED)
-        if pending is None:
-            return None
-        chosen = misdirect(self._tree.files, path, begin, length, pending)
-        if chosen is None:
-            self._faults.put_back(pending)
-        else:
-            self.misdirected += 1
-            pending.happens()
-        return chosen
-
     def _require_room(self, path: str) -> None:
         """Raise StorageFull if the disk is full, because a new directory entry needs a block."""
         if self.capacity_bytes is not None and self.used_bytes() >= self.capacity_bytes:
-            self._refuse(f"cannot create {path!r}: no space left", path)
-
-    def _refuse(self, problem: str, path: str) -> NoReturn:
-        then, self._at_refusal = self._at_refusal, None
-        if then is not None:
-            then()
-        raise StorageFull(problem, path)
+            raise StorageFull(f"cannot create {path!r}: no space left", path)
 
 
 class SimulatedFile:

@@ -6,14 +6,14 @@ from enum import Enum
 from random import Random
 from typing import TypeVar
 
+from bftkit.chain.storage.atomic_write import parent
+from bftkit.chain.storage.interface import Buffer
 from bftkit.errors import StorageError
-from bftkit.host.storage.atomic_write import parent
-from bftkit.host.storage.interface import Buffer
 
 T = TypeVar("T")
 
 SECTOR_BYTES = 512
-"""Size of a disk sector, which is the unit in which writes are reordered, lost and misdirected."""
+"""Size of a disk sector, which is the unit in which writes are reordered and lost."""
 
 
 class SimulatedCrash(BaseException):

@@ -13,7 +13,7 @@ from random import Random
 from typing import TypeVar
 
 Name = tuple[str, str, int, int]
-"""Identifier of a decision: stream, subject, location (a link or member number), and sequence number."""
+"""Identifier of a decision: stream, subject, location (a link or an instance), and sequence number."""
 
 Decisions = dict[Name, int]
 """The nonzero decisions of a run, in order."""
@@ -38,7 +38,7 @@ class Stream:
         """Return True with probability `rate`."""
         return rate > 0.0 and self.random.random() < rate
 
-    def below(self, what: str, where: int, bound: int, default: int = 0) -> int:
+    def below(self, what: str, where: int, bound: int) -> int:
         """Return a random integer in `range(bound)`."""
         return int(self.random.random() * bound)
 
@@ -81,10 +81,10 @@ class RecordingStream(_NamingStream):
         self._note(what, where, answer)
         return answer
 
-    def below(self, what: str, where: int, bound: int, default: int = 0) -> int:
-        """Return a random integer in `range(bound)`, and record its offset from the default."""
+    def below(self, what: str, where: int, bound: int) -> int:
+        """Return a random integer in `range(bound)`, and record it."""
         answer = super().below(what, where, bound)
-        self._note(what, where, (answer - default) % bound)
+        self._note(what, where, answer)
         return answer
 
 
@@ -101,9 +101,9 @@ class ScriptedStream(_NamingStream):
         """
         return bool(self._answer(what, where)) and rate > 0
 
-    def below(self, what: str, where: int, bound: int, default: int = 0) -> int:
+    def below(self, what: str, where: int, bound: int) -> int:
         """Return the recorded decision, clamped to the valid range."""
-        return (default + min(self._answer(what, where), bound - 1)) % bound
+        return min(self._answer(what, where), bound - 1)
 
 
 class Choices:
@@ -111,8 +111,7 @@ class Choices:
 
     Each part of the simulation has its own stream, so that its draws do not affect the other parts.
 
-    `links` covers the links between clients and members, `crash` the planned faults, `clock` also the jitter of timers,
-    `rules` the adversary's rules, `backup` disk rollbacks, and `lead` leadership transfers.
+    `crash` covers the planned faults, and `rules` the rules of the adversarial scheduler.
     """
 
     def __init__(self, seed: int, *, record: bool = False, decisions: Mapping[Name, int] | None = None) -> None:
@@ -120,16 +119,10 @@ class Choices:
         self.recorded: Decisions | None = {} if record else None
         """The random decisions made so far, if recording is enabled."""
         self.network: Stream = self._stream("network", decisions)
-        self.links: Stream = self._stream("links", decisions)
         self.disk: Stream = self._stream("disk", decisions)
         self.crash: Stream = self._stream("crash", decisions)
         self.clock: Stream = self._stream("clock", decisions)
-        self.client: Stream = self._stream("client", decisions)
-        self.byzantine: Stream = self._stream("byzantine", decisions)
         self.rules: Stream = self._stream("rules", decisions)
-        self.backup: Stream = self._stream("backup", decisions)
-        self.lead: Stream = self._stream("lead", decisions)
-        self.signer: Stream = self._stream("signer", decisions)
 
     def _stream(self, name: str, decisions: Mapping[Name, int] | None) -> Stream:
         random = self.random(name)

@@ -33,7 +33,7 @@ class Engine(Tendermint):
     def step(self, event: inputs.EngineInput) -> list[outputs.EngineOutput]:
         self.out, h = [], self.at(self.position + 1)
         match event:
-            case inputs.Received(_, sender, message) if not self.ended:
+            case inputs.Received(_, sender, message):
                 self.receive(sender, message)
             case inputs.BatchesAvailable(_, refs, decided):
                 self.missing.difference_update(refs)
@@ -52,10 +52,7 @@ class Engine(Tendermint):
                 self.heights = {key: each for key, each in self.heights.items() if key > self.stable}
                 record = tuple(one for each in self.heights.values() for one in each.records())
                 self.out.append(outputs.Persist(record, replaces_earlier=True))
-            case inputs.EpochEnded():
-                self.ended = True
-        if not self.ended:
-            self.act()
+        self.act()
         return self.out
 
     def receive(self, sender: int, message: Message) -> None:
@@ -96,7 +93,7 @@ class Engine(Tendermint):
 
     def is_busy(self, h: Height) -> bool:
         """Return whether there is work. Without work, the timers stop and the member sends nothing."""
-        return not self.ended and bool(self.pending or h.valid or self.ahead > self.position)
+        return bool(self.pending or h.valid or self.ahead > self.position)
 
     def retry(self, h: Height) -> None:
         """Repeat what the paper's gossip layer would deliver."""

@@ -62,7 +62,11 @@ class State:
     """The heights above the stable checkpoint. Decided ones stay, because a restart may lose the latest commits."""
 
     def __init__(
-        self, context: core.EngineContext, _: core.Genesis, stable: core.CheckpointCertificate, saved: Sequence[Record]
+        self,
+        context: core.EngineContext,
+        _: core.EpochStart,
+        stable: core.CheckpointCertificate,
+        saved: Sequence[Record],
     ) -> None:
         self.context, self.quorum = context, context.membership.quorum
         self.position = self.stable = stable.position
@@ -72,7 +76,7 @@ class State:
         self.missing: set[core.BatchRef] = set()  # the batches of that proposal that have not arrived
         self.decided: Certified | None = None  # the latest decision
         self.timers: dict[str, tuple[int, int]] = {}  # the height and round for which each was set
-        self.armed = self.ended = False
+        self.armed = False
         self.ahead = 0  # the highest position that another member has decided, by its own account
         self.out: list[outputs.EngineOutput] = []
         for each in (each for record in saved for each in record):
@@ -117,7 +121,7 @@ class State:
             return
         elif isinstance(message, Proposal):
             h.proposals.setdefault(round, message)
-        elif isinstance(result := h.collector.add(sender, message), core.Evidence):
+        elif isinstance(result := h.collector.add(sender, message), core.EquivocationProof):
             self.out.append(outputs.ReportEquivocation(result))
         elif result:
             h.quorums.setdefault(key, result)

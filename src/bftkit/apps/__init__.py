@@ -1,0 +1,5 @@
+"""The two applications of `Validator` that bftkit includes. Each uses only the validator's public API.
+
+* `abci` runs an application that was written for Tendermint or CometBFT.
+* `replicated` runs a Python class whose fields are the state.
+"""

@@ -1,0 +1,15 @@
+"""Run an ABCI application of Tendermint 0.34 or CometBFT 0.38 on a `bftkit.chain.Validator`, with any engine.
+
+Start with `application.py`, which turns the validator's calls into ABCI requests.
+
+* `messages.py`, `client.py`: the protobuf messages, and the socket protocol.
+* `state.py`, `store.py`: what the nodes agree on besides the application's state, and its database.
+* `evidence.py`: the time and the powers of an offence.
+* `handshake.py`, `snapshots.py`: how a node continues after a restart, or starts from a snapshot.
+* `genesis.py`, `home.py`: CometBFT's files, and the operator's commands.
+* `node.py`, `rpc`: the running node, and its RPC server.
+"""
+
+from bftkit.apps.abci.messages import Request, Response
+
+__all__ = ["Request", "Response"]

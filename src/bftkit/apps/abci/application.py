@@ -1,0 +1,291 @@
+"""An application for `Validator` that passes each call on to an ABCI application."""
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import compress
+
+import anyio
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from bftkit import ApplicationError, StateDiverged, TransactionRejected
+from bftkit.apps.abci import messages
+from bftkit.apps.abci.client import Connections, Version, body_of
+from bftkit.apps.abci.evidence import offences
+from bftkit.apps.abci.genesis import GenesisDocument
+from bftkit.apps.abci.handshake import shake_hands
+from bftkit.apps.abci.messages import Message, Request, Transactions, text, time_of
+from bftkit.apps.abci.state import MAX_BLOCK_TRANSACTIONS, State, address_of, in_order
+from bftkit.apps.abci.store import Database, Execution
+from bftkit.chain import Block, Certificate, Finalized, Mempool, ProposalContext
+
+_logger = logging.getLogger("bftkit.abci")
+
+
+@dataclass(slots=True)
+class Transaction:
+    """A transaction in the mempool."""
+
+    data: bytes
+    gas_wanted: int | None = None
+    """What `CheckTx` has last returned, or None before the first check."""
+
+
+@dataclass(slots=True)
+class Submission:
+    """The application's responses for a transaction for which a client is waiting."""
+
+    checked: Message | None = None
+    executed: Message | None = None
+
+
+def transactions_of(payload: bytes) -> list[bytes] | None:
+    """Decode a block's payload, or return None unless it is the one encoding of a list of transactions."""
+    with suppress(DecodeError):
+        if len(listed := Transactions.FromString(payload).txs) <= MAX_BLOCK_TRANSACTIONS:
+            return list(listed) if Transactions(txs=listed).SerializeToString() == payload else None
+    return None
+
+
+def _size_of(transactions: Sequence[bytes]) -> int:
+    """Return the size of transactions in a payload. As in CometBFT, each one's tag and length count too."""
+    size: int = Transactions(txs=transactions).ByteSize()
+    return size
+
+
+class AbciApplication:
+    """Implements `bftkit.chain.Application` and the mempool's checks.
+
+    The validator makes one call at a time, so `CheckTx` never overlaps with `Commit`.
+    """
+
+    def __init__(
+        self, connections: Connections, version: Version, genesis: GenesisDocument, store: Database, halt_height: int
+    ) -> None:
+        self.connections: Connections = connections
+        self.version: Version = version
+        self.genesis: GenesisDocument = genesis
+        self.mempool: Mempool[Transaction] = Mempool(Transaction, admit_many=self._check)
+        self.submissions: dict[bytes, Submission] = {}
+        """The transactions whose responses are wanted."""
+        self._store, self._halt_height = store, halt_height
+        self.known: State | None = None
+        """The state after the last committed block, or None before the handshake or the end of state sync."""
+        self._stored_height = self._retain_height = 0
+
+    @property
+    def _state(self) -> State:
+        if self.known is None:
+            raise ApplicationError("the handshake has not been made")
+        return self.known
+
+    async def tip(self) -> Finalized:
+        """Make the handshake, unless it has been made."""
+        self.known = self.known or await shake_hands(self.connections, self.version, self.genesis, self._store)
+        stored = await self._store.run(Database.height)
+        self._stored_height = stored or 0
+        return self.known.finalized()
+
+    async def _stop_at_halt_height(self) -> None:
+        """Never return after the halt height, so that the old program neither votes for nor executes a later block."""
+        if 0 < self._halt_height <= self._state.height:
+            await anyio.sleep_forever()
+
+    # --- The mempool -------------------------------------------------------------------------------------------------
+
+    async def _check(self, transactions: list[Transaction]) -> list[TransactionRejected | None]:
+        # CheckTx may change the application's state, so a transaction that cannot fit does not get that far.
+        limit = self._state.parameters.max_transaction_bytes
+        fits = [self._fits([each.data]) for each in transactions]
+        fitting = compress(transactions, fits)
+        requests = [Request(check_tx={"tx": each.data, "type": int(each.gas_wanted is not None)}) for each in fitting]
+        responses = iter(await self.connections.mempool.exchange(requests))
+        too_long = TransactionRejected(f"with its framing, it is longer than a block's {limit:,} bytes")
+        return [
+            self._verdict(each, next(responses)) if is_sent else too_long
+            for each, is_sent in zip(transactions, fits, strict=True)
+        ]
+
+    def _verdict(self, transaction: Transaction, response: Message) -> TransactionRejected | None:
+        parameters = self._state.parameters
+        try:
+            result = body_of(response, "check_tx")
+        except ApplicationError as error:  # any peer can send a transaction, so this must not stop the node
+            return TransactionRejected(str(error))
+        if transaction.gas_wanted is None and (submission := self.submissions.get(transaction.data)):
+            submission.checked = result
+        transaction.gas_wanted = result.gas_wanted
+        if result.code:
+            return TransactionRejected(f"CheckTx has returned the code {result.code}: {text(result.log):.500}")
+        if parameters.max_gas >= 0 and not 0 <= result.gas_wanted <= parameters.max_gas:
+            return TransactionRejected(f"it wants {result.gas_wanted} gas, but a block has {parameters.max_gas}")
+        return None
+
+    async def _reap(self, pending: Sequence[bytes]) -> list[bytes]:
+        """Take the first transactions that fit into a block's bytes and gas."""
+        parameters, taken = self._state.parameters, list[bytes]()
+        room, gas = parameters.max_transaction_bytes, parameters.max_gas
+        for transaction in await self.mempool.check(pending[:MAX_BLOCK_TRANSACTIONS]):
+            room, gas = room - _size_of([transaction.data]), gas - (transaction.gas_wanted or 0)
+            if room < 0 or gas < 0 <= parameters.max_gas:
+                break
+            taken.append(transaction.data)
+        return taken
+
+    # --- Consensus ---------------------------------------------------------------------------------------------------
+
+    def _fits(self, transactions: Sequence[bytes]) -> bool:
+        limit = self._state.parameters.max_transaction_bytes
+        return len(transactions) <= MAX_BLOCK_TRANSACTIONS and _size_of(transactions) <= limit
+
+    async def propose(self, context: ProposalContext) -> bytes | None:
+        """Take transactions from the mempool, and in 0.38 let `PrepareProposal` change them."""
+        await self._stop_at_halt_height()
+        transactions = await self._reap(context.transactions)
+        if self.version == "0.38" and (transactions or context.required):
+            limit = self._state.parameters.max_transaction_bytes
+            response = await self.connections.consensus.call(
+                "prepare_proposal",
+                max_tx_bytes=limit,
+                txs=transactions,
+                local_last_commit=self._commit_info(context.parent_certificate),
+                **await self._describe(context),
+            )
+            # ABCI cannot tell the application about the limit on the number, so exceeding it is not a fault.
+            if not self._fits(transactions := list(response.txs[:MAX_BLOCK_TRANSACTIONS])):
+                raise ApplicationError(
+                    f"PrepareProposal has returned more than {limit:,} bytes with each transaction's tag and length"
+                )
+        return Transactions(txs=transactions).SerializeToString() if transactions else None
+
+    async def validate(self, block: Block) -> bool:
+        """Check the block's form and size, and in 0.38 call `ProcessProposal`."""
+        await self._stop_at_halt_height()
+        if (transactions := transactions_of(block.payload)) is None or not self._fits(transactions):
+            return False
+        if self.version == "0.34":
+            return True
+        response = await self.connections.consensus.call(
+            "process_proposal",
+            txs=transactions,
+            proposed_last_commit=self._commit_info(block.parent_certificate),
+            hash=block.hash,
+            **await self._describe(block),
+        )
+        if response.status not in (messages.ACCEPT, messages.REJECT_PROPOSAL):
+            raise ApplicationError(f"ProcessProposal has returned the unknown status {response.status}")
+        return bool(response.status == messages.ACCEPT)
+
+    async def finalize(self, block: Block, _: Certificate) -> Finalized:
+        """Execute a block, store its results, and then let the application commit it."""
+        await self._stop_at_halt_height()
+        before, transactions = self._state, transactions_of(block.payload) or []
+        execute = self._finalize_block if self.version == "0.38" else self._deliver_block
+        app_hash, execution = await execute(block, transactions)
+        state = before.after(app_hash, execution.results, execution.closing)
+        earlier = await self._store.run(Database.state, block.height) if block.height <= self._stored_height else None
+        if earlier is None:
+            await self._store.run(Database.append, state, block.header, execution, self._retain_height)
+        else:
+            _check_repetition(earlier, state)
+        commit = await self.connections.consensus.call("commit")
+        if self.version == "0.34":
+            state = replace(state, app_hash=commit.data)
+            if earlier is None or earlier.app_hash is None:
+                await self._store.run(Database.set_app_hash, state)
+            else:
+                _check_repetition(earlier, state)
+        if not 0 <= commit.retain_height <= block.height:
+            _logger.warning("ignoring the retain_height %d of block %d", commit.retain_height, block.height)
+        else:
+            self._retain_height = max(self._retain_height, commit.retain_height)
+        self.known = state
+        for data, result in zip(transactions, execution.results, strict=True):
+            if (submission := self.submissions.get(data)) and submission.executed is None:
+                submission.executed = result
+        return state.finalized(self._retain_height, transactions)
+
+    async def _finalize_block(self, block: Block, transactions: list[bytes]) -> tuple[bytes | None, Execution]:
+        response = await self.connections.consensus.call(
+            "finalize_block",
+            txs=transactions,
+            decided_last_commit=self._commit_info(block.parent_certificate),
+            hash=block.hash,
+            **await self._describe(block),
+        )
+        if len(results := list(response.tx_results)) != len(transactions):
+            raise ApplicationError(
+                f"FinalizeBlock has returned {len(results)} results for the {len(transactions)} transactions of "
+                f"block {block.height}"
+            )
+        closing = messages.ResponseEndBlock(validator_updates=response.validator_updates, events=response.events)
+        if response.HasField("consensus_param_updates"):
+            closing.consensus_param_updates.CopyFrom(response.consensus_param_updates)
+        return response.app_hash, Execution(transactions, results, messages.ResponseBeginBlock(), closing)
+
+    async def _deliver_block(self, block: Block, transactions: list[bytes]) -> tuple[bytes | None, Execution]:
+        opening = await self.connections.consensus.call(
+            "begin_block",
+            hash=block.hash,
+            header=_header_fields(block, self._state),
+            last_commit_info=self._commit_info(block.parent_certificate),
+            byzantine_validators=await self._misbehavior(block),
+        )
+        requests = [Request(deliver_tx={"tx": data}) for data in transactions]
+        *delivered, last = await self.connections.consensus.exchange(
+            [*requests, Request(end_block={"height": block.height})]
+        )
+        results = [body_of(response, "deliver_tx") for response in delivered]
+        return None, Execution(transactions, results, opening, body_of(last, "end_block"))
+
+    # --- What the application learns about consensus ------------------------------------------------------------------
+
+    async def _describe(self, block: Block | ProposalContext) -> dict[str, object]:
+        return {
+            "misbehavior": await self._misbehavior(block),
+            "height": block.height,
+            "time": time_of(block.time_ms * 10**6),
+            "next_validators_hash": self._state.next_validators.hash,
+            "proposer_address": address_of(block.proposer),
+        }
+
+    def _commit_info(self, parent: Certificate) -> dict[str, object]:
+        signers, votes = set(parent.signers), []
+        for key, address, power in in_order(self._state.last_validators) if signers else ():
+            flag = messages.COMMIT if key in signers else messages.ABSENT
+            signed = {"signed_last_block": key in signers} if self.version == "0.34" else {"block_id_flag": flag}
+            votes.append({"validator": {"address": address, "power": power}, **signed})
+        return {"votes": votes}
+
+    async def _misbehavior(self, block: Block | ProposalContext) -> list[dict[str, object]]:
+        return [each.fields() for each in await offences(block.evidence, block.time_ms, self._state, self._store)]
+
+
+def _header_fields(block: Block, before: State) -> dict[str, object]:
+    """Return the fields of CometBFT's header that a block has, given the state after its parent."""
+    header = block.header
+    return {
+        "version": {"block": messages.BLOCK_VERSION, "app": before.parameters.app_version},
+        "chain_id": header.chain_id,
+        "height": header.height,
+        "time": time_of(header.time_ms * 10**6),
+        "last_block_id": {"hash": header.parent_hash if block.parent_certificate.votes else b""},
+        "data_hash": header.payload_hash,
+        "validators_hash": header.validators_hash,
+        "next_validators_hash": before.next_validators.hash,
+        "app_hash": before.app_hash,
+        "last_results_hash": before.results_hash,
+        "proposer_address": address_of(header.proposer),
+    }
+
+
+def _check_repetition(earlier: State, state: State) -> None:
+    """Stop if a block that is executed again has another outcome."""
+    names = [name for name in state.__struct_fields__ if getattr(earlier, name) != getattr(state, name)]
+    if names := [name for name in names if None not in (getattr(earlier, name), getattr(state, name))]:
+        raise StateDiverged(
+            f"block {state.height} was executed again, and has changed in {' and '.join(names)}; if the first "
+            f"execution was wrong, use `bftkit abci rollback` until the node is at height {state.height - 1}"
+        )

@@ -1,0 +1,226 @@
+"""The client of ABCI's socket protocol.
+
+Each message follows its length as a varint, which is signed in 0.34. Responses come in the order of the requests, and
+the application may hold them back until it gets a `Flush`.
+"""
+
+import logging
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+import anyio
+from anyio.abc import ByteStream, TaskGroup
+from google.protobuf.message import DecodeError
+
+from bftkit import ApplicationError
+from bftkit.apps.abci.messages import Message, Request, Response, text
+
+Version = Literal["0.34", "0.38"]
+
+MAX_RESPONSE_BYTES = 2**31 - 1
+"""The size of protobuf's largest message. A lower limit could keep every node from executing a decided block."""
+
+REPORT_INTERVAL_S = 10
+"""Time between two log lines about an application that is unreachable or does not answer."""
+
+RETRY_S = 0.1
+"""Time between two attempts to connect."""
+
+_FLUSH = Request(flush={})
+_logger = logging.getLogger("bftkit.abci")
+
+
+def method_name(kind: str) -> str:
+    """Turn the name of a request's field, such as "check_tx", into the specification's name."""
+    return kind.title().replace("_", "")
+
+
+def frame(message: Message, version: Version) -> bytes:
+    """Encode a message with its length."""
+    data: bytes = message.SerializeToString()
+    length, prefix = len(data) << (version == "0.34"), bytearray()
+    while length >= 0x80:
+        prefix.append(length & 0x7F | 0x80)
+        length >>= 7
+    return bytes((*prefix, length)) + data
+
+
+def take_frame(buffer: bytearray, version: Version) -> bytes | None:
+    """Remove the first message from a buffer, or return None if it is incomplete.
+
+    Raises:
+        ValueError: The length is invalid.
+    """
+    length = 0
+    for index, byte in enumerate(buffer[:5]):
+        length |= (byte & 0x7F) << 7 * index
+        if byte < 0x80:
+            length, is_negative = divmod(length, 2) if version == "0.34" else (length, 0)
+            if is_negative or length > MAX_RESPONSE_BYTES:
+                break
+            if len(buffer) < (end := index + 1 + length):
+                return None
+            data = bytes(memoryview(buffer)[index + 1 : end])
+            del buffer[:end]
+            return data
+    else:
+        if len(buffer) < 5:
+            return None
+    raise ValueError(f"its length is negative or exceeds {MAX_RESPONSE_BYTES:,} bytes")
+
+
+@dataclass
+class _Exchange:
+    """Requests that were sent together, and their responses so far."""
+
+    data: bytes
+    kinds: list[str]
+    responses: list[Message] = field(default_factory=list)
+    done: anyio.Event = field(default_factory=anyio.Event)
+    since: float = field(default_factory=anyio.current_time)
+
+    @property
+    def awaited(self) -> str:
+        return self.kinds[len(self.responses)]
+
+
+class Connection:
+    """One connection to the application, with one exchange at a time.
+
+    A lost connection or a malformed response is raised from the task group, and so stops the node. A caller may be
+    cancelled at any time, because only the connection's own tasks use the socket.
+    """
+
+    def __init__(self, stream: ByteStream, version: Version, tasks: TaskGroup, siblings: "list[Connection]") -> None:
+        self._stream, self._version, self._siblings = stream, version, siblings
+        self._exchange: _Exchange | None = None
+        self._has_work = anyio.Event()
+        self._has_answered = False
+        for task in (self._write, self._read, self._watch):
+            tasks.start_soon(task)
+
+    async def exchange(self, requests: Sequence[Message]) -> list[Message]:
+        """Send requests without waiting in between, and return a `Response` for each."""
+        while self._exchange is not None:
+            await self._exchange.done.wait()
+        sent = (*requests, _FLUSH)
+        data = b"".join([frame(request, self._version) for request in sent])
+        self._exchange = exchange = _Exchange(data, [request.WhichOneof("value") for request in sent])
+        self._has_work.set()
+        await exchange.done.wait()
+        return exchange.responses[:-1]
+
+    async def call(self, kind: str, **fields: object) -> Message:
+        """Send one request, such as "commit", and return the body of its response.
+
+        Raises:
+            ApplicationError: The application has answered with an exception.
+        """
+        [response] = await self.exchange([Request(**{kind: fields})])
+        return body_of(response, kind)
+
+    async def _write(self) -> None:
+        while True:
+            await self._has_work.wait()
+            self._has_work = anyio.Event()
+            if self._exchange is not None:
+                try:
+                    await self._stream.send(self._exchange.data)
+                except anyio.BrokenResourceError:
+                    raise self._failure("has closed the connection") from None
+
+    async def _read(self) -> None:
+        buffer = bytearray()
+        while True:
+            try:
+                buffer += await self._stream.receive()
+                while (data := take_frame(buffer, self._version)) is not None:
+                    self._accept(Response.FromString(data))
+            except (anyio.EndOfStream, anyio.BrokenResourceError):
+                raise self._failure("has closed the connection") from None
+            except (ValueError, DecodeError) as error:
+                raise self._failure(f"has sent a malformed message ({error})") from None
+
+    def _accept(self, response: Message) -> None:
+        exchange, kind = self._exchange, response.WhichOneof("value")
+        if exchange is None or kind not in (exchange.awaited, "exception"):
+            raise self._failure(f"has sent an unexpected response ({method_name(kind or 'unknown')})")
+        self._has_answered = True
+        exchange.responses.append(response)
+        if len(exchange.responses) == len(exchange.kinds):
+            self._exchange = None
+            exchange.done.set()
+
+    async def _watch(self) -> None:
+        # There is no timeout, because a migration may take hours. The node does not vote in the meantime.
+        while True:
+            await anyio.sleep(REPORT_INTERVAL_S / 2)
+            if self._exchange and (waited := anyio.current_time() - self._exchange.since) >= REPORT_INTERVAL_S:
+                _logger.warning("%s", self._failure(f"has been silent for {waited:.0f} s"))
+                await anyio.sleep(REPORT_INTERVAL_S / 2)
+
+    def _failure(self, what: str) -> ApplicationError:
+        """Describe a failure. An idle connection may be the first to notice that another call has ended the program."""
+        exchanges = [each._exchange for each in (self, *self._siblings) if each._exchange is not None]
+        for exchange in exchanges:
+            for kind, response in zip(exchange.kinds, exchange.responses, strict=False):
+                if response.HasField("exception"):
+                    return ApplicationError(f"the application {what} after {_exception_in(response, kind)}")
+        during = f" during {method_name(exchanges[0].awaited)}" if exchanges else ""
+        if not any(each._has_answered for each in self._siblings):
+            during += f"; does it speak ABCI {self._version} over a socket, and not another version or gRPC?"
+        return ApplicationError(f"the application {what}{during}")
+
+
+def _exception_in(response: Message, kind: str) -> str:
+    return f"{method_name(kind)} has failed: {text(response.exception.error):.1000}"
+
+
+def body_of(response: Message, kind: str) -> Message:
+    """Return the body of a response, or raise ApplicationError if it is an exception."""
+    if response.HasField("exception"):
+        raise ApplicationError(_exception_in(response, kind))
+    return getattr(response, kind)
+
+
+class Connections(NamedTuple):
+    """The four connections that an application expects."""
+
+    query: Connection
+    snapshot: Connection
+    mempool: Connection
+    consensus: Connection
+
+
+@asynccontextmanager
+async def connected(address: str | tuple[str, int], version: Version) -> AsyncIterator[Connections]:
+    """Connect to the application, and cancel the block if a connection fails."""
+    streams: list[ByteStream] = []
+    try:
+        for _ in Connections._fields:
+            streams.append(await _connect(address))
+        async with anyio.create_task_group() as tasks:
+            opened: list[Connection] = []
+            opened += (Connection(stream, version, tasks, opened) for stream in streams)
+            yield Connections(*opened)
+            tasks.cancel_scope.cancel()
+    finally:
+        with anyio.CancelScope(shield=True):
+            for stream in streams:
+                await anyio.aclose_forcefully(stream)
+
+
+async def _connect(address: str | tuple[str, int]) -> ByteStream:
+    """Connect to a Unix socket or a TCP port. Wait for as long as nothing listens there."""
+    next_report = 0.0
+    while True:
+        try:
+            return await (anyio.connect_unix(address) if isinstance(address, str) else anyio.connect_tcp(*address))
+        except OSError as error:
+            if (now := anyio.current_time()) >= next_report:
+                next_report = now + REPORT_INTERVAL_S
+                shown = address if isinstance(address, str) else f"{address[0]}:{address[1]}"
+                _logger.warning("waiting for the application at %s: %s", shown, error.__cause__ or error)
+        await anyio.sleep(RETRY_S)

@@ -1,0 +1,206 @@
+"""CometBFT's `genesis.json`, and the JSON forms of keys, times and parameters that it shares with the RPC."""
+
+import re
+from base64 import b64decode, b64encode
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from typing import Annotated, Any
+
+import msgspec
+
+from bftkit import SigningKey
+from bftkit.apps.abci.client import Version
+from bftkit.apps.abci.messages import Request, time_of
+from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, MAX_BLOCK_BYTES, Parameters, address_of, in_order
+from bftkit.chain import Genesis, ValidatorSet
+
+PUBLIC_KEY_TYPE = "tendermint/PubKeyEd25519"
+
+_ANY_VALIDATORS = ValidatorSet.of({SigningKey(bytes(32)).public_key: 1})
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d:\d\d)")
+
+
+class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The optional object "bftkit" in `genesis.json`. CometBFT lets each node choose these, but here all must agree."""
+
+    engine: str = "pbft"
+    empty_blocks: bool = True
+    block_interval_ms: int = 1_000
+
+
+class TypedKey(msgspec.Struct, frozen=True):
+    """A key in one of CometBFT's files."""
+
+    type: str
+    value: str
+
+    def decode(self, expected: str) -> bytes:
+        """Return the key's bytes, or raise ValueError if it has another type."""
+        if self.type != expected:
+            raise ValueError(f"key types other than ed25519 are not supported, but a key has the type {self.type!r}")
+        return b64decode(self.value, validate=True)
+
+
+class _Validator(msgspec.Struct, frozen=True):
+    pub_key: TypedKey
+    power: int
+    address: str = ""
+
+
+class _Document(msgspec.Struct, frozen=True):
+    chain_id: str
+    genesis_time: str
+    initial_height: Annotated[int, msgspec.Meta(ge=0)] = 1
+    consensus_params: dict[str, dict[str, Any] | None] | None = None
+    validators: list[_Validator] | None = None
+    app_hash: str | None = None
+    app_state: msgspec.Raw = msgspec.Raw()
+    consensus: dict[str, Any] | None = None
+    bftkit: Rules = Rules()
+
+
+@dataclass(frozen=True)
+class GenesisDocument:
+    """The content of `genesis.json`."""
+
+    chain_id: str
+    time_ns: int
+    initial_height: int
+    parameters: Parameters
+    validators: ValidatorSet | None
+    """None if the application names them in `InitChain`."""
+    app_hash: bytes
+    app_state: bytes
+    """The JSON text as it is written, or nothing."""
+    rules: Rules
+
+    def __post_init__(self) -> None:
+        self.for_chain(_ANY_VALIDATORS)  # checks the ranges before `InitChain` has named the validators
+
+    @classmethod
+    def decode(cls, data: bytes) -> "GenesisDocument":
+        """Parse the file.
+
+        Raises:
+            ValueError: The document is invalid, or asks for something that is not supported.
+        """
+        document = msgspec.json.decode(data, type=_Document, strict=False)
+        if document.consensus is not None:
+            raise ValueError('"consensus" belongs to the Cosmos SDK; use "consensus_params" and "validators"')
+        powers = {}
+        for each in document.validators or ():
+            key = each.pub_key.decode(PUBLIC_KEY_TYPE)
+            if key in powers or each.power < 1 or each.address.lower() not in ("", address_of(key).hex()):
+                raise ValueError(f"validator {each.pub_key.value} is listed twice, has no power or has another address")
+            powers[key] = each.power
+        return cls(
+            document.chain_id,
+            _parse_time(document.genesis_time),
+            document.initial_height or 1,
+            _parse_parameters(document.consensus_params or {}),
+            ValidatorSet.of(powers) if powers else None,
+            bytes.fromhex(document.app_hash or ""),
+            bytes(document.app_state),
+            document.bftkit,
+        )
+
+    def as_json(self, version: Version) -> dict[str, Any]:
+        """Return the document in the form of the file."""
+        return {
+            "genesis_time": format_time(self.time_ns),
+            "chain_id": self.chain_id,
+            "initial_height": str(self.initial_height),
+            "consensus_params": parameters_json(self.parameters, version),
+            "validators": [
+                {"address": address.hex().upper(), "pub_key": key_json(key), "power": str(power), "name": ""}
+                for key, address, power in (in_order(self.validators) if self.validators else ())
+            ],
+            "app_hash": self.app_hash.hex().upper(),
+            **({"app_state": msgspec.Raw(self.app_state)} if self.app_state else {}),
+            "bftkit": self.rules,
+        }
+
+    def digest(self) -> bytes:
+        """Return a hash of all fields that the node reads, except for the white space in `app_state`."""
+        chain = self.for_chain(self.validators or _ANY_VALIDATORS).hash
+        app_state = msgspec.json.format(self.app_state or b"null", indent=-1)
+        return sha256(msgspec.msgpack.encode((chain, self.time_ns, self.parameters, self.app_hash, app_state))).digest()
+
+    def for_chain(self, validators: ValidatorSet) -> Genesis:
+        """Return the validator's genesis, given the first validators.
+
+        Raises:
+            ConfigurationError: A value is out of range.
+        """
+        return Genesis(
+            self.chain_id,
+            validators.powers,
+            engine=self.rules.engine,
+            block_interval_ms=self.rules.block_interval_ms,
+            empty_blocks=self.rules.empty_blocks,
+            max_payload_bytes=MAX_BLOCK_BYTES,
+            evidence_max_age=EVIDENCE_MAX_AGE,
+            initial_height=self.initial_height,
+            time_ms=max(0, self.time_ns // 10**6),
+        )
+
+
+def _parse_time(written: str) -> int:
+    if (match := _TIME.fullmatch(written)) is None:
+        raise ValueError(f'genesis_time must have the form "2027-01-31T12:00:00Z", not {written!r:.80}')
+    seconds = (datetime.fromisoformat(match[1] + match[3]) - _EPOCH) // timedelta(seconds=1)
+    return seconds * 10**9 + int((match[2] or "").ljust(9, "0"))
+
+
+def format_time(nanoseconds: int) -> str:
+    """Format Unix nanoseconds in RFC 3339."""
+    seconds, nanos = divmod(nanoseconds, 10**9)
+    whole = (_EPOCH + timedelta(seconds=seconds)).replace(tzinfo=None).isoformat()
+    return f"{whole}{f'.{nanos:09}'.rstrip('0') if nanos else ''}Z"
+
+
+def _parse_parameters(groups: dict[str, dict[str, Any] | None]) -> Parameters:
+    def number(group: str, *names: str) -> int:
+        value = next((found for name in names if (found := (groups[group] or {}).get(name)) is not None), 0)
+        try:
+            return msgspec.convert(value, int, strict=False)
+        except ValueError:
+            raise ValueError(f"consensus_params.{group}.{names[0]} must be an integer, not {value!r:.80}") from None
+
+    fields: dict[str, object] = {}
+    for group in filter(groups.__getitem__, groups):
+        if group == "block":
+            fields[group] = {name: number(group, name) for name in ("max_bytes", "max_gas")}
+        elif group == "evidence":
+            ages = {"max_age_duration": time_of(number(group, "max_age_duration"))}
+            fields[group] = ages | {name: number(group, name) for name in ("max_age_num_blocks", "max_bytes")}
+        elif group == "validator":
+            fields[group] = {"pub_key_types": msgspec.convert((groups[group] or {}).get("pub_key_types"), list[str])}
+        elif group == "version":
+            fields[group] = {"app": number(group, "app", "app_version")}
+        elif group in ("abci", "feature"):
+            fields["abci"] = {"vote_extensions_enable_height": number(group, "vote_extensions_enable_height")}
+    return Parameters().updated(Request(init_chain={"consensus_params": fields}).init_chain.consensus_params)
+
+
+def parameters_json(parameters: Parameters, version: Version) -> dict[str, Any]:
+    """Return the consensus parameters in a version's JSON form."""
+    block = {"max_bytes": str(parameters.max_bytes), "max_gas": str(parameters.max_gas)}
+    return {
+        "block": block | ({"time_iota_ms": "1"} if version == "0.34" else {}),
+        "evidence": {
+            "max_age_num_blocks": str(parameters.max_age_num_blocks),
+            "max_age_duration": str(parameters.max_age_duration_ns),
+            "max_bytes": str(parameters.max_evidence_bytes),
+        },
+        "validator": {"pub_key_types": parameters.pub_key_types},
+        "version": {"app_version" if version == "0.34" else "app": str(parameters.app_version)},
+        **({"abci": {"vote_extensions_enable_height": "0"}} if version == "0.38" else {}),
+    }
+
+
+def key_json(key: bytes) -> dict[str, str]:
+    """Return a public key in its JSON form."""
+    return {"type": PUBLIC_KEY_TYPE, "value": b64encode(key).decode()}

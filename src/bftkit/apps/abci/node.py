@@ -1,0 +1,131 @@
+"""Connect the parts of a node, and run them."""
+
+import logging
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
+from dataclasses import replace
+from typing import BinaryIO
+
+import anyio
+
+from bftkit import ConfigurationError, NotReady, load_engine
+from bftkit.apps.abci.application import AbciApplication
+from bftkit.apps.abci.client import connected
+from bftkit.apps.abci.handshake import RESET_HINT
+from bftkit.apps.abci.home import Home, host_and_port
+from bftkit.apps.abci.rpc.connections import listen
+from bftkit.apps.abci.rpc.methods import Methods
+from bftkit.apps.abci.rpc.server import serve
+from bftkit.apps.abci.snapshots import Exporter, Importer
+from bftkit.apps.abci.store import Database, Reader, locked
+from bftkit.chain import Finalized, StateSync, Validator, ValidatorSet
+
+LINGER_TIMEOUTS = 3
+"""How long a node that has reached its halt height still serves that block to its peers, in proposer timeouts."""
+
+_logger = logging.getLogger("bftkit.abci")
+
+
+class _WithSnapshots:
+    """The six methods that the validator calls."""
+
+    def __init__(self, application: AbciApplication, exporter: Exporter, importer: Importer) -> None:
+        self.tip, self.propose = application.tip, application.propose
+        self.validate, self.finalize = application.validate, application.finalize
+        self.export, self._importer = exporter.export, importer
+        self.validator: Validator | None = None
+
+    async def restore(self, _: int, file: BinaryIO) -> Finalized:
+        if self.validator is None or (header := self.validator.status().snapshot_header) is None:
+            raise NotReady("no snapshot is being restored")
+        return await self._importer.restore(header, file)
+
+
+@asynccontextmanager
+async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator]:
+    """Run a node with its RPC server, on asyncio. It executes no block after `halt_height`, unless that is 0.
+
+    Raises:
+        ConfigurationError: A file is invalid, or the RPC's address is in use.
+        ApplicationError: The application has failed, or does not belong to the node's data.
+        StorageError: The data is damaged or in use, or the disk has failed.
+    """
+    settings, document, key = home.settings(), home.genesis(), home.key()
+    config = home.config(document.for_chain(ValidatorSet.of({key.public_key: 1})))
+    for engine in filter(None, (config.engine, document.rules.engine)):
+        load_engine(engine)  # fail before waiting for the application
+    with (
+        locked(home.data_dir),
+        closing(Database(home.data_dir)) as store,
+        closing(Reader(home.data_dir, store)) as reader,
+        ExitStack() as listening,
+        _first_error(),
+    ):
+        if not store.claim(config.genesis.hash):  # this genesis names the node's own key
+            raise ConfigurationError(
+                f"{home.data_dir} belongs to another genesis.json or key; to start a new chain, {RESET_HINT}"
+            )
+        async with connected(settings.application_address(), settings.abci_version) as connections:
+            application = AbciApplication(connections, settings.abci_version, document, store, halt_height)
+            first = await _first_validators(application, store, config.state_sync)
+            home.check_chain(started := replace(document, validators=first))
+            exporter = Exporter(application, store, home.data_dir)
+            calls = _WithSnapshots(application, exporter, Importer(application, store, first))
+            config = replace(config, genesis=document.for_chain(first))
+            calls.validator = validator = Validator(config, key, calls, mempool=application.mempool)
+            methods = Methods(application, validator, reader, started, settings.rpc)
+            async with validator, anyio.create_task_group() as tasks:
+                _check_halt_height(halt_height, application, config.state_sync)
+                home.note_chain(started, config.genesis)
+                tasks.start_soon(exporter.run)
+                if settings.rpc:
+                    listener = listening.enter_context(listen(*host_and_port(settings.rpc)))
+                    tasks.start_soon(serve, methods, listener)
+                    _logger.info("the RPC listens on %s", settings.rpc)
+                yield validator
+                tasks.cancel_scope.cancel()
+
+
+@contextmanager
+def _first_error() -> Iterator[None]:
+    """Raise a task group's first exception, which has caused the others."""
+    try:
+        yield
+    except BaseExceptionGroup as group:
+        error: BaseException = group
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        raise error from error.__cause__
+
+
+async def _first_validators(
+    application: AbciApplication, store: Database, state_sync: StateSync | None
+) -> ValidatorSet:
+    """Return the first validators, which the application may name in the handshake's `InitChain`.
+
+    With state sync, the handshake is left to the validator. Only the validator knows whether it has finished restoring
+    a snapshot, and until then the application's state may be a hostile peer's.
+    """
+    if state_sync is None:
+        await application.tip()
+    if (first := store.first_validators() or application.genesis.validators) is None:
+        raise ConfigurationError(
+            "state_sync needs a genesis.json that lists the first validators: copy them from a node's RPC `genesis`"
+        )
+    return first
+
+
+def _check_halt_height(halt_height: int, application: AbciApplication, state_sync: StateSync | None) -> None:
+    lowest = application.known.height if application.known else state_sync.trusted_height if state_sync else 0
+    if 0 < halt_height < lowest:
+        raise ConfigurationError(f"the halt height {halt_height} has passed: this node starts at height {lowest}")
+
+
+async def run_node(home: Home, halt_height: int = 0) -> None:
+    """Run a node until it is cancelled, fails as described for `open_node`, or has committed the halt height."""
+    async with open_node(home, halt_height) as validator:
+        if not halt_height:
+            await anyio.sleep_forever()
+        await validator.wait_for_height(halt_height)
+        _logger.info("halting after height %d", halt_height)
+        await anyio.sleep(LINGER_TIMEOUTS * validator.config.proposer_timeout_ms / 1_000)

@@ -1,0 +1,394 @@
+"""The methods of the RPC, except for subscriptions."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import anyio
+
+from bftkit import TransactionRejected
+from bftkit.apps.abci import messages
+from bftkit.apps.abci.application import AbciApplication, Submission
+from bftkit.apps.abci.client import Version
+from bftkit.apps.abci.evidence import offences
+from bftkit.apps.abci.genesis import GenesisDocument, parameters_json
+from bftkit.apps.abci.handshake import ask_info, node_version
+from bftkit.apps.abci.messages import text
+from bftkit.apps.abci.rpc import documents
+from bftkit.apps.abci.rpc.arguments import Kind, RpcError
+from bftkit.apps.abci.rpc.documents import Document, upper_hex
+from bftkit.apps.abci.rpc.query import Query
+from bftkit.apps.abci.state import State, address_of, in_order
+from bftkit.apps.abci.store import MAX_RESULT_BYTES, Database, Execution, attribute_name
+from bftkit.chain import Block, Receipt, Validator
+
+TIMEOUT_S = 10.0
+"""How long a call waits for the application, or for a transaction's block."""
+
+MAX_PAGE_BYTES = 16 << 20
+"""The size of the transactions and results on one page of a search."""
+
+MAX_TX_BYTES = 1 << 20
+"""The length of the longest transaction that the mempool takes."""
+
+MAX_METAS = 20
+"""Number of blocks that `blockchain` returns."""
+
+_PAGES: dict[str, Kind] = {"page": "integer", "per_page": "integer"}
+PARAMETERS: dict[str, dict[str, Kind]] = {
+    "health": {},
+    "status": {},
+    "net_info": {},
+    "genesis": {},
+    "validators": {"height": "integer", **_PAGES},
+    "consensus_params": {"height": "integer"},
+    "abci_info": {},
+    "abci_query": {"path": "string", "data": "hex", "height": "integer", "prove": "boolean"},
+    "broadcast_tx_async": {"tx": "bytes"},
+    "broadcast_tx_sync": {"tx": "bytes"},
+    "broadcast_tx_commit": {"tx": "bytes"},
+    "tx": {"hash": "bytes", "prove": "boolean"},
+    "tx_search": {"query": "string", "prove": "boolean", **_PAGES, "order_by": "string"},
+    "block": {"height": "integer"},
+    "block_results": {"height": "integer"},
+    "blockchain": {"minHeight": "integer", "maxHeight": "integer"},
+    "unconfirmed_txs": {"limit": "integer"},
+    "num_unconfirmed_txs": {},
+}
+"""The parameters of each method, in order."""
+
+READ_FROM_DISK = ("tx", "tx_search", "block", "block_results", "blockchain")
+"""The methods that may read whole blocks."""
+
+SHORT_REPLIES = ("health", "status", "broadcast_tx_async", "broadcast_tx_sync", "broadcast_tx_commit")
+"""The methods that are answered even while other clients do not read their replies."""
+
+NO_LIGHT_CLIENTS = "CometBFT's light clients and IBC are not supported, because this chain signs other bytes"
+
+
+def _page(page: int, per_page: int) -> range:
+    size = min(per_page, 100) if per_page > 0 else 30
+    start = min(max(0, page - 1), 2**40) * size
+    return range(start, start + size)
+
+
+def _check_page(page: int, rows: range, total: int) -> None:
+    pages = max(1, -(-total // len(rows)))
+    if not 1 <= page <= pages:
+        raise RpcError(f"page should be within [1, {pages}] range, given {page}")
+
+
+def _check_length(tx: bytes) -> None:
+    if not tx:
+        raise RpcError("tx is missing or empty")
+    if len(tx) > MAX_TX_BYTES:
+        raise RpcError(f"Tx too large. Max size is {MAX_TX_BYTES}, but got {len(tx)}")
+
+
+class Methods:
+    """Answers each call with its result, or raises `RpcError`.
+
+    Args:
+        application: The node's application.
+        validator: The running validator.
+        store: A connection of its own to the database, so that clients never delay a block.
+        genesis: The genesis, with the validators that the chain has started with.
+        address: The RPC's address.
+    """
+
+    def __init__(
+        self,
+        application: AbciApplication,
+        validator: Validator,
+        store: Database,
+        genesis: GenesisDocument,
+        address: str,
+    ) -> None:
+        self._application, self._store, self._genesis, self._address = application, store, genesis, address
+        self.validator: Validator = validator
+        self.version: Version = application.version
+
+    @property
+    def height(self) -> int:
+        """The last committed height, or 0 before the first block."""
+        state = self._application.known
+        return state.height if state and state.height >= self._genesis.initial_height else 0
+
+    def _verified_state(self) -> State:
+        """Return the last state, or raise RpcError while the application's state may be a hostile peer's."""
+        if (known := self._application.known) is None:
+            raise RpcError("the node is restoring a snapshot")
+        return known
+
+    def _checked(self, height: int | None, ahead: int = 0) -> int:
+        """Return the requested height, or else the latest, which may be `ahead` of the last block."""
+        latest, lowest = self._verified_state().height + ahead, self.validator.status().first_block
+        height = latest if height is None else height
+        if height <= 0:
+            raise RpcError(f"height must be greater than 0, but got {height}")
+        if height > latest:
+            raise RpcError(f"height {height} must be less than or equal to the current blockchain height {latest}")
+        if height < lowest:
+            raise RpcError(f"height {height} is not available, lowest height is {lowest}")
+        return height
+
+    async def state_after(self, height: int) -> State:
+        """Return the state after a committed block."""
+        known = self._application.known
+        if state := known if known and known.height == height else await self._store.run(Database.state, height):
+            return state
+        raise RpcError(f"height {height} is not available")
+
+    async def _block_at(self, height: int) -> tuple[Block, State]:
+        """Return a committed block, and the state after its parent."""
+        return (await self.validator.block(height))[0], await self.state_after(height - 1)
+
+    async def execution_at(self, height: int) -> Execution:
+        """Return the results of a committed block."""
+        try:
+            execution = await self._store.run(Database.execution, height)
+        except OverflowError:
+            raise RpcError(
+                f"the results for height #{height} have more than {MAX_RESULT_BYTES:,} bytes; use tx_search"
+            ) from None
+        if execution is None:
+            raise RpcError(f"could not find results for height #{height}")
+        return execution
+
+    # --- The node ----------------------------------------------------------------------------------------------------
+
+    async def health(self) -> Document:
+        """Answer as long as the node runs."""
+        return {}
+
+    def _node_info(self, key: bytes) -> Document:
+        known, identifier = self._application.known, address_of(key).hex()
+        protocols = {"p2p": messages.P2P_VERSION, "block": messages.BLOCK_VERSION}
+        protocols["app"] = known.parameters.app_version if known else 0
+        is_own = key == self.validator.public_key
+        return {
+            "protocol_version": {name: str(number) for name, number in protocols.items()},
+            "id": identifier,
+            "listen_addr": f"tcp://{self.validator.address or '0.0.0.0:0'}" if is_own else "",
+            "network": self._genesis.chain_id,
+            "version": node_version(self.version) if is_own else "",
+            "channels": "00",
+            "moniker": key.hex()[:12],
+            "other": {"tx_index": "on", "rpc_address": f"tcp://{self._address.removeprefix('tcp://')}"}
+            if is_own
+            else {},
+        }
+
+    async def status(self) -> Document:
+        """Report the node's progress. The additional key "bftkit" has the engine, and what the node is waiting for."""
+        status, key, sync = self.validator.status(), self.validator.public_key, Document()
+        for end, height in (("latest", self.height), ("earliest", status.first_block)):
+            found = await self._store.run(Database.history, height, height) if height <= self.height else []
+            own = found[0][0] if found else None
+            before = await self._store.run(Database.state, height - 1) if own else None
+            sync[f"{end}_block_hash"] = upper_hex(own.hash if own else None)
+            sync[f"{end}_app_hash"] = upper_hex(before.app_hash if before else None)
+            sync[f"{end}_block_height"] = str(height if own else 0)
+            sync[f"{end}_block_time"] = documents.block_time(own) if own else "1970-01-01T00:00:00Z"
+        requests = {upper_hex(address_of(each)): str(request.engine) for each, request in status.swap_requests.items()}
+        return {
+            "node_info": self._node_info(key),
+            "sync_info": sync | {"catching_up": status.is_catching_up},
+            "validator_info": documents.validator_info(key, status.power),
+            "bftkit": {"engine": str(status.engine), "swap_requests": requests, "waiting_for": status.waiting_for},
+        }
+
+    async def net_info(self) -> Document:
+        """List the peers."""
+        peers, address = self.validator.status().peers, self.validator.address
+        return {
+            "listening": address is not None,
+            "listeners": [f"Listener(@{address})"] if address else [],
+            "n_peers": str(len(peers)),
+            "peers": [{"node_info": self._node_info(key), "remote_ip": ""} for key in peers],
+        }
+
+    async def genesis(self) -> Document:
+        """Return the genesis."""
+        return {"genesis": self._genesis.as_json(self.version)}
+
+    async def validators(self, height: int | None = None, page: int = 1, per_page: int = 0) -> Document:
+        """List the validators of a height, by default the next."""
+        height, rows = self._checked(height, 1), _page(page, per_page)
+        listed = in_order((await self.state_after(height - 1)).validators)
+        _check_page(page, rows, len(listed))
+        shown = [
+            documents.validator_info(key, power) | {"proposer_priority": "0"}
+            for key, _, power in listed[rows.start : rows.stop]
+        ]
+        return {"block_height": str(height), "validators": shown, "count": str(len(shown)), "total": str(len(listed))}
+
+    async def consensus_params(self, height: int | None = None) -> Document:
+        """Return the parameters of a height, by default the next."""
+        before = await self.state_after(self._checked(height, 1) - 1)
+        return {
+            "block_height": str(before.height + 1),
+            "consensus_params": parameters_json(before.parameters, self.version),
+        }
+
+    # --- The application ---------------------------------------------------------------------------------------------
+
+    async def abci_info(self) -> Document:
+        """Call `Info`."""
+        self._verified_state()
+        with anyio.move_on_after(TIMEOUT_S):
+            info = await ask_info(self._application.connections, self.version)
+            fields = {
+                "data": text(info.data),
+                "version": text(info.version),
+                "app_version": info.app_version and str(info.app_version),
+                "last_block_height": info.last_block_height and str(info.last_block_height),
+                "last_block_app_hash": info.last_block_app_hash,
+            }
+            return {"response": {name: value for name, value in fields.items() if value}}
+        raise RpcError("timed out waiting for the application")
+
+    async def abci_query(self, path: str = "", data: bytes = b"", height: int = 0, prove: bool = False) -> Document:
+        """Call `Query`."""
+        self._verified_state()
+        with anyio.move_on_after(TIMEOUT_S):
+            connection = self._application.connections.query
+            response = await connection.call("query", path=path, data=data, height=height, prove=prove)
+            if response.ByteSize() > MAX_RESULT_BYTES:
+                raise RpcError(f"the application's response has more than {MAX_RESULT_BYTES:,} bytes")
+            return {"response": documents.query_result(response)}
+        raise RpcError("timed out waiting for the application")
+
+    # --- Transactions ------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def _checking(self, tx: bytes, awaited: str) -> AsyncIterator[tuple[Submission, Receipt]]:
+        """Submit a transaction, and wait for `CheckTx`. A code other than 0 is a result, and not an error."""
+        _check_length(tx)
+        submissions = self._application.submissions
+        if tx in submissions:
+            raise RpcError("tx already exists in cache")
+        submissions[tx] = submission = Submission()
+        try:
+            with anyio.fail_after(TIMEOUT_S):
+                receipt = await self._application.mempool.submit(tx)
+                try:
+                    await receipt.admitted()
+                except TransactionRejected:
+                    if submission.checked is None or not submission.checked.code:
+                        raise
+                if submission.checked is None:
+                    raise RpcError("tx already exists in cache")
+                yield submission, receipt
+        except TransactionRejected as error:
+            raise RpcError(f"the mempool has dropped the transaction: {error}") from None
+        except TimeoutError:
+            raise RpcError(f"timed out waiting for tx to be {awaited}") from None
+        finally:
+            del submissions[tx]
+
+    async def broadcast_tx_async(self, tx: bytes = b"") -> Document:
+        """Queue a transaction for `CheckTx`."""
+        _check_length(tx)
+        with anyio.move_on_after(TIMEOUT_S):
+            await self._application.mempool.submit(tx)
+            return {"code": 0, "data": "", "log": "", "codespace": "", "hash": documents.hash_of(tx)}
+        raise RpcError("mempool is full")
+
+    async def broadcast_tx_sync(self, tx: bytes = b"") -> Document:
+        """Return the response to `CheckTx`."""
+        async with self._checking(tx, "checked") as (submission, _):
+            result: messages.Message = submission.checked
+            shown = {"data": upper_hex(result.data), "log": text(result.log), "codespace": text(result.codespace)}
+            return {"code": result.code, **shown, "hash": documents.hash_of(tx)}
+
+    async def broadcast_tx_commit(self, tx: bytes = b"") -> Document:
+        """Return the response to `CheckTx` and, if that has accepted the transaction, its result in a block."""
+        async with self._checking(tx, "included in a block") as (submission, receipt):
+            checked: messages.Message = submission.checked
+            height = 0 if checked.code else await receipt.finalized()
+            executed = submission.executed if height else messages.TxResult()
+            return {
+                "check_tx": documents.tx_result(checked, self.version),
+                "tx_result" if self.version == "0.38" else "deliver_tx": documents.tx_result(executed, self.version),
+                "hash": documents.hash_of(tx),
+                "height": str(height),
+            }
+
+    async def num_unconfirmed_txs(self) -> Document:
+        """Report the size of the mempool."""
+        pending = self._application.mempool.pending()
+        total = str(len(pending))
+        return {"n_txs": total, "total": total, "total_bytes": str(sum(map(len, pending))), "txs": None}
+
+    async def unconfirmed_txs(self, limit: int = 0) -> Document:
+        """List the oldest transactions in the mempool."""
+        listed = self._application.mempool.pending()[: len(_page(1, limit))]
+        return await self.num_unconfirmed_txs() | {"n_txs": str(len(listed)), "txs": listed}
+
+    async def tx(self, hash: bytes = b"", prove: bool = False) -> Document:  # noqa: A002
+        """Find an executed transaction."""
+        if prove:
+            raise RpcError(f"prove is not supported: {NO_LIGHT_CLIENTS}")
+        try:
+            found = await self._store.run(Database.transaction, hash, self.height)
+        except TimeoutError:
+            raise RpcError("the search takes too long, because many blocks repeat this transaction") from None
+        if found is None:
+            raise RpcError(f"tx ({upper_hex(hash[:64])}) not found")
+        return await anyio.to_thread.run_sync(documents.located, found, self.version)
+
+    async def tx_search(
+        self, query: str = "", prove: bool = False, page: int = 1, per_page: int = 0, order_by: str = ""
+    ) -> Document:
+        """Find executed transactions by hash, height and indexed attributes."""
+        if prove:
+            raise RpcError(f"prove is not supported: {NO_LIGHT_CLIENTS}")
+        if order_by not in ("", "asc", "desc"):
+            raise RpcError("expected order_by to be either `asc` or `desc` or empty")
+        parsed, rows, hashes, names = Query.parse(query), _page(page, per_page), [], []
+        for key, value in parsed.equal:
+            if key == "tx.hash":
+                hashes.append(b"")
+                with suppress(ValueError):
+                    hashes[-1] = bytes.fromhex(value)
+            elif (key, value) != ("tm.event", "Tx"):
+                names.append(attribute_name(key.encode(), value.encode()))
+        wanted = range(2**62) if parsed.heights is None else parsed.heights
+        heights = range(wanted.start, min(wanted.stop, self.height + 1))
+        try:
+            arguments = heights, hashes, names, rows, order_by == "desc", MAX_PAGE_BYTES
+            total, found = await self._store.run(Database.search, *arguments)
+        except TimeoutError:
+            raise RpcError("the search takes too long; limit tx.height") from None
+        except OverflowError:
+            raise RpcError(f"the page has more than {MAX_PAGE_BYTES:,} bytes; use a lower per_page") from None
+        _check_page(page, rows, total)
+        listed = await anyio.to_thread.run_sync(lambda: [documents.located(each, self.version) for each in found])
+        return {"txs": listed, "total_count": str(total)}
+
+    # --- Blocks ------------------------------------------------------------------------------------------------------
+
+    async def block(self, height: int | None = None) -> Document:
+        """Return a block, by default the latest."""
+        if height is None and not self.height:
+            return {"block_id": documents.block_id(b""), "block": None}
+        block, before = await self._block_at(self._checked(height))
+        return documents.whole_block(block, before, await offences(block.evidence, block.time_ms, before, self._store))
+
+    async def block_results(self, height: int | None = None) -> Document:
+        """Return the results of a block, by default the latest."""
+        height = self._checked(height)
+        state, execution = await self.state_after(height), await self.execution_at(height)
+        return await anyio.to_thread.run_sync(documents.block_results, state, execution, self.version)
+
+    async def blockchain(self, minHeight: int = 0, maxHeight: int = 0) -> Document:  # noqa: N803
+        """Summarize the newest blocks in a range, in descending order."""
+        if min(minHeight, maxHeight) < 0:
+            raise RpcError("heights must be non-negative")
+        latest = self.height
+        highest = min(maxHeight or latest, latest)
+        lowest = max(minHeight, self.validator.status().first_block, highest - MAX_METAS + 1)
+        if lowest > highest:
+            raise RpcError(f"min height {lowest} can't be greater than max height {highest}")
+        metas = [documents.block_meta(*await self._block_at(height)) for height in range(highest, lowest - 1, -1)]
+        return {"last_height": str(latest), "block_metas": metas}

@@ -1,0 +1,269 @@
+"""The three ways to call the RPC: GET with arguments in the URL, JSON-RPC over POST, and JSON-RPC over a WebSocket."""
+
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from functools import partial
+from itertools import count
+from typing import Annotated, Any
+from urllib.parse import parse_qsl
+
+import anyio
+import msgspec
+import uvicorn
+from anyio.abc import TaskGroup
+from anyio.lowlevel import checkpoint
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+from starlette.websockets import WebSocket, WebSocketDisconnect
+
+from bftkit import BftkitError
+from bftkit.apps.abci.rpc import arguments
+from bftkit.apps.abci.rpc.arguments import RpcError, parse_arguments
+from bftkit.apps.abci.rpc.connections import BACKLOG, MAX_CONNECTIONS, Clients, EmbeddedServer
+from bftkit.apps.abci.rpc.documents import Document
+from bftkit.apps.abci.rpc.methods import NO_LIGHT_CLIENTS, PARAMETERS, READ_FROM_DISK, SHORT_REPLIES, Methods
+from bftkit.apps.abci.rpc.query import Query
+from bftkit.apps.abci.rpc.subscriptions import Events, parse_subscription
+
+MAX_REQUEST_BYTES = 3 << 19
+"""The size of a request's body, which has room for a transaction of 1 MiB in base64."""
+
+MAX_HEAD_BYTES = 256 << 10
+"""The size of a request's URL and headers."""
+
+MAX_ESCAPES = MAX_HEAD_BYTES // 3
+"""Number of percent signs in a form, which are slow to decode. A URL has room for as many escapes."""
+
+MAX_ID_LENGTH = 1_024
+"""The length of a request's identifier. A subscription keeps it, and repeats it in each event."""
+
+MAX_BATCH_BYTES = 1 << 20
+"""The size of a batch's replies after which its other requests are refused."""
+
+MAX_BATCH = 10
+MAX_WEBSOCKETS = 100
+MAX_SUBSCRIPTIONS = 5
+"""These three limits are CometBFT's defaults. The last is for one WebSocket."""
+
+SHUTDOWN_S = 1
+"""How long the calls in progress may take when the node stops."""
+
+_SUBSCRIPTION_METHODS = ("subscribe", "unsubscribe", "unsubscribe_all")
+
+Call = Callable[[str, msgspec.Raw, object], Awaitable[Document | None]]
+"""Answers a method with its arguments and the request's identifier. None means that the answer has been sent."""
+
+
+class _Request(msgspec.Struct, frozen=True):
+    method: str
+    params: msgspec.Raw = msgspec.Raw(b"null")
+    """Decoded JSON can be much larger than its text, so it is not kept while a call waits."""
+    id: int | Annotated[str, msgspec.Meta(max_length=MAX_ID_LENGTH)] | None = None
+
+
+def _reply(identifier: object, outcome: Document | RpcError) -> bytes:
+    content = {"error": outcome.document()} if isinstance(outcome, RpcError) else {"result": outcome}
+    return msgspec.json.encode({"jsonrpc": "2.0", "id": identifier, **content})
+
+
+async def _answer(body: bytes | str, call: Call) -> bytes:
+    """Answer a JSON-RPC request or a batch. Notifications are ignored, as in CometBFT."""
+    try:
+        parsed = msgspec.json.decode(body, type=_Request | list[_Request])
+        if isinstance(parsed, list) and not 0 < len(parsed) <= MAX_BATCH:
+            raise msgspec.ValidationError(f"a batch must have 1 to {MAX_BATCH} requests")
+    except (ValueError, RecursionError) as error:
+        code = arguments.INVALID_REQUEST if isinstance(error, msgspec.ValidationError) else arguments.PARSE_ERROR
+        return _reply(None, RpcError(str(error), code))
+    replies: list[bytes] = []
+    for request in [each for each in (parsed if isinstance(parsed, list) else [parsed]) if each.id is not None]:
+        try:
+            if sum(map(len, replies)) > MAX_BATCH_BYTES:
+                raise RpcError("the batch's replies are too long; send this request separately")
+            if (result := await call(request.method, request.params, request.id)) is not None:
+                replies.append(_reply(request.id, result))
+        except RpcError as error:
+            replies.append(_reply(request.id, error))
+    return b"[%b]" % b",".join(replies) if isinstance(parsed, list) and replies else b"".join(replies)
+
+
+class Rpc:
+    """The ASGI application."""
+
+    def __init__(self, methods: Methods) -> None:
+        self.methods: Methods = methods
+        self.clients: Clients = Clients()
+        self._events = Events(methods)
+        self._reading = anyio.Lock()
+        """Lets one client at a time hold blocks in memory."""
+        self._in_progress = {"http": 0, "websocket": 0}
+        """A call outlives its connection, so the limit on connections does not bound the calls."""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve one HTTP request or one WebSocket."""
+        self.clients.on_request(scope)
+        kind = scope["type"]
+        self._in_progress[kind] += 1
+        try:
+            if kind == "http" and self._in_progress[kind] > MAX_CONNECTIONS:
+                await Response(status_code=503)(scope, receive, send)
+            elif kind == "http":
+                with suppress(ClientDisconnect):
+                    body, status = await self._respond(Request(scope, receive))
+                    with self.clients.sending(body):
+                        await Response(body, status, media_type="application/json")(scope, receive, send)
+            elif scope["path"] != "/websocket" or self._in_progress[kind] > MAX_WEBSOCKETS:
+                await WebSocket(scope, receive, send).close()
+            else:
+                await _Session(self, WebSocket(scope, receive, send)).run()
+        finally:
+            self._in_progress[kind] -= 1
+
+    async def call(self, method: str, given: msgspec.Raw | dict[str, bytes], _: object = None) -> Document:
+        """Call a method with arguments in JSON or from a URL, or raise RpcError."""
+        if method not in PARAMETERS:
+            reason = NO_LIGHT_CLIENTS if method == "commit" else f"the method {method!r:.80} is not supported"
+            reason = f"{method} needs the WebSocket at /websocket" if method in _SUBSCRIPTION_METHODS else reason
+            raise RpcError(reason, arguments.METHOD_NOT_FOUND)
+        function = partial(getattr(self.methods, method), **parse_arguments(given, PARAMETERS[method]))
+        result: Document = await self._build(
+            function, reads=method in READ_FROM_DISK, waits=method not in SHORT_REPLIES
+        )
+        return result
+
+    async def events(self, query: Query, height: int, first: int) -> list[tuple[int, Document]]:
+        """Wait for a block, and return its next matching events from a number on, or raise RpcError."""
+        await self._build(partial(self.methods.validator.wait_for_height, height), reads=False)
+        found: list[tuple[int, Document]] = await self._build(partial(self._events.find, query, height, first))
+        return found
+
+    async def _build(self, function: Callable[[], Awaitable[Any]], *, reads: bool = True, waits: bool = True) -> Any:
+        async with self._reading if reads else nullcontext():
+            if waits:
+                await self.clients.room()
+            try:
+                return await function()
+            except BftkitError as error:
+                raise RpcError(str(error)) from None
+
+    async def _respond(self, request: Request) -> tuple[bytes, int]:
+        body = b""
+        async for part in request.stream():
+            body += part
+            if len(body) > MAX_REQUEST_BYTES:
+                problem = f"the request has more than {MAX_REQUEST_BYTES:,} bytes"
+                return _reply(None, RpcError(problem, arguments.INVALID_REQUEST)), 400
+        if not (method := request.scope["path"].strip("/")):
+            return await _answer(body, self.call) if body else msgspec.json.encode([*PARAMETERS]), 200
+        try:
+            written = b"&".join(filter(None, (request.scope["query_string"], body))).decode("latin-1")
+            if written.count("%") > MAX_ESCAPES:
+                raise ValueError(f"the arguments have more than {MAX_ESCAPES:,} escapes; use JSON-RPC")
+            pairs = parse_qsl(written, encoding="latin-1", max_num_fields=32)
+        except ValueError as error:
+            return _reply(-1, RpcError(str(error), arguments.INVALID_PARAMS)), 500
+        try:
+            return _reply(-1, await self.call(method, {name: value.encode("latin-1") for name, value in pairs})), 200
+        except RpcError as error:
+            return _reply(-1, error), 404 if error.code == arguments.METHOD_NOT_FOUND else 500
+
+
+class _Session:
+    """One WebSocket, whose requests are answered in order."""
+
+    def __init__(self, rpc: Rpc, websocket: WebSocket) -> None:
+        self._rpc, self._websocket = rpc, websocket
+        self._subscriptions: dict[str, anyio.CancelScope] = {}
+
+    async def run(self) -> None:
+        await self._websocket.accept()
+        async with anyio.create_task_group() as tasks:
+            while (message := await self._websocket.receive())["type"] == "websocket.receive":
+                self._rpc.clients.on_request(self._websocket.scope)
+                body = message.get("text") or message.get("bytes") or b""
+                await self._send(await _answer(body, partial(self._call, tasks)))
+                if len(body) < len('{"method":""}'):  # a flood of the smallest frames costs the most for each byte
+                    break
+            tasks.cancel_scope.cancel()
+
+    async def _send(self, data: bytes) -> None:
+        # The errors mean that the connection is closed, which `run` is about to see.
+        with suppress(WebSocketDisconnect, RuntimeError), self._rpc.clients.sending(data):
+            if data:
+                await self._websocket.send_text(data.decode(errors="replace"))
+        await checkpoint()  # neither a queued message nor a writable socket lets consensus run
+
+    async def _call(self, tasks: TaskGroup, method: str, given: msgspec.Raw, identifier: object) -> Document | None:
+        if method not in _SUBSCRIPTION_METHODS:
+            return await self._rpc.call(method, given)
+        written = parse_arguments(given, {"query": "string"}).get("query", "")
+        if method != "subscribe":
+            if not (ended := [each for each in self._subscriptions if method == "unsubscribe_all" or each == written]):
+                raise RpcError("subscription not found")
+            for each in ended:
+                self._subscriptions.pop(each).cancel()
+            return {}
+        query = parse_subscription(written)
+        if written in self._subscriptions:
+            raise RpcError("already subscribed")
+        if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
+            raise RpcError(f"max_subscriptions_per_client {MAX_SUBSCRIPTIONS} reached")
+        self._subscriptions[written], first = anyio.CancelScope(), self._rpc.methods.validator.status().height + 1
+        await self._send(_reply(identifier, {}))  # before the first event
+        tasks.start_soon(self._publish, self._subscriptions[written], written, query, first, identifier)
+        return None
+
+    async def _publish(self, scope: anyio.CancelScope, written: str, query: Query, first: int, name: object) -> None:
+        async def send_next(height: int, number: int) -> int | None:
+            for _, event in (found := await self._rpc.events(query, height, number)):
+                await self._send(_reply(name, {"query": written, **event}))
+            return found[-1][0] + 1 if found else None
+
+        with scope:
+            try:
+                for height in count(first):
+                    number: int | None = 0
+                    while number is not None:
+                        number = await send_next(height, number)
+            except RpcError as error:
+                if self._subscriptions.get(written) is scope:
+                    del self._subscriptions[written]
+                await self._send(_reply(name, RpcError(f"subscription was canceled: {error}")))
+
+
+async def serve(methods: Methods, listener: socket.socket) -> None:
+    """Serve the RPC on a listening socket until cancelled."""
+    rpc = Rpc(methods)
+    plain = uvicorn.Config(rpc, http="h11", ws="websockets-sansio", log_config=None)
+    plain.load()
+    config = uvicorn.Config(
+        rpc,
+        interface="asgi3",
+        http=rpc.clients.bounded(plain.http_protocol_class),
+        h11_max_incomplete_event_size=MAX_HEAD_BYTES,
+        ws=rpc.clients.bounded(plain.ws_protocol_class),
+        ws_max_size=MAX_REQUEST_BYTES,
+        ws_per_message_deflate=False,
+        backlog=BACKLOG,
+        timeout_graceful_shutdown=SHUTDOWN_S,
+        lifespan="off",
+        log_config=None,
+        log_level="warning",
+        access_log=False,
+        proxy_headers=False,
+        server_header=False,
+    )
+    server = EmbeddedServer(config)
+
+    async def run() -> None:
+        with anyio.CancelScope(shield=True):  # uvicorn closes its connections only if it ends by itself
+            await server.serve([listener])
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(run)
+        try:
+            await rpc.clients.sweep()
+        finally:
+            server.should_exit = True

@@ -1,0 +1,193 @@
+"""State sync: an ABCI snapshot travels as one file, which begins with what the node itself needs to continue.
+
+The file consists of frames, each after its length in four bytes: the manifest, and then the application's chunks. The
+certified header after the snapshot proves the manifest. So the application is offered a trusted app hash, as in
+CometBFT, and only the chunks are a claim.
+"""
+
+import logging
+import tempfile
+from pathlib import Path
+from typing import Annotated, BinaryIO
+
+import anyio
+import msgspec
+from google.protobuf.message import DecodeError
+
+from bftkit import ApplicationError, StorageError
+from bftkit.apps.abci import messages
+from bftkit.apps.abci.application import AbciApplication
+from bftkit.apps.abci.client import method_name
+from bftkit.apps.abci.handshake import ask_info
+from bftkit.apps.abci.messages import Message
+from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, State
+from bftkit.apps.abci.store import Database
+from bftkit.chain import Finalized, Header, ValidatorSet
+
+MAX_FRAME_BYTES = 16 << 20
+"""The size of the largest chunk or manifest. CometBFT's limit for a chunk is slightly lower."""
+
+CHUNK_ATTEMPTS = 3
+"""How often a chunk is applied if the application asks for it again."""
+
+_logger = logging.getLogger("bftkit.abci")
+
+
+class Manifest(msgspec.Struct, frozen=True, array_like=True):
+    """The first frame of a snapshot's file."""
+
+    snapshot: bytes
+    """The application's `Snapshot` message."""
+    state: State
+    history: Annotated[list[tuple[Header, ValidatorSet]], msgspec.Meta(max_length=EVIDENCE_MAX_AGE)]
+    """The headers up to the snapshot's height that evidence may still refer to, with their validators."""
+
+
+def is_certified(manifest: Manifest, following: Header, initial_height: int) -> bool:
+    """Return whether the header after a snapshot proves the manifest's state and history."""
+    state, history = manifest.state, manifest.history
+    count = min(EVIDENCE_MAX_AGE, following.height - initial_height)
+    if state.height + 1 != following.height or len(history) != count or not history:
+        return False
+    children = [*(header for header, _ in history[1:]), following]
+    return (
+        all(header.hash == child.parent_hash for (header, _), child in zip(history, children, strict=True))
+        and all(header.validators_hash == validators.hash for header, validators in history)
+        and state.commitment() == following.app_hash
+        and state.last_validators == history[-1][1]
+        and state.validators.hash == following.validators_hash
+        and state.next_validators == (following.next_validators or state.validators)
+    )
+
+
+def _write_frame(file: BinaryIO, data: bytes) -> None:
+    if len(data) > MAX_FRAME_BYTES:
+        raise ApplicationError(f"a chunk or the metadata has more than {MAX_FRAME_BYTES:,} bytes")
+    file.write(len(data).to_bytes(4) + data)
+    file.flush()
+
+
+def _read_frame(file: BinaryIO) -> bytes:
+    length = int.from_bytes(prefix := file.read(4))
+    if len(prefix) < 4 or not 0 < length <= MAX_FRAME_BYTES or len(data := file.read(length)) < length:
+        raise ApplicationError("the snapshot's file is truncated, or has a frame that is empty or too long")
+    return data
+
+
+class Exporter:
+    """Copies the application's newest snapshot to a temporary file once a peer asks, without delaying any block."""
+
+    def __init__(self, application: AbciApplication, store: Database, directory: Path) -> None:
+        self._connection, self._store, self._directory = application.connections.snapshot, store, directory
+        self._is_wanted = anyio.Event()
+        self._highest = self._copied = 0
+        self._ready: tuple[int, BinaryIO] | None = None
+
+    async def export(self, highest: int) -> tuple[int, BinaryIO] | None:
+        """Hand over a finished copy, and look for a newer snapshot. The peer asks again."""
+        ready, self._ready, self._highest = self._ready, None, highest
+        self._is_wanted.set()
+        return ready
+
+    async def run(self) -> None:
+        """Copy snapshots until cancelled."""
+        try:
+            while True:
+                await self._is_wanted.wait()
+                self._is_wanted = anyio.Event()
+                try:
+                    if self._ready is None:
+                        await self._copy_newest()
+                except (ApplicationError, StorageError, OSError) as error:
+                    _logger.warning("cannot serve the snapshot at height %d: %s", self._copied, error)
+        finally:
+            if self._ready is not None:
+                self._ready[1].close()
+
+    async def _copy_newest(self) -> None:
+        listed = (await self._connection.call("list_snapshots")).snapshots
+        if not (usable := [each for each in listed if self._copied < each.height <= self._highest]):
+            return
+        snapshot = max(usable, key=lambda each: (each.height, each.format))
+        height = snapshot.height
+        state = await self._store.run(Database.state, height)
+        if state is None or state.app_hash is None:
+            return
+        self._copied = height  # also if the copy fails, because any peer can ask for another attempt
+        history = await self._store.run(Database.history, height + 1 - EVIDENCE_MAX_AGE, height)
+        manifest = msgspec.msgpack.encode(Manifest(snapshot.SerializeToString(), state, history))
+        file = tempfile.TemporaryFile(dir=self._directory)  # noqa: SIM115  # the validator closes it
+        try:
+            await anyio.to_thread.run_sync(_write_frame, file, manifest)
+            for index in range(snapshot.chunks):
+                place = {"height": height, "format": snapshot.format, "chunk": index}
+                if not (chunk := (await self._connection.call("load_snapshot_chunk", **place)).chunk):
+                    raise ApplicationError(f"LoadSnapshotChunk has not returned chunk {index}")
+                await anyio.to_thread.run_sync(_write_frame, file, chunk)
+        except BaseException:
+            file.close()
+            raise
+        self._ready = height, file
+
+
+class Importer:
+    """Restores a snapshot from peers, for an application whose chain began with `first_validators`."""
+
+    def __init__(self, application: AbciApplication, store: Database, first_validators: ValidatorSet) -> None:
+        self._application, self._store, self._first = application, store, first_validators
+
+    async def restore(self, following: Header, file: BinaryIO) -> Finalized:
+        """Verify a snapshot's manifest against the header after it, and give the chunks to the application.
+
+        Raises:
+            ApplicationError: The snapshot is unusable, so the validator should try another.
+        """
+        data = await anyio.to_thread.run_sync(_read_frame, file)
+        try:
+            manifest = msgspec.msgpack.decode(data, type=Manifest)
+            state, snapshot = manifest.state, messages.Snapshot.FromString(manifest.snapshot)
+        except (msgspec.MsgspecError, DecodeError, RecursionError, ValueError) as error:
+            raise ApplicationError(f"the snapshot's manifest is malformed: {error}") from None
+        # An application in Go closes the connection if a field has the wrong wire type, which counts as unknown here.
+        snapshot.DiscardUnknownFields()
+        if not snapshot.chunks:
+            raise ApplicationError("the snapshot has no chunks")
+        if snapshot.height != state.height or not is_certified(
+            manifest, following, self._application.genesis.initial_height
+        ):
+            raise ApplicationError("the snapshot's manifest does not match the certified header")
+        self._application.known = None  # the validator may have refused an earlier result
+        # After a crash at the very end, the application has the state and may refuse to restore it again.
+        if await self._store.run(Database.state, state.height) != state or not await self._has(state):
+            await self._apply(snapshot, state, file)
+            if not await self._has(state):
+                raise ApplicationError("after the last chunk, Info does not return the certified height and app hash")
+        await self._store.run(Database.install, state, self._first, manifest.history)
+        self._application.known = state
+        return state.finalized()
+
+    async def _has(self, state: State) -> bool:
+        info = await ask_info(self._application.connections, self._application.version)
+        return bool((info.last_block_height, info.last_block_app_hash) == (state.height, state.app_hash))
+
+    async def _apply(self, snapshot: Message, state: State, file: BinaryIO) -> None:
+        connection = self._application.connections.snapshot
+        _expect_acceptance(
+            "offer_snapshot", await connection.call("offer_snapshot", snapshot=snapshot, app_hash=state.app_hash)
+        )
+        for index in range(snapshot.chunks):
+            chunk = await anyio.to_thread.run_sync(_read_frame, file)
+            for attempt in range(1, CHUNK_ATTEMPTS + 1):
+                response = await connection.call("apply_snapshot_chunk", index=index, chunk=chunk)
+                if response.refetch_chunks:  # all sources of this file have the same bytes
+                    raise ApplicationError(f"the application has refused the chunks {response.refetch_chunks[:10]}")
+                if response.result != messages.RETRY_CHUNK or attempt == CHUNK_ATTEMPTS:
+                    _expect_acceptance("apply_snapshot_chunk", response)
+                    break
+
+
+def _expect_acceptance(kind: str, response: Message) -> None:
+    # Even ABORT only ends this attempt, because a hostile snapshot can cause it.
+    if response.result != messages.ACCEPT:
+        hint = "; if an interrupted attempt has left it a state, reset it" if kind == "offer_snapshot" else ""
+        raise ApplicationError(f"{method_name(kind)} has returned the result {response.result} instead of ACCEPT{hint}")

@@ -1,0 +1,367 @@
+"""The SQLite database of block results, transactions and their index.
+
+A block's results are durable before the application commits the block. So the node can continue from any height at
+which it finds the application, although the application reports only that height and its hash.
+"""
+
+import sqlite3
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import anyio
+import msgspec
+
+from bftkit import StorageError
+from bftkit.apps.abci.messages import Message, ResponseBeginBlock, ResponseEndBlock, TxResult
+from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, Parameters, State
+from bftkit.chain import Header, ValidatorSet
+
+PRUNED_PER_BLOCK = 100
+"""The most heights that are deleted together with one new block."""
+
+MAX_RESULT_BYTES = 64 << 20
+"""The size of the largest response that is stored whole, and of a block's results that a client may read at once.
+
+Only clients read the responses. SQLite refuses a row above 1 GB, which must not keep a block from being committed.
+"""
+
+MAX_LOG_BYTES = 32 << 20
+"""The size of the write-ahead log above which it is emptied before a client's next read."""
+
+READ_TIMEOUT_S = 2.0
+"""The time after which a client's search is interrupted."""
+
+_TABLES = """
+CREATE TABLE IF NOT EXISTS properties (name TEXT PRIMARY KEY, value);
+CREATE TABLE IF NOT EXISTS blocks (height INTEGER PRIMARY KEY, header BLOB, state BLOB, opening BLOB, closing BLOB);
+CREATE TABLE IF NOT EXISTS validators (height INTEGER PRIMARY KEY, stakes BLOB);
+CREATE TABLE IF NOT EXISTS transactions (
+    height INTEGER, position INTEGER, hash BLOB, code INTEGER, data BLOB, result BLOB, PRIMARY KEY (height, position));
+CREATE INDEX IF NOT EXISTS transactions_by_hash ON transactions (hash);
+CREATE TABLE IF NOT EXISTS attributes (
+    name BLOB, height INTEGER, position INTEGER, PRIMARY KEY (name, height, position)) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS attributes_by_height ON attributes (height);
+"""
+"""A row of `validators` applies from its height until the next row's."""
+
+_T = TypeVar("_T")
+_encode = msgspec.msgpack.encode
+
+
+class Execution(NamedTuple):
+    """A block's transactions, and what the application has answered."""
+
+    transactions: Sequence[bytes]
+    results: Sequence[Message]
+    opening: Message
+    """The response to `BeginBlock`, which is empty in 0.38."""
+    closing: Message
+    """The response to `EndBlock`, or the same fields of the response to `FinalizeBlock`."""
+
+
+class Located(NamedTuple):
+    """An executed transaction."""
+
+    height: int
+    position: int
+    data: bytes
+    result: Message
+
+
+def attribute_name(key: bytes, value: bytes) -> bytes:
+    """Return the index's entry for an attribute, such as b"transfer.sender", with a value."""
+    return sha256(len(key).to_bytes(4) + key + value).digest()
+
+
+def _stored(response: Message) -> bytes | None:
+    """Encode a response, or return None if it is too long to be stored."""
+    data: bytes = response.SerializeToString()
+    return data if len(data) <= MAX_RESULT_BYTES else None
+
+
+def _stored_result(result: Message) -> bytes:
+    """Encode a transaction's result, or only its code and gas if it is too long to be stored."""
+    if (data := _stored(result)) is None:
+        log = f"the result is not stored, because it has more than {MAX_RESULT_BYTES:,} bytes".encode()
+        summary = TxResult(code=result.code, gas_wanted=result.gas_wanted, gas_used=result.gas_used, log=log)
+        return bytes(summary.SerializeToString())
+    return data
+
+
+@contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Create a node's data directory if it is missing, and keep other processes out of it.
+
+    Raises:
+        StorageError: Another process uses the directory.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    with ExitStack() as stack:
+        try:
+            lock = stack.enter_context(closing(sqlite3.connect(directory / "lock", timeout=0, isolation_level=None)))
+            lock.execute("BEGIN EXCLUSIVE")
+        except sqlite3.Error as error:
+            problem = "a node is running in it" if error.sqlite_errorcode == sqlite3.SQLITE_BUSY else error
+            raise StorageError(f"cannot lock {directory}: {problem}") from None
+        yield
+
+
+class Database:
+    """One connection to the database. One thread at a time may use it.
+
+    Raises:
+        StorageError: The file is damaged, or the disk has failed. Every method may raise this.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "results.db"
+        self._limiter: anyio.CapacityLimiter | None = None
+        with self._errors():
+            self._connection = sqlite3.connect(self._path, check_same_thread=False)
+            settings = ["journal_mode = WAL", "synchronous = FULL", "fullfsync = ON"]
+            settings.append(f"journal_size_limit = {MAX_LOG_BYTES}")
+            try:
+                self._connection.executescript("".join(f"PRAGMA {each};" for each in settings) + _TABLES)
+            except sqlite3.Error:
+                self.close()
+                raise
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._connection.close()
+
+    async def run(self, method: Callable[..., _T], *arguments: object) -> _T:
+        """Call a method of this class in a thread, after the earlier calls."""
+        self._limiter = self._limiter or anyio.CapacityLimiter(1)
+        return await anyio.to_thread.run_sync(method, self, *arguments, limiter=self._limiter)
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (sqlite3.Error, msgspec.MsgspecError) as error:
+            raise StorageError(f"cannot use {self._path}: {error}") from error
+
+    @contextmanager
+    def _deadline(self) -> Iterator[None]:
+        """Raise TimeoutError from a read whose work grows with the chain, once it has taken too long."""
+        deadline = time.monotonic() + READ_TIMEOUT_S
+        self._connection.set_progress_handler(lambda: time.monotonic() > deadline, 10_000)
+        try:
+            yield
+        except StorageError:
+            if time.monotonic() > deadline:
+                raise TimeoutError from None
+            raise
+        finally:
+            self._connection.set_progress_handler(None, 0)
+
+    def _rows(self, statement: str, *values: object) -> list[Any]:
+        with self._errors():
+            return self._connection.execute(statement, values).fetchall()
+
+    def _value(self, statement: str, *values: object) -> Any:
+        return next((row[0] for row in self._rows(statement, *values)), None)
+
+    def _decoded(self, data: bytes, kind: type[_T]) -> _T:
+        with self._errors():
+            return msgspec.msgpack.decode(data or b"", type=kind)
+
+    # --- Writing -----------------------------------------------------------------------------------------------------
+
+    def _set(self, name: str, value: object) -> None:
+        self._rows("REPLACE INTO properties VALUES (?, ?)", name, value)
+
+    def _put_state(self, state: State) -> None:
+        data = _encode((state.app_hash, state.results_hash, state.parameters))
+        self._rows(
+            "INSERT INTO blocks (height, state) VALUES (?1, ?2) ON CONFLICT DO UPDATE SET state = ?2",
+            state.height,
+            data,
+        )
+
+    def _delete(self, comparison: str, height: int) -> None:
+        for table in ("blocks", "transactions", "attributes"):
+            self._rows(f"DELETE FROM {table} WHERE height {comparison} ?", height)
+
+    def install(self, state: State, first: ValidatorSet, history: Iterable[tuple[Header, ValidatorSet]] = ()) -> None:
+        """Replace everything with the state after `InitChain`, or with that of a snapshot and the headers up to it."""
+        sets = {}
+        with self._errors(), self._connection:
+            self._delete(">=", 0)
+            self._rows("DELETE FROM validators")
+            for header, sets[header.height] in history:
+                self._rows("INSERT INTO blocks (height, header) VALUES (?, ?)", header.height, _encode(header))
+            sets |= dict(enumerate((state.last_validators, state.validators, state.next_validators), state.height))
+            for height, validators in sets.items():
+                self._rows("INSERT INTO validators VALUES (?, ?)", height, _encode(validators))
+            self._put_state(state)
+            self._set("first_validators", _encode(first))
+            self._set("height", state.height)
+
+    def append(self, state: State, header: Header, execution: Execution, retain_height: int) -> None:
+        """Durably add a block in place of any that were rolled back, and prune some of the old ones."""
+        height, (transactions, results, opening, closing_response) = state.height, execution
+        rows = (
+            (height, position, sha256(data).digest(), result.code, data, _stored_result(result))
+            for position, (data, result) in enumerate(zip(transactions, results, strict=True))
+        )
+        attributes = (
+            (attribute_name(event.type + b"." + attribute.key, attribute.value), height, position)
+            for position, result in enumerate(results)
+            for event in result.events
+            for attribute in event.attributes
+            if attribute.index
+        )
+        with self._errors(), self._connection:
+            self._delete(">=", height)
+            self._rows("DELETE FROM validators WHERE height >= ?", height + 2)
+            responses = _stored(opening), _stored(closing_response)
+            self._rows("INSERT INTO blocks VALUES (?, ?, NULL, ?, ?)", height, _encode(header), *responses)
+            self._put_state(state)
+            if state.next_validators != state.validators:
+                self._rows("INSERT INTO validators VALUES (?, ?)", height + 2, _encode(state.next_validators))
+            self._connection.executemany("INSERT INTO transactions VALUES (?, ?, ?, ?, ?, ?)", rows)
+            self._connection.executemany("INSERT OR IGNORE INTO attributes VALUES (?, ?, ?)", attributes)
+            self._set("height", height)
+            if retain_height:
+                self._prune(retain_height - 1 - EVIDENCE_MAX_AGE)
+
+    def _prune(self, first: int) -> None:
+        first = min(first, self._value("SELECT min(height) FROM blocks") + PRUNED_PER_BLOCK)
+        self._delete("<", first)
+        self._rows(
+            "DELETE FROM validators WHERE height < (SELECT max(height) FROM validators WHERE height <= ?)", first
+        )
+
+    def set_app_hash(self, state: State) -> None:
+        """Complete a stored state. This is not synced, because the application reports the hash after a crash."""
+        self._rows("PRAGMA synchronous = NORMAL")
+        with self._errors(), self._connection:
+            self._put_state(state)
+        self._rows("PRAGMA synchronous = FULL")
+
+    def claim(self, identity: bytes) -> bool:
+        """Note to which chain and key a new database belongs, and return whether it belongs to these."""
+        with self._errors(), self._connection:
+            self._rows("INSERT OR IGNORE INTO properties VALUES ('identity', ?)", identity)
+        return bool(self._value("SELECT value FROM properties WHERE name = 'identity'") == identity)
+
+    def set_height(self, height: int) -> None:
+        """Declare the results up to a height valid. Later ones stay until their blocks are executed again."""
+        with self._errors(), self._connection:
+            self._set("height", height)
+
+    # --- Reading -----------------------------------------------------------------------------------------------------
+
+    def height(self) -> int | None:
+        """Return the height of the last valid results, or None for a new node."""
+        height: int | None = self._value("SELECT value FROM properties WHERE name = 'height'")
+        return height
+
+    def first_validators(self) -> ValidatorSet | None:
+        """Return the validators of the first block, or None for a new node."""
+        data = self._value("SELECT value FROM properties WHERE name = 'first_validators'")
+        return None if data is None else self._decoded(data, ValidatorSet)
+
+    def validators(self, height: int) -> ValidatorSet:
+        """Return the validators of a height that has not been pruned."""
+        data = self._value("SELECT stakes FROM validators WHERE height <= ? ORDER BY height DESC LIMIT 1", height)
+        return self._decoded(data, ValidatorSet)
+
+    def state(self, height: int) -> State | None:
+        """Return the state after a block, if it is stored."""
+        if (data := self._value("SELECT state FROM blocks WHERE height = ?", height)) is None:
+            return None
+        app_hash, results_hash, parameters = self._decoded(data, tuple[bytes | None, bytes, Parameters])
+        return State(height, app_hash, results_hash, parameters, *map(self.validators, range(height, height + 3)))
+
+    def history(self, first: int, last: int) -> list[tuple[Header, ValidatorSet]]:
+        """Return the stored headers in an inclusive range of heights, each with its validators."""
+        rows = self._rows("SELECT height, header FROM blocks WHERE height BETWEEN ? AND ? ORDER BY height", first, last)
+        return [(self._decoded(data, Header), self.validators(height)) for height, data in rows if data]
+
+    def execution(self, height: int) -> Execution | None:
+        """Return a block's results, if they are stored.
+
+        Raises:
+            OverflowError: They have more than `MAX_RESULT_BYTES`.
+        """
+        for opening, closing_response in self._rows("SELECT opening, closing FROM blocks WHERE height = ?", height):
+            if opening is not None and closing_response is not None:
+                size = self._value("SELECT total(length(result)) FROM transactions WHERE height = ?", height)
+                if size + len(opening) + len(closing_response) > MAX_RESULT_BYTES:
+                    raise OverflowError
+                rows = self._rows("SELECT data, result FROM transactions WHERE height = ? ORDER BY position", height)
+                return Execution(
+                    [data for data, _ in rows],
+                    [TxResult.FromString(result) for _, result in rows],
+                    ResponseBeginBlock.FromString(opening),
+                    ResponseEndBlock.FromString(closing_response),
+                )
+        return None
+
+    def transaction(self, digest: bytes, highest: int) -> Located | None:
+        """Find a transaction by its hash. If blocks repeat it, prefer the latest execution that has succeeded.
+
+        Raises:
+            TimeoutError: Blocks repeat it so often that the search takes too long.
+        """
+        order = "ORDER BY code != 0, height DESC, position DESC LIMIT 1"
+        selection = f"SELECT rowid FROM transactions WHERE hash = ? AND +height <= ? {order}"
+        with self._deadline():
+            found = self._rows(selection, digest, highest)
+        return self._located(found[0][0]) if found else None
+
+    def _located(self, row: int) -> Located:
+        [(*place, result)] = self._rows("SELECT height, position, data, result FROM transactions WHERE rowid = ?", row)
+        return Located._make((*place, TxResult.FromString(result)))
+
+    def search(
+        self, heights: range, hashes: Sequence[bytes], names: Sequence[bytes], page: range, descending: bool, room: int
+    ) -> tuple[int, list[Located]]:
+        """Count the transactions that meet all conditions, and return one page of them.
+
+        Raises:
+            TimeoutError: The search takes too long.
+            OverflowError: The page has more than `room` bytes.
+        """
+        conditions = ["height >= ?", "height < ?", *["hash = ?"] * len(hashes)]
+        conditions += ["(height, position) IN (SELECT height, position FROM attributes WHERE name = ?)"] * len(names)
+        where, values = " AND ".join(conditions), (heights.start, heights.stop, *hashes, *names)
+        order = "height DESC, position DESC" if descending else "height, position"
+        with self._deadline():
+            total = self._value(f"SELECT count(*) FROM transactions WHERE {where}", *values)
+            selection = f"SELECT rowid, length(data) + length(result) FROM transactions WHERE {where} ORDER BY {order}"
+            rows = self._rows(f"{selection} LIMIT ? OFFSET ?", *values, len(page), page.start)
+        if len(rows) > 1 and sum(size for _, size in rows) > room:
+            raise OverflowError
+        return total, [self._located(row) for row, _ in rows]
+
+
+class Reader(Database):
+    """The connection for clients, which reads while another connection writes.
+
+    SQLite reuses its log only after a moment in which neither connection is busy. Clients can prevent such a moment
+    with one read after another, so the reader makes one. The writer waits for that checkpoint, but never for a read.
+    """
+
+    def __init__(self, directory: Path, writer: Database) -> None:
+        super().__init__(directory)
+        self._writer, self._log = writer, self._path.with_name(f"{self._path.name}-wal")
+        self._turn = anyio.Lock()
+
+    async def run(self, method: Callable[..., _T], *arguments: object) -> _T:
+        """Call a method that only reads in a thread, after the earlier calls."""
+        async with self._turn:
+            if self._log.stat().st_size > MAX_LOG_BYTES:
+                await self._writer.run(lambda _: self._empty_log())
+            return await super().run(method, *arguments)
+
+    def _empty_log(self) -> None:
+        self._rows("PRAGMA busy_timeout = 0")  # the writer must not wait for another program, such as a backup
+        self._rows("PRAGMA wal_checkpoint(TRUNCATE)")

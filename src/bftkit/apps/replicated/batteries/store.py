@@ -1,0 +1,15 @@
+"""A dictionary, locks and queues in one class."""
+
+from bftkit.apps.replicated.batteries.dictionary import Dict
+from bftkit.apps.replicated.batteries.locks import Locks
+from bftkit.apps.replicated.batteries.queue import Queue
+
+
+class Store(Dict):
+    """A `Dict` with `Locks` and `Queue` as its parts.
+
+    Call it with the methods of those three classes.
+    """
+
+    locks: Locks
+    queue: Queue

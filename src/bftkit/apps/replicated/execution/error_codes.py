@@ -1,0 +1,134 @@
+"""The codes of the library's errors in replicated execution, and their messages (decision 0139).
+
+Results, blocks and the state contain only a code and its parameters, and the reader formats the message. A release may
+therefore reword any message below, but must not change a code, its parameters, or the condition that causes it.
+"""
+
+from collections.abc import Sequence
+from contextvars import ContextVar
+from enum import StrEnum
+from typing import Annotated, Self
+
+from msgspec import Meta
+
+from bftkit.core.bounds import MAX_NAME, Name, clipped
+from bftkit.errors import LIBRARY_CODES, Rejected
+
+MAX_PARAMETERS = 8
+
+Parameters = Annotated[tuple[Name, ...], Meta(max_length=MAX_PARAMETERS)]
+"""The names and numbers that complete the message of an `ErrorCode`."""
+
+is_replicated: ContextVar[bool] = ContextVar("bftkit_is_replicated", default=False)
+"""Whether a node is running application code, which could store the message of an exception that it catches."""
+
+_EXCESS = " has {0:,} bytes, and the limit is {1:,}: raise the setting "
+
+
+class ErrorCode(StrEnum):
+    """Why the library or one of its batteries refused a call, as found in `Rejected.code` and in blocks.
+
+    Each value is the name in lowercase with a prefix, such as "bftkit.row_too_large".
+    """
+
+    template: str
+    """The message, with a placeholder for each parameter."""
+
+    def __new__(cls, name: str, template: str = "") -> Self:
+        """Create a member from its unprefixed code and its message."""
+        member = str.__new__(cls, LIBRARY_CODES + name)
+        member._value_, member.template = LIBRARY_CODES + name, template
+        return member
+
+    # Calls
+    NO_SUCH_COMMAND = "no_such_command", "version {1} of {0} has no such command, or it takes other arguments"
+    NO_SUCH_QUERY = "no_such_query", "{0} has no such query, or it takes other arguments"
+    RESULT_TOO_LARGE = "result_too_large", "the result of {2}" + _EXCESS + "max_result_bytes"
+    EVENTS_TOO_LARGE = (
+        "events_too_large",
+        "event size limit exceeded: the events of one call exceed {0:,} bytes; emit fewer or smaller events",
+    )
+    BLOCK_FULL = (
+        "block_full",
+        "the block has no room for more events: the events of one block may have {0:,} bytes; send the call again",
+    )
+    COMMAND_TOO_LARGE = "command_too_large", "a command" + _EXCESS + "max_command_bytes"
+    QUERY_TOO_LARGE = "query_too_large", "a query" + _EXCESS + "max_command_bytes"
+    ANSWER_TOO_LARGE = "answer_too_large", "the answer" + _EXCESS + "max_answer_bytes"
+
+    # State
+    KEY_TOO_LARGE = "key_too_large", "a key of {2}" + _EXCESS + "max_key_bytes"
+    ROW_TOO_LARGE = "row_too_large", "a row of {2}" + _EXCESS + "max_row_bytes"
+    FIELD_TOO_LARGE = "field_too_large", "the field {2}" + _EXCESS + "max_row_bytes"
+    DUPLICATE_VALUE = (
+        "duplicate_value",
+        "duplicate value in the unique index on {0}({1}): a changed row conflicts with another row",
+    )
+    INDEX_NOT_READY = "index_not_ready", "index not ready: the index on {0}({1}) is still being built; try again later"
+
+    # Batteries
+    INVALID_TTL = "invalid_ttl", "time to live must be positive and at most {0} seconds, got {1}"
+    INVALID_GRACE = "invalid_grace", "grace must be between 0 and {0} seconds, got {1}"
+    INVALID_CLAIM = "invalid_claim", "claim must be between 0 and ttl ({0} s), got {1}"
+    MISSING_WORKER = "missing_worker", "missing worker: a call with a claim time must name its worker"
+    INVALID_SCAN_LIMIT = "invalid_scan_limit", "scan limit must be between 0 and {0}, got {1}"
+    SCAN_TOO_LARGE = "scan_too_large", "the scan exceeds max_answer_bytes after {0:,} entries: use a lower limit"
+    TOO_MANY_EXPIRED = (
+        "too_many_expired",
+        "too many expired keys in the scanned range: retry when they have been deleted",
+    )
+    INVALID_PUBLIC_KEY = "invalid_public_key", "a public key must be 32 bytes, and not a point of small order"
+    ACCOUNT_EXISTS = "account_exists", "account {0} already exists"
+    UNKNOWN_ACCOUNT = "unknown_account", "unknown account: {0}"
+    DUPLICATE_OWNER = "duplicate_owner", "duplicate owner: each public key may be listed only once"
+    INVALID_OWNER_COUNT = "invalid_owner_count", "number of owners must be between 1 and {0}, got {1}"
+    INVALID_THRESHOLD = "invalid_threshold", "threshold must be between 1 and the number of owners ({0}), got {1}"
+    NOT_THE_ISSUER = "not_the_issuer", "permission denied: only the issuer may create money"
+    INVALID_ISSUE = "invalid_issue", "amount must be between 1 and the unissued supply ({0}), got {1}"
+    WRONG_LEDGER = "wrong_ledger", "issuer mismatch: the order is for another ledger"
+    WRONG_ORDER_NONCE = "wrong_order_nonce", "invalid nonce for account {0}: {1}; expected {2}"
+    INVALID_AMOUNT = "invalid_amount", "amount must be between 1 and {0}'s balance ({1}), got {2}"
+    TOO_FEW_SIGNATURES = "too_few_signatures", "not enough owner signatures: expected {0}, got {1}"
+
+
+class _Parameter(str):
+    """A parameter that accepts the format "," if it is a number."""
+
+    __slots__ = ()
+
+    def __format__(self, spec: str) -> str:
+        return format(int(self), spec) if spec and self.isdecimal() else str(self)
+
+
+def parameters_of(*values: str | float) -> tuple[str, ...]:
+    """Convert names and numbers to `Parameters`."""
+    # Whether Python converts a very long integer to decimal digits depends on a setting of the process.
+    texts = (hex(each) if isinstance(each, int) and each.bit_length() > 512 else str(each) for each in values)
+    return tuple(clipped(text, MAX_NAME) for text in texts)
+
+
+def message_of(code: str, parameters: Sequence[str]) -> str:
+    """Format the message of a code.
+
+    Application code on a node gets only the code and its parameters, as does a release that does not know the code.
+    """
+    plain = f"{code}({', '.join(parameters)})"
+    try:
+        return plain if is_replicated.get() else ErrorCode(code).template.format(*map(_Parameter, parameters))
+    except (ValueError, IndexError):
+        return plain
+
+
+def rejection(code: ErrorCode, *values: str | float) -> Rejected:
+    """Create the exception with which the library refuses a call. The values are names and numbers, never prose."""
+    parameters = parameters_of(*values)
+    error = Rejected(message_of(code, parameters))
+    error.code, error.parameters = code.value, parameters
+    return error
+
+
+def restore_message(error: BaseException) -> None:
+    """Give a `rejection` its full message, for a log, once `is_replicated` is false again."""
+    if type(error) is Rejected and str(error.code).startswith(LIBRARY_CODES):
+        error.reason = message_of(error.code, error.parameters)
+        error.args = (error.reason,)

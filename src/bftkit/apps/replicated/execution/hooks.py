@@ -1,0 +1,20 @@
+"""The timers and hooks that the node itself calls during a block.
+
+Due timers run before the commands, and end-of-block hooks run after them.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+AT_ONCE = 0
+"""The due time of work that needs a block but no agreed time."""
+
+
+class Hook(NamedTuple):
+    """A hook or scheduled command."""
+
+    name: str
+    """Identifies the hook's events and its failure in the block, such as "bank.settle"."""
+    call: Callable[..., object]
+    caller: bytes | None = None
+    """The key that `caller()` returns during the call, or None if there is no caller."""

@@ -1,0 +1,264 @@
+"""Several nodes of a replicated class in one event loop, with the network and the disks in memory."""
+
+import os
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, closing
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, Self, cast
+
+import anyio
+from anyio.abc import TaskGroup, TaskStatus
+
+from bftkit.apps.replicated.execution.blocks import MAX_TIME_MS
+from bftkit.apps.replicated.execution.limits import Limits
+from bftkit.apps.replicated.model.calls import TypedCalls
+from bftkit.apps.replicated.model.replicated import Replicated
+from bftkit.apps.replicated.node.node import Node
+from bftkit.chain import Genesis, MemoryNetwork, MemoryStorage, ValidatorConfig
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import ConfigurationError, NotReady, single_error
+from bftkit.signatures import SigningKey
+
+_POLL_S = 0.01
+
+
+class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
+    """Real nodes in one process, for tests and experiments. Create a cluster with `in_memory`.
+
+    ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
+
+    Calls go to the first running node. If a node fails, the body of ``async with`` is cancelled and that node's error
+    is raised. The chain needs more than two thirds of its nodes, with every engine.
+
+    Args:
+        genesis: The chain's genesis.
+        keys: Each node's key.
+        factory: Returns a new instance of the class whenever a node starts.
+        **options: Further arguments for each `Node`.
+    """
+
+    def __init__(
+        self, genesis: Genesis, keys: Sequence[PrivateKey], factory: Callable[[], Replicated], **options: Any
+    ) -> None:
+        self.genesis: Genesis = genesis
+        """The chain's genesis."""
+        self._keys, self._factory = keys, factory
+        self._ahead_s = 0.0
+        self._options: dict[str, Any] = {"clock": self._clock, **options}
+        self._configs = [ValidatorConfig(genesis, MemoryStorage(), workers=0) for _ in keys]
+        # A node that never runs checks the class, the engine and the other arguments now.
+        config = replace(self._configs[0], engine=genesis.engine, engine_options=genesis.engine_options)
+        self._program = Node(config, keys[0], factory(), **self._options)._program  # noqa: SLF001
+        self._network = MemoryNetwork()
+        self._tasks: TaskGroup | None = None
+        self._nodes: dict[int, Node] = {}
+        self._stopping: dict[int, tuple[anyio.Event, anyio.Event]] = {}
+        """For each node that has been started and has not ended: the request to stop, and its completion."""
+
+    @classmethod
+    def in_memory(
+        cls,
+        nodes: int | Sequence[PrivateKey],
+        factory: Callable[[], Replicated],
+        *,
+        engine: str = "pbft",
+        engine_options: Mapping[str, Any] | None = None,
+        genesis_arguments: Mapping[str, Any] | None = None,
+        initial_state: str | os.PathLike[str] | None = None,
+        limits: Limits | None = None,
+    ) -> Self:
+        """Create a cluster whose nodes have equal power.
+
+        Args:
+            nodes: The number of nodes, or their keys. A node's public key is the `caller()` of its commands.
+            factory: Returns a new instance of the class whenever a node starts. Usually it is the class itself.
+            engine: The name of the first engine.
+            engine_options: Its options that differ from the defaults.
+            genesis_arguments: The arguments of the class's `@genesis` method.
+            initial_state: A file that `Node.export` has written.
+            limits: The limits on the sizes of calls, rows and results.
+
+        Returns:
+            The cluster, which runs inside ``async with``.
+
+        Raises:
+            ConfigurationError: The class cannot be replicated, or an argument is invalid.
+        """
+        if not isinstance(cast("object", nodes), int | list | tuple):
+            raise ConfigurationError("pass the number of nodes first, as in Cluster.in_memory(4, Counter)")
+        if not callable(cast("object", factory)):
+            name = type(factory).__name__
+            raise ConfigurationError(f"`factory` must be a class, not an instance: pass {name}, not {name}()")
+        keys = [SigningKey.generate() for _ in range(nodes)] if isinstance(nodes, int) else list(nodes)
+        if len(powers := {key.public_key: 1 for key in keys}) < len(keys):
+            raise ConfigurationError("each node needs a key of its own")
+        # A transaction may take half a payload, and the longest command must fit.
+        genesis = Genesis(
+            "in-memory", powers, engine=engine, engine_options=engine_options or {}, max_payload_bytes=2 << 20
+        )
+        return cls(
+            genesis, keys, factory, genesis_arguments=genesis_arguments, initial_state=initial_state, limits=limits
+        )
+
+    def __repr__(self) -> str:
+        return f"<Cluster with {len(self._nodes)} of {len(self._keys)} nodes running>"
+
+    @property
+    def nodes(self) -> list[Node]:
+        """The running nodes, in the order of their indices."""
+        return [self._nodes[index] for index in sorted(self._nodes)]
+
+    @asynccontextmanager
+    async def __asynccontextmanager__(self) -> AsyncIterator[Self]:
+        with single_error():
+            async with anyio.create_task_group() as tasks:
+                self._tasks = tasks
+                try:
+                    for index in range(len(self._keys)):
+                        await self.start_node(index)
+                    yield self
+                finally:
+                    self._tasks = None
+                tasks.cancel_scope.cancel()
+
+    async def start_node(self, index: int) -> Node:
+        """Start a stopped node again, on its stored blocks and state.
+
+        Args:
+            index: The node's index, from 0.
+
+        Returns:
+            The node. Its calls wait until it has caught up.
+
+        Raises:
+            ConfigurationError: There is no such node, or it is running.
+            NotReady: The cluster is not running.
+        """
+        tasks = self._running()
+        if index not in range(len(self._keys)) or index in self._stopping:
+            raise ConfigurationError(f"cannot start node {index!r}: it is running, or is not in the cluster")
+        self._stopping[index] = anyio.Event(), anyio.Event()
+        node: Node = await tasks.start(self._run, index)
+        return node
+
+    async def stop_node(self, index: int) -> None:
+        """Stop a node without notifying its peers. It keeps its blocks and state.
+
+        Args:
+            index: The node's index, from 0.
+
+        Raises:
+            ConfigurationError: No such node is running.
+        """
+        if self._nodes.pop(index, None) is None:
+            raise ConfigurationError(f"cannot stop node {index!r}: the running nodes are {sorted(self._nodes)}")
+        should_stop, has_stopped = self._stopping[index]
+        should_stop.set()
+        await has_stopped.wait()
+
+    async def _run(self, index: int, *, task_status: TaskStatus[Node]) -> None:
+        key, (should_stop, has_stopped) = self._keys[index], self._stopping[index]
+        try:
+            with closing(self._network.connect(key.public_key)) as transport:
+                async with Node(
+                    self._configs[index], key, self._factory(), transport=transport, **self._options
+                ) as node:
+                    self._nodes[index] = node
+                    task_status.started(node)
+                    await should_stop.wait()
+                    self._configs[index] = node.validator.config
+        finally:
+            self._nodes.pop(index, None)
+            del self._stopping[index]
+            has_stopped.set()
+
+    async def swap_engine(self, engine: str, engine_options: Mapping[str, Any] | None = None) -> None:
+        """Name an engine in the configuration of all running nodes, and wait until all of them run it.
+
+        Use `anyio.fail_after` to limit the time.
+
+        Args:
+            engine: The engine's name.
+            engine_options: Its options that differ from the defaults.
+
+        Raises:
+            ConfigurationError: The engine is not installed, or cannot run with these options or nodes.
+            NotReady: No node is running.
+        """
+        wanted = replace(self._first().validator.config, engine=engine, engine_options=engine_options).engine_choice
+        for node in self.nodes:
+            node.validator.config = replace(node.validator.config, engine=engine, engine_options=engine_options)
+        while any(node.validator.status().engine != wanted for node in self.nodes):
+            await anyio.sleep(_POLL_S)
+
+    async def advance(self, by: timedelta, *, timeout: float = 10.0) -> None:
+        """Move the clocks of all nodes forward, and wait until the timers that are then due have run.
+
+        Args:
+            by: How far to move the clocks. The timeouts of engines and calls are not affected.
+            timeout: Maximum time to wait, in seconds.
+
+        Raises:
+            ConfigurationError: `by` is not a timedelta, is negative, or leads beyond the year 9999.
+            NotReady: The timeout has expired. The clocks stay where they are.
+        """
+        if not isinstance(cast("object", by), timedelta):
+            raise ConfigurationError(f"`by` must be a timedelta, not {by!r}")
+        node, target_ms = self._first(), int((self._clock() + by.total_seconds()) * 1_000)
+        if by < timedelta() or target_ms >= MAX_TIME_MS:
+            raise ConfigurationError(f"cannot advance by {by}: the time must not go back, or beyond the year 9999")
+        self._ahead_s += by.total_seconds()
+        with anyio.move_on_after(timeout):
+            return await node._reach(target_ms)  # noqa: SLF001
+        raise NotReady(f"the agreed time and the timers have not caught up within {timeout:g} s")
+
+    def _clock(self) -> float:
+        return time.time() + self._ahead_s
+
+    async def submit(self, command: bytes, *, timeout: float = 10.0) -> bytes:
+        """Submit an encoded command at the first running node, with the errors of `Node.submit`.
+
+        Args:
+            command: The result of `encode_call`.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The encoded result.
+        """
+        return await self._first().submit(command, timeout=timeout)
+
+    async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
+        """Run an encoded query at the first running node, with the errors of `Node.query`.
+
+        Args:
+            request: The result of `encode_call`.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The encoded answer.
+        """
+        return await self._first().query(request, timeout=timeout)
+
+    async def _answers(self, request: bytes) -> AsyncGenerator[bytes, None]:
+        while True:
+            node = self._first()
+            try:
+                async with aclosing(node._answers(request)) as answers:  # noqa: SLF001
+                    async for answer in answers:
+                        yield answer
+            except NotReady:
+                if node in self.nodes:
+                    raise
+
+    def _running(self) -> TaskGroup:
+        if self._tasks is None:
+            raise NotReady("the cluster is not running; use it inside `async with`", is_final=True)
+        return self._tasks
+
+    def _first(self) -> Node:
+        self._running()
+        if not self._nodes:
+            raise NotReady("no node of this cluster is running; start one with `start_node`")
+        return self._nodes[min(self._nodes)]

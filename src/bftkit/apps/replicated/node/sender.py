@@ -1,0 +1,154 @@
+"""Collect a node's calls into signed transactions, and give each call its result.
+
+One transaction is in flight at a time, and the calls that arrive meanwhile share the next one. Its number follows that
+of the node's last final transaction. A node that has restarted may not know that number yet, or may have left a
+transaction with its peers. If a block then has another transaction of this node whose number is at least as high, the
+one in flight can never be executed, so its calls can safely be signed again.
+"""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import chain
+
+import anyio
+
+from bftkit.apps.replicated.execution.results import Result
+from bftkit.apps.replicated.node.transaction import (
+    COMMAND_OVERHEAD_BYTES,
+    MAX_COMMANDS,
+    NONCE_BYTES,
+    Transaction,
+    command_room,
+    sign,
+)
+from bftkit.chain import Genesis, Mempool
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import KeyUnavailable, NotReady, OutcomeUnknown, TransactionRejected
+
+RETRY_S = 0.1
+"""The pause after the mempool has dropped a transaction, in seconds."""
+
+
+@dataclass(eq=False)
+class _Call:
+    command: bytes | None
+    """The command, or None for a query, which only waits for the block."""
+    result: Result | None = None
+    has_ended: anyio.Event = field(default_factory=anyio.Event)
+
+
+@dataclass(frozen=True)
+class _Flight:
+    transaction: Transaction
+    calls: dict[_Call, None]
+    """The calls in the order of their commands. Those that have timed out stay, so that the results match."""
+    has_ended: anyio.Event = field(default_factory=anyio.Event)
+
+
+class Sender:
+    """Sends the calls of one node while `run` is active. It holds one transaction, and one call for each caller.
+
+    Args:
+        key: The validator's key.
+        genesis: The chain's genesis.
+        last_number: Returns the number of this node's last transaction in its state.
+    """
+
+    def __init__(self, key: PrivateKey, genesis: Genesis, last_number: Callable[[], int]) -> None:
+        self._key, self._genesis, self._last_number = key, genesis, last_number
+        self._waiting: dict[_Call, None] = {}
+        """The calls that are in no transaction, in the order of their arrival."""
+        self._has_calls = anyio.Event()
+        self._flight: _Flight | None = None
+        self._is_closed = False
+
+    async def order(self, command: bytes | None, timeout: float) -> Result:
+        """Wait until this node has executed a block that was proposed after this call, with the command in it.
+
+        Returns:
+            The command's result, or empty bytes without a command.
+
+        Raises:
+            OutcomeUnknown: The command has been sent, and then the timeout has expired or the node has stopped.
+            NotReady: Likewise, but the command has not been sent, or there is none.
+        """
+        call = _Call(command)
+        try:
+            if not self._is_closed:
+                self._waiting[call] = None
+                self._has_calls.set()
+                with anyio.move_on_after(timeout):
+                    await call.has_ended.wait()
+        finally:
+            call.has_ended.set()
+            self._waiting.pop(call, None)
+        if call.result is not None:
+            return call.result
+        reason = "the node has stopped" if self._is_closed else f"no block has ordered it within {timeout:g} s"
+        if command is None:
+            raise NotReady(f"the query has no answer: {reason}", is_final=self._is_closed)
+        if self._flight is not None and call in self._flight.calls:
+            raise OutcomeUnknown(f"the command has no result: {reason}; it may still be executed, at most once")
+        raise NotReady(f"the command was not executed: {reason}", is_final=self._is_closed)
+
+    async def run(self, mempool: Mempool[Transaction]) -> None:
+        """Send transactions until cancelled.
+
+        Raises:
+            KeyUnavailable: The key cannot sign.
+        """
+        while True:
+            while not self._waiting:
+                self._has_calls = anyio.Event()
+                await self._has_calls.wait()
+            flight, data = self._next_flight()
+            while not flight.has_ended.is_set():
+                receipt = await mempool.submit(data)
+                with suppress(TransactionRejected):  # another mempool may still have it, so only a block decides
+                    await receipt.finalized()
+                with anyio.move_on_after(RETRY_S):
+                    await flight.has_ended.wait()
+
+    def _next_flight(self) -> tuple[_Flight, bytes]:
+        calls: dict[_Call, None] = {}
+        commands: list[bytes] = []
+        room = command_room(self._genesis)
+        for call in self._waiting:
+            if call.command is not None:
+                room -= len(call.command) + COMMAND_OVERHEAD_BYTES
+                if room < 0 or len(commands) == MAX_COMMANDS:
+                    break
+                commands.append(call.command)
+            calls[call] = None
+        transaction = Transaction(self._key.public_key, self._last_number() + 1, os.urandom(NONCE_BYTES), (*commands,))
+        try:
+            data = sign(transaction, self._key, self._genesis.hash)
+        except Exception as error:
+            raise KeyUnavailable(f"the validator's key cannot sign: {error}") from error
+        for call in calls:
+            del self._waiting[call]
+        self._flight = _Flight(transaction, calls)
+        return self._flight, data
+
+    def on_final(self, transaction: Transaction, results: list[Result]) -> None:
+        """Handle a transaction of this node's key that has been executed, and the results of its commands."""
+        flight = self._flight
+        if flight is None or transaction.number < flight.transaction.number:
+            return
+        if transaction == flight.transaction:
+            remaining = iter(results)
+            for call in flight.calls:
+                call.result = b"" if call.command is None else next(remaining)
+                call.has_ended.set()
+        else:
+            self._waiting = {call: None for call in chain(flight.calls, self._waiting) if not call.has_ended.is_set()}
+        self._flight = None
+        flight.has_ended.set()
+
+    def close(self) -> None:
+        """End all calls, and refuse further ones."""
+        self._is_closed = True
+        for call in chain(self._flight.calls if self._flight else (), self._waiting):
+            call.has_ended.set()

@@ -1,0 +1,121 @@
+"""Commit the state to a database, and delete the tree nodes that it no longer uses.
+
+Tree nodes have positive blob numbers, and blob 0 holds the catalogue. A commit deletes the nodes that it replaces. A
+subtree that was deleted as a whole can be large, so it waits on a stack, and each commit takes a bounded part of it
+apart. The stack is a chain of blobs numbered -1, -2 and so on.
+"""
+
+from hashlib import sha256
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+
+from bftkit.apps.replicated.state.nodes import NodeStore, Ref
+from bftkit.apps.replicated.state.rows import Rows
+from bftkit.apps.replicated.state.stream import Trees, load
+from bftkit.core.ids import DIGEST_BYTES, canonical
+from bftkit.errors import StateDamaged
+
+if TYPE_CHECKING:
+    from bftkit.chain import Database
+
+T = TypeVar("T")
+
+MIN_GC_NODES = 512
+"""Number of unused nodes that a commit deletes from the stack. A larger commit deletes as many as it writes."""
+
+_CATALOGUE = 0
+
+
+class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
+    trees: Trees
+    last_number: int
+    """The highest blob number that a tree node has had."""
+    garbage: int
+    """Number of blobs on the stack of unused subtrees."""
+    label: bytes
+
+
+def _sealed(number: int, value: object) -> bytes:
+    """Encode a value with a checksum that also covers its blob number."""
+    data = canonical(value)
+    return sha256(b"%d " % number + data).digest() + data
+
+
+def _unsealed(database: "Database", number: int, kind: type[T]) -> T:
+    blob = database.blob(number) or b""
+    if sha256(b"%d " % number + blob[DIGEST_BYTES:]).digest() != blob[:DIGEST_BYTES]:
+        raise StateDamaged(f"corrupt catalogue of the state: blob {number} is missing or does not match its checksum")
+    return msgspec.msgpack.decode(blob[DIGEST_BYTES:], type=kind)
+
+
+def stored_label(database: "Database") -> bytes:
+    """Return the label of the last commit, or empty bytes if the database has no state.
+
+    Raises:
+        StateDamaged: The catalogue is corrupt.
+    """
+    return b"" if database.blob(_CATALOGUE) is None else _unsealed(database, _CATALOGUE, _Catalogue).label
+
+
+class StateStore:
+    """Points `rows` at the last committed state of a database, and commits their changes.
+
+    All methods propagate database errors.
+
+    Raises:
+        StateDamaged: The catalogue is missing or corrupt.
+    """
+
+    def __init__(self, rows: Rows, database: "Database") -> None:
+        self._rows = rows
+        self._database = database
+        self._catalogue = catalogue = _unsealed(database, _CATALOGUE, _Catalogue)
+        rows.use(NodeStore(database, catalogue.last_number), catalogue.trees)
+
+    @classmethod
+    def create(cls, rows: Rows, database: "Database") -> "StateStore":
+        """Move rows into a database, in place of any state that it has. The first state has an empty label."""
+        if database.blob(_CATALOGUE) is not None:
+            old = _unsealed(database, _CATALOGUE, _Catalogue)
+            database.commit({}, range(-old.garbage, old.last_number + 1))
+        rows.flush()
+        nodes, trees = load(database, rows.stream())
+        database.commit({_CATALOGUE: _sealed(_CATALOGUE, _Catalogue(trees, nodes.last_number, 0, b""))})
+        return cls(rows, database)
+
+    def commit(self, label: bytes = b"") -> None:
+        """Hash all changes, and write them atomically together with a label, which no root covers.
+
+        Raises:
+            StorageFull: The disk is full, in which case the database has not changed.
+        """
+        with self._rows.lock:
+            trees, nodes = self._rows.flush(), self._rows.nodes
+            removed, subtrees, garbage = self._collect(list(nodes.detached), max(MIN_GC_NODES, len(nodes.new)))
+            blobs = dict(nodes.new)
+            if subtrees:
+                garbage += 1
+                blobs[-garbage] = _sealed(-garbage, subtrees)
+            catalogue = _Catalogue(trees, nodes.last_number, garbage, label)
+            blobs[_CATALOGUE] = _sealed(_CATALOGUE, catalogue)
+            self._database.commit(blobs, nodes.replaced + removed)
+            self._catalogue = catalogue
+            nodes.new, nodes.replaced, nodes.detached = {}, [], []
+
+    def _collect(self, subtrees: list[Ref], count: int) -> tuple[list[int], list[Ref], int]:
+        """Return about `count` blobs to delete, the subtrees that are left, and the size of the stack below them."""
+        removed: list[int] = []
+        garbage = self._catalogue.garbage
+        while len(removed) < count and (subtrees or garbage):
+            if not subtrees:
+                subtrees = _unsealed(self._database, -garbage, list[Ref])
+                removed.append(-garbage)
+                garbage -= 1
+            node = self._rows.nodes.read(ref := subtrees.pop())
+            removed.append(ref.number)
+            if node.level == 1:
+                removed += node.values
+            else:
+                subtrees += node.children()
+        return removed, subtrees, garbage

@@ -1,0 +1,112 @@
+"""A chain that counts opaque calls, and what a benchmark does with its validators' messages.
+
+Each call belongs to a *stream*, which has one call in flight at a time. The chain's count for a stream must therefore
+equal the number of the stream's answered calls: a lower count indicates a loss, and a higher count a duplicate.
+
+As in the HotStuff paper, the client sends each call to all validators. The first reply completes it, because every
+final block has a certificate. Calls have no signatures, and all have the same length.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from hashlib import sha256
+from itertools import islice
+from struct import Struct as Layout
+
+from msgspec.structs import replace
+
+from bftkit.chain import Block, Certificate, Finalized, ProposalContext
+from bftkit.chain.protocol.block import signed_bytes
+from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.protocol.messages import CODEC, EngineMessage, Proposal, Vote, has_type
+
+Call = tuple[int, int]
+"""A stream's number, and the number of its earlier calls."""
+
+ORDERING, SPREADING, OTHER = range(3)
+
+_CALL = Layout("!II")
+
+
+def calls_in(block: Block, call_bytes: int) -> list[Call]:
+    """Return the calls in a block's payload."""
+    return [_CALL.unpack_from(block.payload, at) for at in range(0, len(block.payload), call_bytes)]
+
+
+class TallyChain:
+    """An `Application` that keeps its counts in memory, and so replays all blocks after a restart.
+
+    Args:
+        call_bytes: The length of each call.
+        reply: Answers final calls.
+        stakes: The first validators, if a validator that equivocates is to lose its power.
+    """
+
+    def __init__(
+        self, call_bytes: int, reply: Callable[[list[Call]], None], stakes: Mapping[bytes, int] | None = None
+    ) -> None:
+        self._size, self._reply, self._stakes = call_bytes, reply, dict(stakes or {})
+        self._pool: dict[int, int] = {}
+        """The newest call of each stream, oldest first."""
+        self._result = Finalized(0)
+        self.counts: Counter[int] = Counter()
+        """The number of final calls of each stream."""
+
+    def add(self, stream: int, sequence: int) -> None:
+        """Queue a call, or answer it again if it is final."""
+        if sequence < self.counts[stream]:
+            self._reply([(stream, sequence)])
+        else:
+            self._pool.pop(stream, None)
+            self._pool[stream] = sequence
+
+    def tip(self) -> Finalized:
+        """Return the last result."""
+        return self._result
+
+    def propose(self, context: ProposalContext) -> bytes | None:
+        """Return the oldest calls that fit into a block."""
+        due = (call for call in self._pool.items() if call[1] == self.counts[call[0]])
+        calls = islice(due, context.max_payload_bytes // self._size)
+        return b"".join(_CALL.pack(*call).ljust(self._size, b"\0") for call in calls) or None
+
+    def validate(self, block: Block) -> bool:
+        """Accept a block that has at most the next call of each stream."""
+        if len(block.payload) % self._size:
+            return False
+        calls = calls_in(block, self._size)
+        return len(dict(calls)) == len(calls) and all(sequence == self.counts[stream] for stream, sequence in calls)
+
+    def finalize(self, block: Block, certificate: Certificate) -> Finalized:
+        """Count and answer the block's calls, and remove the stakes of the validators that its evidence convicts."""
+        app_hash = self._result.app_hash
+        if calls := calls_in(block, self._size):
+            for stream, sequence in calls:
+                self.counts[stream] += 1
+                if self._pool.get(stream) == sequence:
+                    del self._pool[stream]
+            app_hash = sha256(app_hash + block.header.payload_hash).digest()
+            self._reply(calls)
+        removed = [self._stakes.pop(each.validator, 0) for each in block.evidence]
+        self._result = Finalized(block.height, app_hash, validators=self._stakes if any(removed) else None)
+        return self._result
+
+
+def purpose_of(data: bytes) -> int:
+    """Return the index of a message's `Traffic` field. The votes for finality count as ordering."""
+    return ORDERING if has_type(data, EngineMessage, Vote) else SPREADING if has_type(data, Proposal) else OTHER
+
+
+def equivocated(machine: Machine, peer: bytes, data: bytes) -> bytes:
+    """Return what an equivocating validator sends to a peer. Half of the peers get another valid block of its own."""
+    context = machine.context
+    others = [key for key in machine.state.validators.keys if key != context.key]
+    if not has_type(data, Proposal) or peer not in others[::2]:
+        return data
+    message = CODEC.decode(data)
+    if not isinstance(message, Proposal) or message.block.proposer != context.key or not message.block.payload:
+        return data
+    payload = message.block.payload[:-1] + b"\1"
+    header = replace(message.block.header, payload_hash=sha256(payload).digest())
+    signature = context.sign(signed_bytes("proposal", header.chain_id, header.height, header.hash))
+    return CODEC.encode(Proposal(replace(message.block, header=header, payload=payload), signature))

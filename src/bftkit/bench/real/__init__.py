@@ -1,0 +1,5 @@
+"""Benchmarks with one process for each validator, on this machine.
+
+Start with `run.py`. `testnet.py` starts the processes of `member.py`, and `client.py` exchanges the `messages.py` with
+them. `relay.py` emulates the delay and the bandwidth of links.
+"""

@@ -1,0 +1,161 @@
+"""The load generator's connections to the validators' processes, and the `Clock` of real runs.
+
+One thread serves sockets and timers with a plain selector, so a real run is the same sequential script as a simulated
+one, and no task switches take CPU time from the members.
+"""
+
+import selectors
+import socket
+import time
+from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any
+
+from bftkit.bench.application import Call
+from bftkit.bench.load.generator import Load
+from bftkit.bench.real.messages import FROM_MEMBER, HOST, Final, Orders, Replies, Status, Submit, framed, take_messages
+from bftkit.bench.real.testnet import Testnet
+
+RETRY_S = 0.05
+"""Interval between attempts to reach a member that is down, and between checks that no process has ended."""
+READ_BYTES = 1 << 18
+
+
+class _Line:
+    """The connection to one member."""
+
+    def __init__(self, member: int, connection: socket.socket) -> None:
+        self.member, self.socket = member, connection
+        self.received, self.unsent = bytearray(), bytearray()
+
+
+class Client:
+    """Sends each call to all validators, and again to one that has restarted. Call `connect` first."""
+
+    def __init__(self, testnet: Testnet, call_bytes: int) -> None:
+        self._testnet, self._padding = testnet, bytes(call_bytes)
+        self.orders: list[Orders] = [Orders() for _ in testnet.keys]
+        """The orders for each member. Call `send_orders` after a change."""
+        self.statuses: dict[int, Status] = {}
+        """The last status of each connected member."""
+        self._selector = selectors.DefaultSelector()
+        self._lines: dict[int, _Line] = {}
+        self._timers: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
+        self._order = count()
+
+    def connect(self, load: Load, on_final: Callable[[int, Final], None] = lambda member, final: None) -> None:
+        """Start all members, and stay connected to them. Their replies go to `load`, and their blocks to `on_final`."""
+        self._load, self._on_final = load, on_final
+        for member in range(len(self.orders)):
+            self._testnet.start(member)
+            self._dial(member)
+        self._check_processes()
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._selector.close()
+        for line in self._lines.values():
+            line.socket.close()
+
+    def is_complete(self) -> bool:
+        """Return whether all members are connected to this client and to each other."""
+        return sum(each.peers >= len(self.orders) - 1 for each in self.statuses.values()) == len(self.orders)
+
+    def leader_votes(self, member: int) -> int:
+        """Return how many members report a member as the leader of their engine."""
+        return sum(each.leader == self._testnet.keys[member] for each in self.statuses.values())
+
+    def submit(self, call: Call) -> None:
+        """Send a call to the connected members."""
+        data = framed(Submit(call, self._padding))
+        for member in self.statuses:
+            self._lines[member].unsent += data
+
+    def send_orders(self) -> None:
+        """Send each connected member its orders."""
+        for member in self.statuses:
+            self._lines[member].unsent += framed(self.orders[member])
+
+    # --- The clock ---------------------------------------------------------------------------------------------------
+
+    def now(self) -> float:
+        """Return the monotonic time in seconds."""
+        return time.monotonic()
+
+    def after(self, seconds: float, function: Callable[..., None], *arguments: Any) -> None:
+        """Schedule a call of a function."""
+        heappush(self._timers, (self.now() + seconds, next(self._order), function, arguments))
+
+    def wait(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
+        """Serve the connections and the timers for a while, and return whether a condition has come true.
+
+        Raises:
+            NotReady: A member's process has ended although it was not killed.
+        """
+        timers, ends = self._timers, self.now() + seconds
+        while until is None or not until():
+            if (now := self.now()) >= ends:
+                return False
+            for line in self._lines.values():
+                self._write(line)
+            for key, events in self._selector.select(min(timers[0][0], ends) - now):
+                if events & selectors.EVENT_READ:
+                    self._read(key.data)
+            now = min(self.now(), ends)
+            while timers[0][0] <= now:  # `_check_processes` is always among them
+                _, _, function, arguments = heappop(timers)
+                function(*arguments)
+        return True
+
+    # --- The connections ---------------------------------------------------------------------------------------------
+
+    def _check_processes(self) -> None:
+        self.after(RETRY_S, self._check_processes)
+        self._testnet.check()
+
+    def _dial(self, member: int) -> None:
+        line = self._lines[member] = _Line(member, socket.socket())
+        line.socket.setblocking(False)
+        line.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        line.socket.connect_ex(
+            (HOST, self._testnet.client_ports[member])
+        )  # if the member is down, the first read fails
+        self._selector.register(line.socket, selectors.EVENT_READ, line)
+
+    def _write(self, line: _Line) -> None:
+        if not line.unsent:
+            return
+        try:
+            del line.unsent[: line.socket.send(line.unsent)]
+        except BlockingIOError:
+            pass
+        except OSError:  # the next read fails too
+            line.unsent.clear()
+        self._selector.modify(line.socket, selectors.EVENT_READ | selectors.EVENT_WRITE * bool(line.unsent), line)
+
+    def _read(self, line: _Line) -> None:
+        member = line.member
+        try:
+            data = line.socket.recv(READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data:
+            self._selector.unregister(line.socket)
+            self._lines.pop(member).socket.close()
+            self.statuses.pop(member, None)
+            self.after(RETRY_S, self._dial, member)
+        line.received += data
+        for message in take_messages(line.received, FROM_MEMBER):
+            if isinstance(message, Replies):
+                self._load.on_replies(message.calls)
+            elif isinstance(message, Final):
+                self.orders[member].first_block = message.block.height + 1
+                self._on_final(member, message)
+            else:
+                if member not in self.statuses:  # behind a relay, only an answer shows that the member is up
+                    line.unsent += framed(self.orders[member])
+                    line.unsent += b"".join(framed(Submit(call, self._padding)) for call in self._load.in_flight)
+                self.statuses[member] = message

@@ -1,0 +1,171 @@
+"""One validator of a real benchmark or of the demo: ``python -m bftkit.bench.real.member PARENT_PID DIRECTORY``.
+
+The directory holds an ordinary configuration and key. The code for equivocation is in this process, not in `Validator`.
+"""
+
+import json
+import logging
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from importlib.util import find_spec
+from math import inf
+from pathlib import Path
+from typing import Any, cast
+
+import anyio
+import msgspec
+from anyio.abc import SocketStream
+from anyio.streams.memory import MemoryObjectSendStream
+
+from bftkit.bench.application import Call, TallyChain, equivocated, purpose_of
+from bftkit.bench.real import messages
+from bftkit.bench.real.testnet import CONFIG_FILE, KEY_FILE, MemberSettings
+from bftkit.chain import Application, Storage, Transport, Validator, read_config, read_private_key
+from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.storage.store import ChainStore
+from bftkit.platform import die_with_parent
+from bftkit.signatures import SignatureVerifier
+
+_Outbox = MemoryObjectSendStream[bytes]
+
+
+class _OnTheLoop:
+    """Makes coroutine functions of an application's methods, which are too quick to need a thread."""
+
+    def __init__(self, application: Application) -> None:
+        for name in ("tip", "propose", "validate", "finalize"):
+
+            async def method(*arguments: Any, name: str = name) -> Any:
+                return getattr(application, name)(*arguments)
+
+            setattr(self, name, method)
+
+
+class _Member(Validator):
+    """A validator on the default transport that serves the load generator, counts its work, and can equivocate."""
+
+    _store: ChainStore
+
+    def __init__(self, directory: Path) -> None:
+        config = read_config(file := directory / CONFIG_FILE)
+        self._settings = msgspec.convert(msgspec.toml.decode(file.read_bytes())["application"], MemberSettings)
+        self._outboxes, self._orders, self._counters = set[_Outbox](), messages.Orders(), messages.Counters([0] * 6)
+        stakes = config.genesis.validators if self._settings.removes_offenders else None
+        self._tally = TallyChain(self._settings.call_bytes, self._reply, stakes)
+        super().__init__(config, read_private_key(directory / KEY_FILE), cast(Application, _OnTheLoop(self._tally)))
+
+    async def run(self) -> None:
+        """Run the validator, and serve the load generator."""
+        port = self._settings.port
+        async with self, await anyio.create_tcp_listener(local_host=messages.HOST, local_port=port) as listener:
+            await listener.serve(self._serve)
+
+    # --- Counting and lying ------------------------------------------------------------------------------------------
+
+    def _counted(self, name: str, function: Callable[..., Any]) -> Any:
+        def call(*arguments: Any) -> Any:
+            setattr(self._counters, name, getattr(self._counters, name) + 1)
+            return function(*arguments)
+
+        return call
+
+    def _context(self, verifier: SignatureVerifier) -> Context:
+        return replace(context := super()._context(verifier), sign=self._counted("signatures", context.sign))
+
+    @asynccontextmanager
+    async def _connected(self, storage: Storage) -> AsyncIterator[Transport]:
+        machine, traffic = cast(Machine, self._machine), self._counters.traffic
+
+        def count(data: bytes) -> None:
+            traffic[purpose := purpose_of(data)] += 1
+            traffic[3 + purpose] += len(data)
+
+        async def send(peer: bytes, data: bytes) -> None:
+            count(data)
+            await plain_send(peer, equivocated(machine, peer, data) if self._orders.equivocates else data)
+
+        def try_send(peer: bytes, data: bytes) -> bool:
+            if is_sent := not self._orders.equivocates and plain_try_send(peer, data):
+                count(data)
+            return is_sent
+
+        async with super()._connected(storage) as opened:
+            transport: Any = opened
+            plain_send, plain_try_send = transport.send, transport.try_send
+            transport.send, transport.try_send = send, try_send
+            self._store.flush = self._counted("syncs", self._store.flush)  # type: ignore[method-assign]
+            yield transport
+
+    # --- The load generator's connection -----------------------------------------------------------------------------
+
+    def _reply(self, calls: list[Call]) -> None:
+        for outbox in self._outboxes:
+            outbox.send_nowait(messages.framed(messages.Replies(calls)))
+
+    async def _serve(self, socket: SocketStream) -> None:
+        outbox, queued = anyio.create_memory_object_stream[bytes](inf)
+        self._outboxes.add(outbox)
+        try:
+            async with socket, outbox, queued, anyio.create_task_group() as tasks:
+                tasks.start_soon(self._receive, socket, outbox)
+                tasks.start_soon(self._send_statuses, outbox)
+                try:
+                    async for data in queued:
+                        await socket.send(data)
+                finally:
+                    self._outboxes.remove(outbox)
+        except* (anyio.EndOfStream, anyio.BrokenResourceError):
+            pass  # the load generator has closed the connection
+
+    async def _receive(self, socket: SocketStream, outbox: _Outbox) -> None:
+        received, sends_blocks = bytearray(), False
+        async with anyio.create_task_group() as tasks:
+            while True:
+                received += await socket.receive(1 << 20)
+                for message in messages.take_messages(received, messages.TO_MEMBER):
+                    if isinstance(message, messages.Submit):
+                        self._tally.add(*message.call)
+                        continue
+                    self._orders, engine = message, message.engine
+                    if engine not in (None, self.config.engine_choice):
+                        options = json.loads(engine.options)
+                        self.config = replace(self.config, engine=engine.name, engine_options=options)
+                    if message.first_block is not None and not sends_blocks:
+                        sends_blocks = True
+                        tasks.start_soon(self._send_blocks, outbox, message.first_block)
+                self.wake()
+
+    async def _send_blocks(self, outbox: _Outbox, first: int) -> None:
+        async for block, certificate in self.blocks(first):
+            outbox.send_nowait(messages.framed(messages.Final(block, certificate)))
+
+    async def _send_statuses(self, outbox: _Outbox) -> None:
+        while True:
+            status, ordering, counts = self.status(), cast(Machine, self._machine).ordering, self._tally.counts
+            self._counters.calls = counts.total()
+            report = messages.Status(
+                height=status.height,
+                app_hash=status.app_hash,
+                engine=status.engine.name,
+                leader=ordering.leader if ordering else None,
+                power=status.power,
+                peers=len(status.peers),
+                counters=self._counters,
+                counts=dict(counts) if self._orders.reports_counts else None,
+            )
+            outbox.send_nowait(messages.framed(report))
+            await anyio.sleep(messages.STATUS_INTERVAL_S)
+
+
+def main(parent: str, directory: str) -> None:
+    """Run a validator until it fails or is killed, or until its parent process exits."""
+    die_with_parent(int(parent))
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s  %(levelname)-7s  %(message)s")
+    anyio.run(_Member(Path(directory)).run, backend_options={"use_uvloop": find_spec("uvloop") is not None})
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

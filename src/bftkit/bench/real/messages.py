@@ -1,0 +1,86 @@
+"""The messages between the load generator and a validator's process: MessagePack after a length, over plain TCP."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from bftkit.bench.application import Call
+from bftkit.chain import Block, Certificate, EngineChoice
+
+HOST = "127.0.0.1"
+STATUS_INTERVAL_S = 0.1
+
+
+class Submit(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """A call, which is padded to its length."""
+
+    call: Call
+    padding: bytes
+
+
+class Orders(msgspec.Struct, array_like=True, tag=True):
+    """What a validator's process is to do besides answering calls. Each connection starts with them."""
+
+    engine: EngineChoice | None = None
+    """The engine to put into the validator's configuration."""
+    equivocates: bool = False
+    reports_counts: bool = False
+    first_block: int | None = None
+    """The height from which to send the final blocks."""
+
+
+class Replies(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The calls that a validator has finalized."""
+
+    calls: list[Call]
+
+
+class Final(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """A final block."""
+
+    block: Block
+    certificate: Certificate
+
+
+class Counters(msgspec.Struct, array_like=True):
+    """A validator's work since its process started."""
+
+    traffic: list[int]
+    """The messages that it has sent in the order of the `Traffic` fields, followed by their bytes."""
+    signatures: int = 0
+    syncs: int = 0
+    calls: int = 0
+
+
+class Status(msgspec.Struct, frozen=True, array_like=True, tag=True, kw_only=True):
+    """What a validator reports at each `STATUS_INTERVAL_S`."""
+
+    height: int
+    app_hash: bytes
+    engine: str
+    leader: bytes | None
+    """The public key of the engine's leader."""
+    power: int
+    peers: int
+    counters: Counters
+    counts: dict[int, int] | None
+    """The application's counts, if the orders ask for them."""
+
+
+TO_MEMBER = msgspec.msgpack.Decoder(Submit | Orders)
+FROM_MEMBER = msgspec.msgpack.Decoder(Replies | Final | Status)
+
+
+def framed(message: msgspec.Struct) -> bytes:
+    """Encode a message with its length."""
+    data = msgspec.msgpack.encode(message)
+    return len(data).to_bytes(4) + data
+
+
+def take_messages(received: bytearray, decoder: "msgspec.msgpack.Decoder[Any]") -> Iterator[Any]:
+    """Remove the complete messages from a buffer, and yield them."""
+    while len(received) >= (end := 4 + int.from_bytes(received[:4])):
+        message = decoder.decode(received[4:end])
+        del received[:end]
+        yield message

@@ -1,0 +1,207 @@
+"""Measure one configuration on the processes of a temporary chain."""
+
+import signal
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from bftkit.bench.application import Call
+from bftkit.bench.environment import OtherLoad, syncs_to_disk
+from bftkit.bench.experiment.faults import TimedFault
+from bftkit.bench.experiment.network import Topology, even_network
+from bftkit.bench.experiment.runner import TIMEOUT_S, Runner
+from bftkit.bench.percentiles import percentiles
+from bftkit.bench.plan import RunPlan
+from bftkit.bench.real.client import Client
+from bftkit.bench.real.messages import STATUS_INTERVAL_S, Status
+from bftkit.bench.real.relay import Relay
+from bftkit.bench.real.testnet import Testnet, temporary_testnet
+from bftkit.bench.results import Run, Traffic
+from bftkit.chain import EngineChoice
+from bftkit.errors import NotReady
+from bftkit.platform import cpu_seconds, raise_open_file_limit
+
+OPEN_FILES = 1_024
+"""The descriptors that a run needs besides those of the relay, which has up to four for each pair of members."""
+
+
+def run_once(plan: RunPlan, log: Callable[[str], None], directory: Path | None = None) -> Run:
+    """Measure a temporary chain with its files under `directory`, and log the throughput of each second.
+
+    Raises:
+        NotReady: The validators do not start, or one of them or the relay fails.
+    """
+    raise_open_file_limit(OPEN_FILES + 4 * plan.validators**2)
+    with (
+        temporary_testnet("bench", plan.validators, directory) as testnet,
+        closing(Relay(plan.network or even_network())) as relay,
+        closing(Client(testnet, plan.call_bytes)) as client,
+        ThreadPoolExecutor(1, "sampler") as sampler,
+    ):
+        needs_relay = plan.network is not None or any(each.kind in ("partition", "slow") for each in plan.faults)
+        config = plan.validator_config(testnet.keys)
+        settings = {"proposer_timeout_ms": config.proposer_timeout_ms, "workers": config.workers}
+        testnet.write(config.genesis, settings, {"call_bytes": plan.call_bytes}, relay.listen if needs_relay else None)
+        with relay.running() as relaying:
+            run = RealRun(plan, testnet, client, relay, sampler, log)
+            _watch(relaying, client)
+            run.warm_up()
+            return run.measure()
+
+
+def _watch(relaying: Future[None], client: Client) -> None:
+    if relaying.done():
+        raise NotReady(f"the relay failed: {relaying.exception()!r}") from relaying.exception()
+    client.after(STATUS_INTERVAL_S, _watch, relaying, client)
+
+
+def costs_per_block(before: Mapping[int, Status], after: Mapping[int, Status], payloads: int) -> dict[str, Any]:
+    """Return the fields of `Run` for the work of all members between two sets of statuses, or none if a member is idle.
+
+    Each member's work is divided by its own blocks, because the members report at different moments. A call carries
+    the given number of `payloads`.
+    """
+    rows = []
+    for member, early in before.items():
+        if (late := after.get(member, early)).height <= early.height:
+            return {}
+        sides = ([each.calls, each.signatures, each.syncs, *each.traffic] for each in (early.counters, late.counters))
+        rows.append([(last - first) / (late.height - early.height) for first, last in zip(*sides, strict=True)])
+    calls, signatures, syncs, *traffic = map(sum, zip(*rows, strict=True))
+    return {
+        "payloads_per_block": calls / len(rows) * payloads,
+        "signatures_per_block": signatures,
+        "fsyncs_per_block": syncs,
+        "messages_per_block": sum(traffic[:3]),
+        "messages_per_decision": Traffic(*traffic[:3]),
+        "bytes_per_decision": Traffic(*traffic[3:]),
+    }
+
+
+class RealRun(Runner):
+    """A run with one process for each member. The `sampler` reads CPU times, which would delay calls in this thread."""
+
+    def __init__(
+        self,
+        plan: RunPlan,
+        testnet: Testnet,
+        client: Client,
+        relay: Relay,
+        sampler: ThreadPoolExecutor,
+        log: Callable[[str], None],
+    ) -> None:
+        super().__init__(plan, client)
+        self._testnet, self._client, self._relay, self._sampler, self._log = testnet, client, relay, sampler, log
+
+    def _start(self) -> None:
+        self._client.connect(self._load)
+        if not self._client.wait(TIMEOUT_S, self._client.is_complete):
+            raise NotReady(f"the members did not connect to each other within {TIMEOUT_S:g} s; try fewer --validators")
+
+    def _submit(self, call: Call) -> None:
+        self._client.submit(call)
+
+    def _use(self, network: Topology) -> None:
+        self._relay.network = network
+
+    # --- Measuring ---------------------------------------------------------------------------------------------------
+
+    def _costs(self, seconds: float) -> dict[str, Any]:
+        client, payloads = self._client, self._plan.batching.payloads_per_call
+        self._began, self._own_cpu_s, self._relay.is_timed = client.now(), time.thread_time(), True
+        self._others = self._sampler.submit(OtherLoad)
+        client.after(1, self._show_progress, self._load.answered)
+        pids = [process.pid for process in self._testnet.processes.values()]
+
+        def cpu_s() -> float:
+            return sum(cpu_seconds(pid) or float("nan") for pid in pids)
+
+        before, answered, early = dict(client.statuses), self._load.answered, self._sampler.submit(cpu_s)
+        client.wait(seconds - STATUS_INTERVAL_S)
+        after, answered, late = dict(client.statuses), self._load.answered - answered, self._sampler.submit(cpu_s)
+        client.wait(TIMEOUT_S, late.done)
+        used_s = late.result() - early.result()
+        cpu = {"cpu_s_per_1000_tx": 1000 * used_s / answered / payloads} if answered and used_s > 0 else {}
+        return cpu | costs_per_block(before, after, payloads)
+
+    def _show_progress(self, before: int) -> None:
+        if not self._load.has_ended:
+            self._log(f"  {(self._load.answered - before) * self._plan.batching.payloads_per_call:>10,} per second")
+            self._client.after(1, self._show_progress, self._load.answered)
+
+    def _end(self) -> None:
+        self._own_share = (time.thread_time() - self._own_cpu_s) / (self._client.now() - self._began)
+        self._other_share = self._sampler.submit(lambda: self._others.result().share())
+        self._relay.is_timed = False
+        super()._end()
+
+    def _conditions(self) -> dict[str, Any]:
+        has_synced = all(each.counters.syncs for each in self._client.statuses.values())
+        return {
+            "mode": "real",
+            "fsync": has_synced and syncs_to_disk(self._testnet.directory),
+            "generator_cpu_share": self._own_share,
+            "other_cpu_share": self._other_share.result(),
+            "relay_late_p99_ms": percentiles(self._relay.late_us).p99,
+        }
+
+    def _is_settled(self) -> bool:
+        """Ask for the counts, which are then newer than every reply, and compare the members that report them."""
+        client = self._client
+        if not client.orders[0].reports_counts:
+            client.orders = [replace(each, reports_counts=True) for each in client.orders]
+            client.send_orders()
+        hashes = [each.app_hash for each in client.statuses.values() if each.counts is not None]
+        return len(hashes) == self._plan.validators and len(set(hashes)) == 1
+
+    def _state(self) -> tuple[Mapping[int, int], bool]:
+        is_equal = self._is_settled()
+        self._client.wait(TIMEOUT_S, lambda: any(each.counts is not None for each in self._client.statuses.values()))
+        found = {each.height: each.counts for each in self._client.statuses.values() if each.counts is not None}
+        if not found:
+            raise NotReady("no validator has answered after the run")
+        return found[max(found)], is_equal
+
+    # --- Faults ------------------------------------------------------------------------------------------------------
+
+    def _leader_votes(self, member: int) -> int:
+        return self._client.leader_votes(member)
+
+    def _is_alive(self, member: int) -> bool:
+        return member in self._testnet.processes
+
+    def _take_down(self, members: Sequence[int], *, kill: bool) -> None:
+        for member in filter(self._is_alive, members):
+            if kill:
+                self._testnet.kill(member)
+            else:
+                self._testnet.processes[member].send_signal(signal.SIGSTOP)
+
+    def _revive(self, member: int) -> None:
+        if self._is_alive(member):
+            self._testnet.processes[member].send_signal(signal.SIGCONT)
+        else:
+            self._testnet.start(member)
+
+    def _impair(self, fault: TimedFault, members: Sequence[int], *, active: bool) -> None:
+        self._relay.partitions = tuple(frozenset(targets) for _, targets in self._targets("partition"))
+        self._relay.slow_ms = {
+            member: sum(each.delay_ms for each, targets in self._targets("slow") if member in targets)
+            for member in range(self._plan.validators)
+        }
+        for member in members:
+            self._client.orders[member].equivocates = any(member in each for _, each in self._targets("equivocate"))
+        self._client.send_orders()
+
+    def _request_swap(self, engine: EngineChoice) -> None:
+        for orders in self._client.orders:
+            orders.engine = engine
+        self._client.send_orders()
+
+    def _newest_engine(self) -> str:
+        return max(((each.height, each.engine) for each in self._client.statuses.values()), default=(0, ""))[1]

@@ -1,0 +1,112 @@
+"""The simulator's validators, with a CPU that takes time, counters for their work, and the links of a benchmark."""
+
+from dataclasses import replace
+from typing import cast
+
+from bftkit.bench.application import TallyChain, equivocated, purpose_of
+from bftkit.bench.plan import SimulatedPlan
+from bftkit.bench.simulated.model import CpuCosts, Hardware, WiredNetwork, Wires
+from bftkit.chain.protocol import events
+from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.storage.store import ChainStore
+from bftkit.testing.faults.profile import Profile
+from bftkit.testing.faults.random_choices import Choices
+from bftkit.testing.simulator.network import Network
+from bftkit.testing.simulator.node import ChainNode
+from bftkit.testing.simulator.world import ChainWorld
+
+
+class TimedNode(ChainNode):
+    """A validator whose outputs leave once its CPU has done the work of their turn."""
+
+    has_small_limits = False
+    cpu_costs: CpuCosts
+    tally: TallyChain
+    is_frozen: bool = False
+    is_equivocating = _has_missed_turn = False
+    signatures = verifications = 0
+    worked_us: float = 0.0
+    unpaid_us: float = 0.0
+
+    def _context(self) -> Context:
+        context = super()._context()
+        sign, verify, cached = context.sign, context.verify, set[bytes]()
+
+        def counted_sign(data: bytes) -> bytes:
+            self.signatures += 1
+            self.unpaid_us += self.cpu_costs.sign
+            cached.add(signature := sign(data))
+            return signature
+
+        def counted_verify(key: bytes, data: bytes, signature: bytes) -> bool:
+            is_valid = verify(key, data, signature)
+            if not is_valid or signature not in cached:  # a real validator caches only valid signatures
+                self.verifications += 1
+                self.unpaid_us += self.cpu_costs.verify
+            if is_valid:
+                cached.add(signature)
+            return is_valid
+
+        return replace(context, sign=counted_sign, verify=counted_verify)
+
+    def _lose_results(self) -> None:
+        """Do nothing, because each start has a new application."""
+
+    def thaw(self) -> None:
+        """Resume a frozen validator."""
+        if self._has_missed_turn:
+            self._later(0, self._turn)
+        self.is_frozen = self._has_missed_turn = False
+
+    def _turn(self) -> None:
+        self._has_missed_turn = self.is_frozen
+        if not self.is_frozen:
+            super()._turn()
+
+    def _release(self, machine: Machine, store: ChainStore, outputs: list[events.Output]) -> None:
+        for output in outputs:
+            if isinstance(output, events.Send):
+                copies = len(machine.state.validators.keys) - 1 if output.peers is None else len(output.peers)
+                self.unpaid_us += copies * self.cpu_costs.transfer_us(len(output.data))
+        busy_us = int(self.unpaid_us)
+        self.worked_us, self.unpaid_us = self.worked_us + busy_us, self.unpaid_us - busy_us
+        self._later(busy_us, super()._release, machine, store, outputs)
+
+
+class TimedWorld(ChainWorld):
+    """The validators of a plan, without random faults. They are not started."""
+
+    node_type: type[ChainNode] = TimedNode
+    network_type: type[Network] = WiredNetwork
+
+    def __init__(self, plan: SimulatedPlan, hardware: Hardware, seed: int) -> None:
+        config = plan.validator_config()
+        super().__init__(
+            plan.powers(),
+            plan.engine,
+            Profile(name="measured", sync_us=(round(hardware.sync_ms * 1000), 0), apply_us=(0, 0)),
+            choices=Choices(seed),
+            timeout_ms=config.proposer_timeout_ms,
+            engine_options=config.genesis.engine_options,
+            block_interval_ms=config.genesis.block_interval_ms,
+            max_payload_bytes=config.genesis.max_payload_bytes,
+        )
+        self.wires: Wires = Wires(self.environment.events, plan.network, plan.validators)
+        cast(WiredNetwork, self.network).wires = self.wires
+        self.members: list[TimedNode] = cast(list[TimedNode], self.nodes)
+        for member in self.members:
+            member.cpu_costs = hardware.cpu_costs
+
+    def _send(self, instance: int, peers: tuple[bytes, ...] | None, data: bytes) -> None:
+        sender, purpose = self.members[instance], purpose_of(data)
+        for node in self.nodes:
+            if node is not sender and (peers is None or node.key in peers) and sender.machine is not None:
+                self.wires.count(purpose, len(data))
+                sent = equivocated(sender.machine, node.key, data) if sender.is_equivocating else data
+                self.network.send(instance, node.instance, sent)
+
+    def _deliver(self, sender: int, receiver: int, data: bytes) -> None:
+        node = self.members[receiver]
+        node.unpaid_us += node.cpu_costs.transfer_us(len(data)) * (node.machine is not None)
+        super()._deliver(sender, receiver, data)

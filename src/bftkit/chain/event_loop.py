@@ -1,0 +1,62 @@
+"""Schedule callbacks in the running event loop, and blocking calls beside it, on asyncio, uvloop or trio."""
+
+import asyncio
+import sys
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from typing import Any, TypeVar
+
+import anyio
+
+from bftkit.errors import single_error
+
+T = TypeVar("T")
+
+asyncio_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop
+"""Return the running asyncio event loop, or None if there is none."""
+
+
+def is_trio() -> bool:
+    """Return whether the caller is running under trio."""
+    # Do not import trio: it may not be installed.
+    trio = sys.modules.get("trio")
+    return trio is not None and bool(trio.lowlevel.in_trio_run())
+
+
+def thread_safe_caller() -> Callable[..., object]:
+    """Return a function with which any thread can schedule a callback in the running event loop.
+
+    Unlike anyio's equivalent, it does not wait for the callback. It raises RuntimeError if the loop has ended.
+    """
+    loop: Any = sys.modules["trio"].lowlevel.current_trio_token() if is_trio() else asyncio_loop()
+    call_soon: Callable[..., object] = getattr(loop, "run_sync_soon", None) or loop.call_soon_threadsafe
+    return call_soon
+
+
+def callback_context() -> Context:
+    """Return a copy of the current context that lets asyncio callbacks use anyio.
+
+    If sniffio is installed, anyio uses it to detect the backend, and sniffio recognises asyncio only inside a task.
+    """
+    context = copy_context()
+    if (sniffio := sys.modules.get("sniffio")) is not None:
+        context.run(sniffio.current_async_library_cvar.set, "asyncio")
+    return context
+
+
+async def finish_in_thread(function: Callable[..., T], *arguments: object) -> T:
+    """Call a function that starts or stops a validator, and let no cancellation or busy thread pool prevent that.
+
+    `asyncio.Task.cancel` disregards a shield, and would skip the call or abandon its thread with a lock. A task group
+    always waits for its task.
+    """
+    results: list[T] = []
+
+    async def call() -> None:
+        with anyio.CancelScope(shield=True):
+            results.append(await anyio.to_thread.run_sync(function, *arguments, limiter=anyio.CapacityLimiter(1)))
+
+    with single_error(), anyio.CancelScope(shield=True):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(call)
+    return results[0]

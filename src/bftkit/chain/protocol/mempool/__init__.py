@@ -1,0 +1,6 @@
+"""The pure part of the mempool. `bftkit.chain.mempool` is its public interface.
+
+* `intake.py`: the checks that a transaction must pass, and the limits for each source.
+* `pool.py`: the order of the admitted transactions, and their eviction.
+* `gossip.py`: the exchange of transactions with peers.
+"""

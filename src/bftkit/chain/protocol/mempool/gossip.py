@@ -1,0 +1,161 @@
+"""Pass the pool's transactions on towards the validators.
+
+A node without power sends them to the validators among its peers, and to some others. A validator sends them to the
+other validators, unless they have come from one. Each batch has a fair share from every source, so a flood delays no
+other source's transactions.
+"""
+
+from bisect import bisect_right
+from collections.abc import Collection, Container
+from dataclasses import dataclass, field
+from itertools import islice
+from operator import attrgetter
+
+from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.encoding import hash_of
+from bftkit.chain.protocol.events import Send
+from bftkit.chain.protocol.mempool.pool import Entry, Pool
+from bftkit.chain.protocol.messages import BATCH_BYTES, CODEC, MAX_TRANSACTIONS, Transactions
+
+PACE_DIVISOR = 25
+"""How long transactions are collected between two batches, as a fraction (1/N) of the proposer timeout."""
+
+MAX_RELAYED = 128
+"""Maximum number of transactions from one peer in a batch. The next batch waits for their checks."""
+
+RESEND_TIMEOUTS = 2
+"""How long a batch may at least stay unacknowledged before it is sent again, in proposer timeouts."""
+
+SLOWEST_TIMEOUTS = 64
+"""The most that this wait grows to on a slow link, where a copy would only queue behind the original and the votes."""
+
+REPEAT_TIMEOUTS = 20
+"""The longest interval at which a transaction that is due for a block is offered again. The first ones are shorter."""
+
+MAX_OTHER_RECEIVERS = {True: 8, False: 64}
+"""How many peers without power a full node sends to, by whether it knows a validator. Half are its oldest peers."""
+
+
+@dataclass(slots=True)
+class _Link:
+    """How far one peer has got."""
+
+    horizon: int
+    """The last arrival before the link. Earlier entries are sent only if ready, so that the others can expire."""
+    cursors: dict[bytes, int] = field(default_factory=dict)
+    """For each source, the last arrival that the peer has acknowledged."""
+    sent: tuple[int, dict[bytes, int], bytes] | None = None
+    """The number of the unacknowledged batch, the cursors after it, and its encoding."""
+    sent_at: int = 0
+    resend_at: int = 0
+    patience_ms: int = 0
+    """Twice the time that the last batch has taken. After a repetition, twice the time that this one has."""
+    again: list[Entry] = field(default_factory=list)
+    """What the next batch offers again."""
+    complete: int = -1
+    """The pool's number of arrivals when the peer last had everything."""
+
+
+class Gossip:
+    """One batch in flight to each peer."""
+
+    def __init__(self, context: Context, pool: Pool) -> None:
+        self._context, self._pool = context, pool
+        self._links: dict[bytes, _Link] = {}
+        self._informed: Container[bytes] = ()
+        """The sources that reach all receivers themselves."""
+        self._number = context.wall_ms  # an acknowledgement from before a restart must not fit
+        self._next_batch = self._next_repeat = context.now
+
+    def tick(self, peers: Collection[bytes], validators: Container[bytes], *, is_validator: bool) -> None:
+        """Choose the receivers among the peers, which come oldest first, and repeat what may be lost."""
+        context, half = self._context, MAX_OTHER_RECEIVERS[any(key in validators for key in peers)] // 2
+        others = [] if is_validator else [key for key in peers if key not in validators]
+        period = context.now // (REPEAT_TIMEOUTS * context.timeout_ms)
+        drawn = sorted(others[half:], key=lambda key: hash_of("receivers", period, context.key, key))[:half]
+        # A long batch delays the statuses behind it. A validator's link stays, or the pool would be sent again.
+        receivers = [key for key in (*self._links, *peers) if key in validators] + others[:half] + drawn
+        self._links = {peer: self._links.get(peer) or _Link(self._pool.arrivals) for peer in receivers}
+        self._informed, overdue = validators if is_validator else (), self._overdue()
+        for peer, link in self._links.items():
+            link.again = overdue or link.again
+            if link.sent and context.now >= link.resend_at and peer in peers:
+                link.patience_ms = 2 * (context.now - link.sent_at)
+                self._transmit(peer, link, link.sent[2])
+
+    def _overdue(self) -> list[Entry]:
+        """List what the next block should take, but none has. A peer may have been full, behind or restarted."""
+        now, timeout = self._context.now, self._context.timeout_ms
+        oldest = next(iter(self._pool.entries.values()), None)
+        if (
+            oldest is None
+            or not self._links
+            or now < max(self._next_repeat, oldest.admitted_at + RESEND_TIMEOUTS * timeout)
+        ):
+            return []
+        self._next_repeat, overdue, room = now + timeout, [], BATCH_BYTES
+        for entry in islice(self._pool.best(self._context.genesis.max_payload_bytes), MAX_TRANSACTIONS):
+            interval = min(
+                max(entry.offered_at - entry.admitted_at, RESEND_TIMEOUTS * timeout), REPEAT_TIMEOUTS * timeout
+            )
+            is_relayed = entry.source == self._context.key or entry.source not in self._informed
+            if is_relayed and now >= entry.offered_at + interval and len(entry.data) <= room:
+                entry.offered_at, room = now, room - len(entry.data)
+                overdue.append(entry)
+        return overdue
+
+    def on_acknowledgement(self, peer: bytes, number: int) -> None:
+        """Move on to a peer's next batch."""
+        if (link := self._links.get(peer)) and link.sent and link.sent[0] == number:
+            link.cursors, link.sent, link.patience_ms = link.sent[1], None, 2 * (self._context.now - link.sent_at)
+
+    def send(self) -> None:
+        """Send a batch to each peer that waits for one."""
+        context, pool = self._context, self._pool
+        if not pool.entries:
+            return
+        idle = [
+            (peer, link)
+            for peer, link in self._links.items()
+            if not link.sent and (link.again or link.complete < pool.arrivals)
+        ]
+        if not idle or not context.has_come(self._next_batch):
+            return
+        for peer, link in idle:
+            again, link.again = [entry.data for entry in link.again if entry.data], []
+            transactions, cursors = (again, link.cursors) if again else self._batch(peer, link)
+            if transactions:
+                self._number, self._next_batch = self._number + 1, context.now + context.timeout_ms // PACE_DIVISOR
+                link.sent = self._number, cursors, CODEC.encode(Transactions(self._number, tuple(transactions)))
+                link.sent_at = context.now
+                self._transmit(peer, link, link.sent[2])
+            else:
+                link.cursors, link.complete = cursors, pool.arrivals
+
+    def _transmit(self, peer: bytes, link: _Link, data: bytes) -> None:
+        now, timeout = self._context.now, self._context.timeout_ms
+        link.resend_at = now + min(max(link.patience_ms, RESEND_TIMEOUTS * timeout), SLOWEST_TIMEOUTS * timeout)
+        self._context.outputs.append(Send((peer,), data))
+
+    def _batch(self, peer: bytes, link: _Link) -> tuple[list[bytes], dict[bytes, int]]:
+        own, sources = self._context.key, self._pool.sources
+        relayed = [key for key in sources if key == own or (key != peer and key not in self._informed)]
+        cursors = {key: link.cursors.get(key, 0) for key in relayed}
+        keys = [key for key in relayed if cursors[key] < sources[key].log[-1].arrival]
+        first = self._number % max(1, len(keys))  # a long transaction gets its turn at the start of a batch
+        transactions: list[bytes] = []
+        room = BATCH_BYTES
+        for key in keys[first:] + keys[:first]:
+            log, least_room = sources[key].log, room - BATCH_BYTES // len(keys)
+            most = len(transactions) + min(
+                MAX_TRANSACTIONS // len(keys), MAX_TRANSACTIONS if key == own else MAX_RELAYED
+            )
+            for index in range(bisect_right(log, cursors[key], key=attrgetter("arrival")), len(log)):
+                entry = log[index]
+                if entry.data and (entry.arrival > link.horizon or entry.is_ready):
+                    if len(entry.data) > room or room <= least_room or len(transactions) == most:
+                        break
+                    transactions.append(entry.data)
+                    room -= len(entry.data)
+                cursors[key] = entry.arrival
+        return transactions, cursors

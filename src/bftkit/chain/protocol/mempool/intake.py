@@ -1,0 +1,289 @@
+"""The way of a transaction into the pool: duplicates are removed, and then come the stateless and the stateful check.
+
+Sources take turns, and each source's transactions reach the stateful check in the order in which it has sent them. A
+peer may send one batch at a time, and the next one after an acknowledgement. So a busy node slows its peers down.
+"""
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import Any
+
+from bftkit.chain.protocol.context import Context, MempoolRules
+from bftkit.chain.protocol.events import Admit, Outcome, Report
+from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, PEER_DIVISOR, Admission, Entry, Pool
+from bftkit.chain.protocol.messages import BATCH_BYTES, Acknowledgement, Transactions
+from bftkit.chain.protocol.validator_set import short
+from bftkit.errors import TransactionRejected
+
+MAX_OTHER_BATCHES = 96
+"""Number of waiting batches from peers without power at which a further one displaces another, or is dropped."""
+
+REMEMBERED = 65_536
+"""Number of final transactions whose hashes are kept, so that late copies are not checked again."""
+
+MAX_ADMITTED = {True: 256, False: 32}
+"""New transactions in one stateful check, for which consensus waits: from all sources with power, and from others."""
+
+GAP_TIMEOUTS = 120
+"""How long a transaction waits for an earlier one of its sender, in proposer timeouts."""
+
+_PORTIONS = {True: 32, False: 4}  # transactions in one turn of a source with power, and of another
+_DUPLICATES_PER_CHECK = 8  # they cost about as much
+
+
+def run_check(check: Callable[[bytes], Any], data: bytes) -> tuple[Any, str]:
+    """Return the result of the stateless check, and why it has failed. Hostile bytes may cause any exception."""
+    try:
+        return (None, "the check has returned False") if (value := check(data)) is False else (value, "")
+    except (KeyboardInterrupt, SystemExit):
+        raise
+    except BaseException as error:  # a panic in a Rust extension is not an `Exception`
+        reason = type(error).__name__
+        with suppress(Exception):  # the text may need a hostile value, such as a number that is too long to print
+            reason = str(error) if isinstance(error, TransactionRejected) else f"{reason}: {error}"
+        return None, reason[:500] or "it is invalid"
+
+
+@dataclass(slots=True, eq=False)
+class _Inbox:
+    """What one source has sent."""
+
+    key: bytes
+    has_power: bool
+    number: int = 0
+    has_begun: bool = False
+    """Whether a part of the batch has been dealt with."""
+    served: int = 0
+    """When the source has last had a turn at the stateful check, or has arrived, as a serial number."""
+    waiting: deque[bytes] = field(default_factory=deque)
+    taken: deque[Entry] = field(default_factory=deque)
+
+
+class Intake:
+    """A pool, and the transactions on their way into it."""
+
+    def __init__(self, context: Context, rules: MempoolRules) -> None:
+        self._context = context
+        self.check: Callable[[bytes], Any] = rules.check
+        self._max_bytes = rules.max_bytes
+        room = (rules.max_bytes // PEER_DIVISOR - ENTRY_BYTES) // 2
+        self.max_length: int = min(BATCH_BYTES, context.genesis.max_payload_bytes // 2, room)
+        """The length of the longest transaction. One that rarely fits would hold its place in the pool for free."""
+        self.pool: Pool = Pool(context.key, rules.max_bytes, rules.max_per_sender, self._on_dropped)
+        self.inboxes: dict[bytes, _Inbox] = {}
+        self.turns: deque[_Inbox] = deque()
+        """The inboxes with waiting transactions."""
+        self._pending: dict[bytes, Entry] = {}
+        """The transactions between `take` and the answer of the stateful check."""
+        self._watched: set[bytes] = set()
+        """The transactions whose submitter wants to know their outcome."""
+        self._final: OrderedDict[bytes, int] = OrderedDict()
+        self._verdicts: dict[bytes, tuple[Any, str]] = {}
+        """The valid transactions in the proposals for the next block, which the application has had checked."""
+        self._verdict_bytes = self._next_expiry = self._served = 0
+        self._has_news = False
+        self.is_stale: bool = False
+        """Whether a block has changed the state since the pool was checked."""
+        self._asked: tuple[list[Entry], list[Entry]] = [], []
+
+    # --- Arrival -----------------------------------------------------------------------------------------------------
+
+    def submit(self, data: bytes) -> None:
+        """Queue a transaction of this node's own user, who limits their number."""
+        key = self._context.key
+        inbox = self.inboxes.get(key) or self.inboxes.setdefault(key, _Inbox(key, True, served=self._served))
+        if not inbox.waiting:
+            self.turns.append(inbox)
+        inbox.waiting.append(data)
+
+    def has_room(self, peer: bytes) -> bool:
+        """Return whether a peer may send a batch."""
+        return peer not in self.inboxes
+
+    def on_batch(self, peer: bytes, batch: Transactions, *, has_power: bool) -> None:
+        """Queue a peer's transactions, if there is room."""
+        if sum(map(len, batch.transactions)) > BATCH_BYTES or not batch.transactions:
+            self._context.reject(peer, "a batch of transactions is empty or too long")
+        elif self.has_room(peer) and (has_power or self._make_room()):
+            self.inboxes[peer] = _Inbox(peer, has_power, batch.number, False, self._served, deque(batch.transactions))
+            self.turns.append(self.inboxes[peer])
+        else:
+            self._context.drop(peer)
+
+    def _make_room(self) -> bool:
+        """Drop the rest of the oldest batch of a peer without power if need be, so that new keys lock nobody out."""
+        others = [inbox for inbox in self.inboxes.values() if not inbox.has_power]
+        if len(others) < MAX_OTHER_BATCHES:
+            return True
+        if oldest := next((inbox for inbox in others if inbox.has_begun and (inbox.waiting or inbox.taken)), None):
+            del self.inboxes[oldest.key]
+            if oldest.waiting:
+                self.turns.remove(oldest)
+            for entry in oldest.taken:
+                entry.holders -= 1
+                if not entry.holders and not entry.is_released:
+                    del self._pending[entry.hash]
+            self._context.drop(oldest.key)
+        return oldest is not None
+
+    def take(self, count: int) -> list[Entry]:
+        """Return about `count` new transactions that need the stateless check."""
+        entries: list[Entry] = []
+        budget = count * _DUPLICATES_PER_CHECK
+        while budget > 0 and self.turns:
+            inbox = self.turns.popleft()
+            self._has_news = True
+            end = max(0, budget - _PORTIONS[inbox.has_power] * _DUPLICATES_PER_CHECK)
+            while budget > end and inbox.waiting:
+                entry = self._take(inbox, inbox.waiting.popleft())
+                budget -= 1 if entry is None else _DUPLICATES_PER_CHECK
+                entries += () if entry is None else (entry,)
+            inbox.has_begun |= not inbox.taken
+            if inbox.waiting:
+                self.turns.append(inbox)
+        return entries
+
+    def _take(self, inbox: _Inbox, data: bytes) -> Entry | None:
+        digest = sha256(data).digest()
+        if inbox.key == self._context.key:
+            self._watched.add(digest)
+        if digest in self._final:
+            self._tell(digest, height=self._final[digest])
+        elif digest in self.pool.entries:
+            self._tell(digest)
+        elif not 0 < len(data) <= self.max_length:
+            self._on_dropped(digest, f"it has {len(data):,} bytes, but the limits are 1 and {self.max_length:,}")
+        elif (entry := self._pending.get(digest)) is not None:
+            entry.source = inbox.key if inbox.key == self._context.key else entry.source
+            entry.holders += 1
+            inbox.taken.append(entry)
+        else:
+            entry = self._pending[digest] = Entry(digest, data, inbox.key, self._verdicts.get(digest))
+            inbox.taken.append(entry)
+            return entry if entry.verdict is None else None
+        return None
+
+    # --- The checks --------------------------------------------------------------------------------------------------
+
+    def on_checked(self, entry: Entry, verdict: tuple[Any, str]) -> None:
+        """Note the result of the stateless check."""
+        entry.verdict, self._has_news = verdict, True
+
+    def verdict_of(self, digest: bytes) -> tuple[Any, str] | None:
+        """Return the result of the stateless check for a transaction, if it is known."""
+        entry = self.pool.entries.get(digest) or self._pending.get(digest)
+        return (entry.verdict if entry else None) or self._verdicts.get(digest)
+
+    def remember(self, digest: bytes, length: int, verdict: tuple[Any, str]) -> None:
+        """Keep the verdict on a transaction in a proposal until the next block is final."""
+        self._verdict_bytes += 2 * length + ENTRY_BYTES
+        if self._verdict_bytes <= self._max_bytes and not verdict[1]:
+            self._verdicts[digest] = verdict
+
+    def next_call(self) -> Admit | None:
+        """Return the stateful check for a stale pool and for the transactions that have passed the stateless one."""
+        if not (self._has_news or self.is_stale):
+            return None
+        old, self.is_stale, self._has_news = list(self.pool.entries.values()) if self.is_stale else [], False, False
+        self._asked = old, self._release_in_turns()
+        values = [entry.verdict[0] for entries in self._asked for entry in entries if entry.verdict]
+        if not values:
+            self._acknowledge()
+        return Admit(values) if values else None
+
+    @property
+    def is_rechecking(self) -> bool:
+        """Whether the running call checks the pool again after a block."""
+        return bool(self._asked[0])
+
+    def _release_in_turns(self) -> list[Entry]:
+        entries: list[Entry] = []
+        for has_power, room in MAX_ADMITTED.items():
+            inboxes = [each for each in self.inboxes.values() if each.has_power == has_power and each.taken]
+            inboxes.sort(key=lambda inbox: inbox.served)
+            share, end = max(1, room // max(1, len(inboxes))), len(entries) + room
+            for inbox in inboxes:
+                if released := self._release(inbox, min(share, end - len(entries))):
+                    inbox.served = self._served = self._served + 1
+                    entries += released
+        return entries
+
+    def _release(self, inbox: _Inbox, count: int) -> list[Entry]:
+        entries: list[Entry] = []
+        problem = ""
+        while inbox.taken and ((entry := inbox.taken[0]).verdict or entry.is_released):
+            if len(entries) == count:
+                self._has_news = True
+                break
+            inbox.taken.popleft()
+            inbox.has_begun = True
+            if entry.is_released or entry.verdict is None:
+                continue
+            entry.is_released = True
+            if entry.hash in self._final or entry.verdict[1]:
+                del self._pending[entry.hash]
+                problem = entry.verdict[1] or problem
+                self._on_dropped(entry.hash, entry.verdict[1])  # a final one is no longer watched
+            else:
+                entries.append(entry)
+        if problem and inbox.key != self._context.key:
+            text = f"{short(inbox.key)} has sent an invalid transaction: {problem!r}"
+            self._context.outputs.append(Report("invalid-transaction", text))
+        return entries
+
+    def on_admissions(self, admissions: list[Admission | str]) -> bool:
+        """Apply the answer to `next_call`, and return whether the pool has anything new to propose."""
+        (old, new), self._asked, context = self._asked, ([], []), self._context
+        if old:
+            self.pool.recheck(old, admissions[: len(old)])
+        for entry, admission in zip(new, admissions[len(old) :], strict=True):
+            del self._pending[entry.hash]
+            if isinstance(admission, str):
+                self._on_dropped(entry.hash, admission)
+            else:
+                inbox, entry.admitted_at, entry.offered_at = self.inboxes.get(entry.source), context.now, context.now
+                self.pool.add(entry, admission, has_power=inbox is not None and inbox.has_power)
+                if entry.hash in self.pool.entries:
+                    self._tell(entry.hash)
+        self._acknowledge()
+        return any(entry.hash in self.pool.entries and entry.is_ready for entry in new)
+
+    def _acknowledge(self) -> None:
+        for inbox in [inbox for inbox in self.inboxes.values() if not (inbox.waiting or inbox.taken)]:
+            del self.inboxes[inbox.key]
+            self._context.send([inbox.key], Acknowledgement(inbox.number))
+
+    # --- Leaving -----------------------------------------------------------------------------------------------------
+
+    def on_finalized(self, height: int, transactions: Iterable[bytes]) -> None:
+        """Remove the transactions of a final block. The others need the stateful check again."""
+        for data in transactions:
+            self._final[digest := sha256(data).digest()] = height
+            if entry := self.pool.entries.get(digest):
+                self.pool.remove(entry)
+            self._tell(digest, height=height)
+        while len(self._final) > REMEMBERED:
+            self._final.popitem(last=False)
+        self._verdicts, self._verdict_bytes, self.is_stale = {}, 0, True
+
+    def expire(self) -> None:
+        """Drop the transactions that have waited too long for an earlier one."""
+        context = self._context
+        if context.now < self._next_expiry or self.is_stale or self.is_rechecking:
+            return  # during a recheck, a block may have closed the gap
+        self._next_expiry = context.now + GAP_TIMEOUTS * context.timeout_ms // 8
+        oldest = context.now - GAP_TIMEOUTS * context.timeout_ms
+        for entry in [each for each in self.pool.entries.values() if each.admitted_at <= oldest and not each.is_ready]:
+            self.pool.remove(entry, "an earlier sequence number of its sender has not arrived")
+
+    def _on_dropped(self, digest: bytes, reason: str) -> None:
+        self._tell(digest, reason=reason)
+
+    def _tell(self, digest: bytes, height: int = 0, reason: str = "") -> None:
+        if digest in self._watched:
+            self._context.outputs.append(Outcome(digest, height, reason))
+            if height or reason:
+                self._watched.remove(digest)

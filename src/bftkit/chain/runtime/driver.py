@@ -1,0 +1,267 @@
+"""Give the state machine its turns: deliver all pending inputs, sync the disk at most once, and perform the outputs.
+
+A turn is a callback of the event loop, not a task, because a task switch costs more than a vote.
+"""
+
+import inspect
+import time
+import traceback
+from collections.abc import Awaitable, Callable
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+
+import anyio
+
+from bftkit.chain.event_loop import callback_context, thread_safe_caller
+from bftkit.chain.network.outboxes import Outboxes, foreign_cancellation
+from bftkit.chain.network.transport import Transport
+from bftkit.chain.protocol import events
+from bftkit.chain.protocol.application import Application
+from bftkit.chain.protocol.ingress import Ingress
+from bftkit.chain.runtime.scheduled_call import ScheduledCall
+from bftkit.chain.storage.store import ChainStore
+from bftkit.core.ids import PUBLIC_KEY_BYTES
+from bftkit.errors import ApplicationError, ConfigurationError
+
+MAX_TURN_MESSAGES = 256
+"""Number of received messages after which the transport must wait for the next turn."""
+
+Done = Callable[[Any, BaseException | None], None]
+"""Receives the result of a job, or its exception, on the event loop."""
+
+
+def clocks(wall_clock: Callable[[], float]) -> tuple[int, int]:
+    """Read the monotonic clock and the wall clock, in milliseconds."""
+    return time.monotonic_ns() // 1_000_000, int(wall_clock() * 1_000)
+
+
+def _place_of(error: BaseException) -> str:
+    """Name the line that has raised an exception, because a log line has no traceback."""
+    return "".join(f" ({each.filename}:{each.lineno})" for each in traceback.extract_tb(error.__traceback__)[-1:])
+
+
+class Signal:
+    """Wakes the tasks that are waiting. Without any, it costs nothing."""
+
+    def __init__(self) -> None:
+        self._event: anyio.Event | None = None
+
+    async def wait(self) -> None:
+        """Wait for the next `notify`."""
+        self._event = self._event or anyio.Event()
+        await self._event.wait()
+
+    def notify(self) -> None:
+        """Wake all waiting tasks."""
+        if self._event is not None:
+            self._event.set()
+            self._event = None
+
+
+class WorkerThread:
+    """Runs blocking jobs in order, always in the same thread, while `run` is active."""
+
+    def __init__(self) -> None:
+        self._jobs: SimpleQueue[tuple[Callable[[], Any], Done] | None] = SimpleQueue()
+        self._call_soon = partial(thread_safe_caller(), callback_context().run)
+
+    async def run(self) -> None:
+        """Run jobs until `stop`. Cancellation waits for that."""
+        await anyio.to_thread.run_sync(self._work, limiter=anyio.CapacityLimiter(1))
+
+    def _work(self) -> None:
+        while job := self._jobs.get():
+            try:
+                self._call_soon(job[1], job[0](), None)
+            except BaseException as error:
+                self._call_soon(job[1], None, error)
+
+    def submit(self, function: Callable[[], Any], done: Done) -> None:
+        """Queue a job."""
+        self._jobs.put((function, done))
+
+    def stop(self) -> None:
+        """End `run` after the queued jobs."""
+        self._jobs.put(None)
+
+
+class Caller:
+    """Calls the application: a coroutine function in the task of `run`, and a plain method in a thread of its own."""
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+        self.admit: Callable[..., Any] | None = None
+        """The mempool's stateful check, which is called like a method of the application."""
+        self.thread: WorkerThread = WorkerThread()
+        self._pending: tuple[Callable[[], Awaitable[Any]], Done] | None = None
+        self._has_call = Signal()
+
+    def call(self, name: str, arguments: tuple[Any, ...], done: Done) -> None:
+        """Start a call, after the previous one has ended. An exception reaches `done` as an `ApplicationError`."""
+
+        def finish(value: Any, error: BaseException | None) -> None:
+            if error is None and inspect.isawaitable(value):
+                self._start(lambda: value, finish)
+            elif error is not None and not isinstance(error, (ApplicationError, KeyboardInterrupt, SystemExit)):
+                where = f" at height {arguments[0].height}" if name in ("propose", "validate", "finalize") else ""
+                wrapped = ApplicationError(f"{name} raised {type(error).__name__}{where}: {error}{_place_of(error)}")
+                wrapped.__cause__ = error
+                done(None, wrapped)
+            else:
+                done(value, error)
+
+        method = self.admit if name == "admit" and self.admit else getattr(self._application, name)
+        start = self._start if inspect.iscoroutinefunction(method) else self.thread.submit
+        start(partial(method, *arguments), finish)
+
+    def _start(self, function: Callable[[], Any], done: Done) -> None:
+        self._pending = function, done
+        self._has_call.notify()
+
+    async def tip(self) -> object:
+        """Call `tip`, and wait for its result."""
+        outcomes: list[tuple[Any, BaseException | None]] = []
+        returned = anyio.Event()
+
+        def done(value: Any, error: BaseException | None) -> None:
+            outcomes.append((value, error))
+            returned.set()
+
+        self.call("tip", (), done)
+        await returned.wait()
+        [(value, error)] = outcomes
+        if error is not None:
+            raise error
+        return value
+
+    async def run(self) -> None:
+        """Run the coroutines until cancelled."""
+        while True:
+            while self._pending is None:
+                await self._has_call.wait()
+            (function, done), self._pending = self._pending, None
+            try:
+                with foreign_cancellation():
+                    value = await function()
+            except Exception as error:
+                done(None, error)
+            else:
+                done(value, None)
+
+
+class Driver:
+    """Connects a machine to its store, its application and its transport.
+
+    Args:
+        ingress: The state machine, behind its input channels.
+        store: Its store.
+        disk: The thread for the store.
+        caller: Calls the application.
+        outboxes: Sends to the peers.
+        read_clocks: Returns the monotonic time and the Unix time, in milliseconds.
+        perform: Performs the outputs for workers, submitters and operators.
+        after_turn: Is called when a turn's outputs have been performed.
+    """
+
+    def __init__(
+        self,
+        ingress: Ingress,
+        store: ChainStore,
+        disk: WorkerThread,
+        caller: Caller,
+        outboxes: Outboxes,
+        read_clocks: Callable[[], tuple[int, int]],
+        perform: Callable[[events.Work | events.Outcome | events.Report], None],
+        after_turn: Callable[[], None],
+    ) -> None:
+        self._ingress, self._store, self._disk, self._caller = ingress, store, disk, caller
+        self._read_clocks = read_clocks
+        self._outboxes, self._perform, self._after_turn = outboxes, perform, after_turn
+        self.turns: ScheduledCall = ScheduledCall(self._turn)
+        """Its `run` gives the turns, and raises the error that stops the validator."""
+        self._inputs: list[events.Input | events.Submitted | events.Worked] = []
+        self._input_bytes = 0
+        self._has_room = Signal()
+        self._held: list[events.Output] = []
+        """The outputs of the last turn, until they are performed."""
+        self._is_flushing = False
+        self._failure: BaseException | None = None
+        self._alarm = 0
+
+    def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
+        """Queue an input for the next turn."""
+        self._inputs.append(event)
+        if not self._is_flushing:
+            self.turns.schedule()
+
+    async def receive(self, transport: Transport) -> None:
+        """Take messages from the transport until cancelled."""
+        ingress = self._ingress
+        while True:
+            with foreign_cancellation():
+                peer, data = await transport.receive()
+            if type(peer) is not bytes or len(peer) != PUBLIC_KEY_BYTES:
+                raise ConfigurationError(f"receive must return the sender's public key as 32 bytes, not {peer!r:.200}")
+            self.submit(events.Received(peer, bytes(data)))
+            self._input_bytes += len(data)
+            while len(self._inputs) >= MAX_TURN_MESSAGES or self._input_bytes >= ingress.most_bytes or ingress.is_full:
+                await self._has_room.wait()
+
+    def _turn(self) -> None:
+        if self._failure is not None:
+            raise self._failure
+        if self._is_flushing:
+            return
+        if self._held:
+            self._perform_held()
+        now, context = self._read_clocks(), self._ingress.machine.context
+        inputs, self._inputs, self._input_bytes = self._inputs, [], 0
+        self._has_room.notify()
+        self._held = self._store.stage(self._ingress.turn(inputs, *now))
+        if self._store.needs_flush:
+            self._is_flushing = True
+            self._disk.submit(self._store.flush, self._on_flushed)
+        else:
+            self._perform_held()
+            if self._ingress.has_work:
+                self.turns.schedule()
+        if context.deadline < self._alarm or not self.turns.is_delayed:
+            self._alarm = context.deadline
+            self.turns.schedule_after(max(1, context.deadline - now[0]) / 1_000)
+
+    def _perform_held(self) -> None:
+        outputs, self._held = self._held, []
+        for output in outputs:
+            if isinstance(output, events.Send):
+                self._outboxes.send(output.peers, output.data)
+            elif isinstance(output, events.Call):
+                self._caller.call(str(output.__struct_config__.tag), self._store.arguments_of(output), self._on_answer)
+            elif isinstance(output, events.Serve):
+                self._outboxes.serve(output)
+            elif isinstance(output, events.Load):
+                self._disk.submit(partial(self._store.read, output.first), self._on_loaded)
+            elif isinstance(output, events.Outcome | events.Work | events.Report):
+                self._perform(output)
+            elif isinstance(output, events.Halt):
+                raise output.error
+        self._after_turn()
+
+    def _on_flushed(self, _: None, error: BaseException | None) -> None:
+        self._is_flushing = False
+        self._resume(None, error)
+
+    def _on_answer(self, value: object, error: BaseException | None) -> None:
+        if isinstance(error, ApplicationError):
+            self._resume(events.Answered(None, error), None)
+        else:
+            self._resume(events.Answered(value), error)
+
+    def _on_loaded(self, blocks: Any, error: BaseException | None) -> None:
+        self._resume(events.Loaded(blocks), error)
+
+    def _resume(self, event: events.Input | None, error: BaseException | None) -> None:
+        self._failure = self._failure or error
+        if event is not None:
+            self._inputs.append(event)
+        self.turns.schedule()

@@ -1,0 +1,17 @@
+"""What a validator's worker processes run. A worker imports this module, so it needs no event loop."""
+
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+from bftkit.chain.protocol.events import Received, Scope
+from bftkit.chain.protocol.ingress import run_task
+from bftkit.plugins import load_engine
+from bftkit.signatures import SignatureVerifier
+
+_verifier, _find_engine = cache(SignatureVerifier), cache(load_engine)
+
+
+def work(check: Callable[[bytes], Any], scope: Scope, task: Received | bytes | None) -> Any:
+    """Run one task, with this process's engines and its cache of signatures."""
+    return run_task(_find_engine, _verifier().verify, check, scope, task)

@@ -1,0 +1,118 @@
+"""Large payloads as files, which the log and the block store share, so that each is written only once."""
+
+from collections.abc import Callable, Iterable
+from hashlib import sha256
+
+from msgspec.structs import replace
+
+from bftkit.chain.protocol.block import Block
+from bftkit.chain.storage.atomic_write import join, make_durable_directory
+from bftkit.chain.storage.interface import Storage
+from bftkit.errors import StorageError
+
+_EMPTY_HASH = sha256().digest()
+
+
+def _name(block: Block) -> str:
+    return f"{block.height}-{block.header.payload_hash.hex()}"
+
+
+def _height(name: str) -> int:
+    return int(name.partition("-")[0])
+
+
+def _is_detached(block: Block) -> bool:
+    return not block.payload and block.header.payload_hash != _EMPTY_HASH
+
+
+class PayloadFiles:
+    """A directory with a file for each large payload. A block whose payload is there is *detached*.
+
+    A file is durable before any detached block is, and is removed only when no durable block needs it.
+
+    Args:
+        storage: The data directory.
+        directory: The directory for the files, which is created if it is missing.
+        least_bytes: The size from which a payload is large.
+    """
+
+    def __init__(self, storage: Storage, directory: str, least_bytes: int) -> None:
+        self._storage, self._directory, self._least_bytes = storage, directory, least_bytes
+        self._unwritten: dict[str, bytes] = {}
+        self._leftovers: list[str] = []
+        self._undecided: set[str] = set()
+        """The files that no `sweep` has yet found to be final."""
+        make_durable_directory(storage, directory)
+
+    def recover(self, logged: Iterable[Block], stored: range) -> None:
+        """Find what a crash has left, given the log's blocks and the stored heights. Such a file may be torn.
+
+        It stays until the first `write`, so a start that is refused, for example without the database, deletes nothing.
+        """
+        names = {_name(block) for block in logged if _is_detached(block)}
+        for name in self._storage.list(self._directory):
+            if not name.partition("-")[0].isdecimal():
+                continue
+            if name in names and _height(name) >= stored.start:
+                self._undecided.add(name)
+            elif _height(name) not in stored:
+                self._leftovers.append(name)
+        self._storage.sync_directory(self._directory)
+
+    def detach(self, block: Block) -> Block:
+        """Return a block without its payload if that is large. `write` must precede the storing of the result."""
+        if len(block.payload) < self._least_bytes:
+            return block
+        if (name := _name(block)) not in self._undecided:
+            self._undecided.add(name)
+            self._unwritten[name] = block.payload
+        return replace(block, payload=b"")
+
+    def write(self) -> None:
+        """Make the detached payloads durable."""
+        self._remove(self._leftovers)
+        names, self._leftovers = list(self._unwritten), []
+        for name in names:
+            file = self._storage.open_append(join(self._directory, name))
+            try:
+                file.write((self._unwritten.pop(name),))
+                file.sync()
+            finally:
+                file.close()
+        if names:
+            self._storage.sync_directory(self._directory)
+
+    def size(self, block: Block) -> int:
+        """Return the size of a detached block's file, or 0 for another block."""
+        return self._storage.size(join(self._directory, _name(block))) if _is_detached(block) else 0
+
+    def attach(self, block: Block) -> Block:
+        """Return a block with its payload.
+
+        Raises:
+            StorageError: The file is missing or damaged.
+        """
+        if not _is_detached(block):
+            return block
+        path = join(self._directory, _name(block))
+        payload = self._storage.read(path, 0, self.size(block))
+        if sha256(payload).digest() != block.header.payload_hash:
+            raise StorageError(f"the payload of block {block.height} in {path} is damaged", path)
+        return replace(block, payload=payload)
+
+    def sweep(self, height: int, stored: Callable[[int], Block | None]) -> None:
+        """Remove the payloads up to a final height that belong to no stored block."""
+        decided = sorted(name for name in self._undecided if _height(name) <= height)
+        self._undecided.difference_update(decided)
+        self._remove([name for name in decided if not (block := stored(_height(name))) or _name(block) != name])
+
+    def prune(self, blocks: Iterable[Block]) -> None:
+        """Remove the payloads of deleted blocks."""
+        self._remove([_name(block) for block in blocks if _is_detached(block)])
+
+    def _remove(self, names: list[str]) -> None:
+        for name in names:
+            if self._storage.exists(path := join(self._directory, name)):
+                self._storage.remove(path)
+        if names:
+            self._storage.sync_directory(self._directory)

@@ -1,0 +1,380 @@
+"""A node's durable state: a write-ahead log for the height in progress, and a database of final blocks."""
+
+import os
+import re
+import zlib
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec.structs import astuple, replace
+
+from bftkit.chain.protocol.block import Block, FinalBlock
+from bftkit.chain.protocol.context import StateSync
+from bftkit.chain.protocol.encoding import hash_of
+from bftkit.chain.protocol.events import (
+    Call,
+    Install,
+    KeepChunk,
+    KeepOffer,
+    KeepSuspects,
+    Output,
+    Restore,
+    Shelve,
+    Store,
+    Stored,
+    Write,
+)
+from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.protocol.messages import (
+    CHUNK_BYTES,
+    CODEC,
+    MAX_BLOCKS,
+    REPLY_BYTES,
+    Blocks,
+    Chunk,
+    Fetch,
+    FetchBlocks,
+    FetchChunk,
+    Proposal,
+    SnapshotOffer,
+)
+from bftkit.chain.protocol.records import LiveRecords, Record
+from bftkit.chain.protocol.state import ChainState
+from bftkit.chain.protocol.state_sync import Saved, lacks_state
+from bftkit.chain.storage.atomic_write import join, make_durable_directory
+from bftkit.chain.storage.files import FileStorage
+from bftkit.chain.storage.interface import Storage
+from bftkit.chain.storage.payload_files import PayloadFiles
+from bftkit.chain.storage.snapshot_files import ChunkFiles, Shelf
+from bftkit.chain.storage.wal.log import Log
+from bftkit.core.ids import DECODE_ERRORS, canonical
+from bftkit.errors import ConfigurationError, StorageError
+
+LOG_DIRECTORY = "log"
+BLOCKS_FILE = "blocks.db"
+PAYLOAD_DIRECTORY = "payloads"
+SNAPSHOT_DIRECTORY = "snapshot"
+
+PRUNED_PER_FLUSH = 1_024
+"""Maximum number of blocks that one flush deletes, so that pruning a long chain does not stop the node."""
+
+COMPACTED_AFTER_BYTES = 4 << 20
+"""Growth of the log after which it is compacted, unless its live records were larger."""
+
+LARGE_PAYLOAD_BYTES = 256 << 10
+"""Size from which a payload gets a file of its own."""
+
+_STATE = 0
+"""The database's key for the chain's state. The key of a block is its height."""
+
+_FIRST_BLOCK = -1
+"""The database's key for the lowest height that has not been deleted."""
+
+_CHECKSUM_BYTES = 4
+_RECORD_KIND = 1
+
+_T = TypeVar("_T")
+_records: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
+_blocks = msgspec.msgpack.Decoder(tuple[FinalBlock, bytes])
+"""A stored block comes with the encoded state before it, without the votes, so that any height can have a snapshot."""
+_states = msgspec.msgpack.Decoder(ChainState)
+_heights = msgspec.msgpack.Decoder(int)
+
+
+def storage_at(place: str | os.PathLike[str] | Storage) -> Storage:
+    """Open a data directory, and create it if it is missing."""
+    return FileStorage(place) if isinstance(place, (str, os.PathLike)) else place
+
+
+def directory_of(chain_id: str) -> str:
+    """Return a chain's own directory within a data directory. A chain that is restarted gets a new one."""
+    return f"{re.sub(r'[^a-z0-9]+', '-', chain_id.lower())[:32]}.{hash_of('directory', chain_id).hex()[:8]}"
+
+
+class ChainStore:
+    """Performs the `Write` and `Store` outputs of a machine, and recovers what it needs after a restart.
+
+    Only `flush` and `read` wait for the disk. Any thread may call `read`, and one at a time the other methods.
+
+    Raises:
+        StorageError: The data belongs to another genesis or key, is damaged, or is in use, or the disk has failed.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        genesis: Genesis,
+        key: bytes,
+        compacted_after_bytes: int = COMPACTED_AFTER_BYTES,
+        large_payload_bytes: int = LARGE_PAYLOAD_BYTES,
+        chunk_bytes: int = CHUNK_BYTES,
+        *,
+        create: bool = True,
+    ) -> None:
+        self._growth, self._growth_limit, self._least_growth = 0, compacted_after_bytes, compacted_after_bytes
+        self._queued: list[tuple[list[bytes], dict[int, bytes]]] = []
+        """What the next flush writes, in order: log records, and then blocks with the state."""
+        self._payloads: list[bytes] = []
+        """The log records after those."""
+        self._has_barrier = False
+        self.needs_flush: bool = False
+        """Whether a barrier is waiting for the disk."""
+        self.live: LiveRecords = LiveRecords()
+        """The records that a restart needs."""
+        # The log is created first. Without it, a validator would not know what it has signed.
+        self.directory: str = directory_of(genesis.chain_id)
+        self._genesis, self._shelf = genesis, Shelf(chunk_bytes)
+        self._chunks = ChunkFiles(storage, join(self.directory, SNAPSHOT_DIRECTORY), chunk_bytes)
+        """The snapshot that is being downloaded."""
+        self._downloaded: list[KeepOffer | KeepChunk | KeepSuspects | Install] = []
+        is_new = create and not storage.exists(join(self.directory, BLOCKS_FILE))
+        if is_new:
+            make_durable_directory(storage, self.directory)
+        identity = hash_of("store", genesis.hash, key)
+        try:
+            self._log = Log.open(storage, join(self.directory, LOG_DIRECTORY), identity, create=is_new)
+        except StorageError as error:
+            if type(error) is not StorageError:
+                raise
+            rule = "a data directory needs its log, and serves one key and one genesis, which must never be edited"
+            raise StorageError(f"cannot open the validator's log: {error} ({rule})", error.path) from error
+        try:
+            self._database = storage.open_database(join(self.directory, BLOCKS_FILE))
+        except BaseException:
+            self._log.close()
+            raise
+        try:
+            storage.sync_directory(self.directory)
+            # After a killed process, the last commit can be read although it may not be durable.
+            self._database.sync()
+            blob = self._database.blob(_STATE)
+            self.state: ChainState = _decoded(_states, blob, "the state") if blob else ChainState.at(genesis)
+            """The state after the last stored block."""
+            self.durable_height: int = self.state.height
+            """The last block that has been flushed."""
+            blob = self._database.blob(_FIRST_BLOCK)
+            self.first_block: int = _decoded(_heights, blob, "the first height") if blob else genesis.initial_height
+            """The lowest height that has not been deleted."""
+            self._retained = self.first_block
+            self.cut_bytes: int = self._log.cut_bytes
+            """The size of the incomplete write that was removed from the end of the log."""
+            self._files = PayloadFiles(storage, join(self.directory, PAYLOAD_DIRECTORY), large_payload_bytes)
+            self._replay()
+        except BaseException:
+            self.close()
+            raise
+
+    def _replay(self) -> None:
+        live, logged = self.live, []
+        for entry in self._log.records():
+            self._growth += len(entry.payload)
+            live.apply(record := _records.decode(entry.payload))
+            if isinstance(record, Proposal):
+                logged.append(record.block)
+        live.drop_final(self.state.height, self.state.epoch.number)
+        self._files.recover(logged, range(self.first_block, self.state.height + 1))
+        for key, proposal in live.proposals.items():
+            live.proposals[key] = replace(proposal, block=self._files.attach(proposal.block))
+
+    def saved_download(self, settings: StateSync | None) -> Saved:
+        """Return what an unfinished state sync has left, and delete what is not needed.
+
+        Raises:
+            ConfigurationError: There are no settings, although the application's state is void.
+        """
+        saved = self._chunks.load(self.state.height)
+        if settings is None and saved.suspects:
+            raise ConfigurationError(
+                "state_sync is still needed, because `restore` has replaced the application's state without success; "
+                "to replay all blocks instead, delete that state and the data directory"
+            )
+        if not lacks_state(settings, self.state, saved):
+            self._chunks.clear()
+        return saved
+
+    def stage(self, outputs: Iterable[Output]) -> list[Output]:
+        """Queue the writes among a machine's outputs, and return the others, which must wait while `needs_flush`."""
+        others: list[Output] = []
+        for output in outputs:
+            if not isinstance(output, Stored):
+                others.append(output)
+            elif isinstance(output, Write):
+                self.live.apply(output.record)
+                self._payloads.append(self._record(output.record))
+                self._growth += len(self._payloads[-1])
+                self._has_barrier |= output.barrier
+            elif isinstance(output, Store):
+                self._stage_blocks(output)
+            elif isinstance(output, Shelve):
+                self._shelf.add(output.height, output.file)
+            elif isinstance(output, KeepOffer | KeepChunk | KeepSuspects | Install):
+                self._downloaded.append(output)
+                self.state = output.state if isinstance(output, Install) else self.state
+            else:
+                self._retained = output.first
+                if output.is_overdue and self.first_block < output.first:
+                    self._queue({_STATE: _encoded(self.state)})
+        self.needs_flush = (
+            bool(self._queued or self._downloaded) or self._has_barrier or self._growth > self._growth_limit
+        )
+        return others
+
+    def _stage_blocks(self, output: Store) -> None:
+        blobs = {_STATE: _encoded(output.state)}
+        for final in output.blocks:
+            before = msgspec.msgpack.encode(replace(self.state, certificate=replace(self.state.certificate, votes=())))
+            blobs[final.block.height] = _encoded((replace(final, block=self._files.detach(final.block)), before))
+            self.state = output.state if final is output.blocks[-1] else self.state.after(final, self._genesis)
+        self.live.drop_final(output.state.height, output.state.epoch.number)
+        self._queue(blobs)
+
+    def _record(self, record: Record) -> bytes:
+        if isinstance(record, Proposal):
+            record = replace(record, block=self._files.detach(record.block))
+        return canonical(record)
+
+    def _queue(self, blobs: dict[int, bytes]) -> None:
+        if self._has_barrier:
+            self._queued.append((self._payloads, blobs))
+            self._payloads, self._has_barrier = [], False
+        else:
+            self._queued.append(([], blobs))
+
+    def flush(self) -> None:
+        """Make the queued writes durable, in their order.
+
+        A stored certificate may rest on this validator's own votes, and the records for a height assume that its parent
+        is stored. So neither file may get ahead of the other.
+        """
+        downloaded, self._downloaded = self._downloaded, []
+        for output in downloaded:
+            if isinstance(output, Install):
+                self._install(output.state)
+            else:
+                self._chunks.write(output, self.durable_height)
+        self._queue({})
+        self._files.write()
+        for payloads, blobs in self._queued:
+            self._write(payloads)
+            if blobs:
+                self._commit(blobs)
+        self._queued, self.needs_flush, self.durable_height = [], False, self.state.height
+        self._files.sweep(self.durable_height, self._stored)
+        if self._growth > self._growth_limit:
+            self._compact()
+
+    def _install(self, state: ChainState) -> None:
+        self._retained = self.durable_height + 1
+        while self.first_block < self._retained:
+            self._commit({})
+        self._database.commit({_STATE: _encoded(state), _FIRST_BLOCK: _encoded(state.height + 1)})
+        self._database.sync()
+        self.first_block = self._retained = state.height + 1
+        self.durable_height = state.height
+        self._chunks.clear()
+
+    def _commit(self, blobs: dict[int, bytes]) -> None:
+        pruned = range(self.first_block, min(self._retained, self.first_block + PRUNED_PER_FLUSH))
+        deleted = [block for block in map(self._stored, pruned) if block and not block.payload]
+        self.first_block = pruned.stop
+        self._database.commit(blobs | {_FIRST_BLOCK: _encoded(pruned.stop)} if pruned else blobs, pruned)
+        self._database.sync()
+        self._files.prune(deleted)
+
+    def _stored(self, height: int) -> Block | None:
+        """Return a block as the database has it. A damaged block must not prevent its own pruning."""
+        try:
+            return _decoded(_blocks, self._database.blob(height) or b"", "a block")[0].block
+        except StorageError as error:
+            if not isinstance(error.__cause__, DECODE_ERRORS):
+                raise
+            return None
+
+    def _compact(self) -> None:
+        """Copy the live records to a new segment, and delete the older segments."""
+        first = self._log.end_segment()
+        payloads, self._payloads = [self._record(record) for record in self.live], []
+        self._write(payloads)
+        self._log.trim(first)
+        self._growth, self._growth_limit = 0, max(self._least_growth, sum(map(len, payloads)))
+
+    def _write(self, payloads: list[bytes]) -> None:
+        for payload in payloads:
+            self._log.append(_RECORD_KIND, 0, payload)
+        self._log.flush_and_sync()
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of the write-ahead log."""
+        return self._log.total_bytes
+
+    def read(self, first: int, count: int = MAX_BLOCKS) -> tuple[FinalBlock, ...]:
+        """Return the flushed block at a height, and as many of the following ones as fit into a reply.
+
+        The result is empty if that block has been pruned.
+        """
+        blocks: list[FinalBlock] = []
+        room = REPLY_BYTES
+        for height in range(first, min(self.durable_height + 1, first + count)):
+            try:
+                blob = self._database.blob(height) or b""
+                final, _ = _decoded(_blocks, blob, f"block {height}")
+                room -= len(blob) + self._files.size(final.block)
+                if blocks and room < 0:
+                    break
+                blocks.append(replace(final, block=self._files.attach(final.block)))
+            except StorageError:
+                if height < self.first_block:  # it may have been pruned while it was being read
+                    return ()
+                raise
+        return tuple(blocks)
+
+    def reply(self, request: Fetch) -> bytes | None:
+        """Return the encoded answer to a peer's request, if any. One thread at a time may ask for snapshots."""
+        if isinstance(request, FetchBlocks):
+            return CODEC.encode(Blocks(self.read(request.first)))
+        if isinstance(request, FetchChunk):
+            return CODEC.encode(Chunk(request.height, request.index, self._shelf.chunk(request.height, request.index)))
+        trusted = None
+        if found := self._with_state(request.trusted_height):
+            trusted = found[0].block.header, found[0].block.header.next_validators or found[1].validators
+        for height in self._shelf.heights():
+            if height >= self._genesis.initial_height and (found := self._with_state(height + 1)):
+                proof = found[0].block.header, found[0].certificate, msgspec.msgpack.encode(found[1])
+                return CODEC.encode(SnapshotOffer(trusted, *proof, *self._shelf.manifest(height)))
+        return None
+
+    def _with_state(self, height: int) -> tuple[FinalBlock, ChainState] | None:
+        """Return a block, possibly without its payload, and the state before it."""
+        if not self.first_block <= height <= self.durable_height or not (blob := self._database.blob(height)):
+            return None
+        final, before = _decoded(_blocks, blob, f"block {height}")
+        return final, replace(_states.decode(before), certificate=final.block.parent_certificate)
+
+    def arguments_of(self, call: Call) -> tuple[Any, ...]:
+        """Return the arguments for a call of the application."""
+        return (call.height, self._chunks.open()) if isinstance(call, Restore) else astuple(call)
+
+    def close(self) -> None:
+        """Release the files. Writes that were not flushed are lost, as in a crash."""
+        try:
+            self._shelf.close()
+            self._log.close()
+        finally:
+            self._database.close()
+
+
+def _encoded(value: tuple[FinalBlock, bytes] | ChainState | int) -> bytes:
+    data = msgspec.msgpack.encode(value)
+    return zlib.crc32(data).to_bytes(_CHECKSUM_BYTES) + data
+
+
+def _decoded(decoder: "msgspec.msgpack.Decoder[_T]", blob: bytes, what: str) -> _T:
+    data = memoryview(blob)[_CHECKSUM_BYTES:]
+    try:
+        if zlib.crc32(data).to_bytes(_CHECKSUM_BYTES) != blob[:_CHECKSUM_BYTES]:
+            raise ValueError("wrong checksum")
+        return decoder.decode(data)
+    except DECODE_ERRORS as error:
+        raise StorageError(f"{what} in {BLOCKS_FILE} is missing or damaged", BLOCKS_FILE) from error

@@ -1,4 +1,0 @@
-"""Load, validate and write configuration files such as `bftkit.toml` and `genesis.toml`.
-
-Read `loader.py` first.
-"""

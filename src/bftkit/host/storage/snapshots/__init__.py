@@ -1,4 +1,0 @@
-"""Store the files that describe the snapshots of the replicated state.
-
-Start with `store.py`.
-"""

@@ -1,0 +1,84 @@
+"""A validator's log records, and the handler that prints them.
+
+The library only emits records to the `bftkit` logger hierarchy. A command that runs a node calls `log_to_stderr` to
+print all records, including the application's.
+"""
+
+import logging
+import re
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+MAX_REPEATS, REPEATS_S = 10, 60.0
+"""A message is logged at most `MAX_REPEATS` times in `REPEATS_S` seconds.
+
+Additional repeats are only counted.
+"""
+MAX_DISTINCT = 1_000
+"""Maximum number of distinct messages that the rate limiter tracks."""
+
+_NUMBER = re.compile(r"(?<![\w-])(?:(?:[\da-f]{0,4}:){2,7}[\da-f]{0,4}|\d+)")
+"""Matches an IPv6 address or a decimal number."""
+
+
+def log_event(logger: logging.Logger, level: int, node: str, event: str, detail: str) -> None:
+    """Log a node's event. The record has the machine-readable name `event`, `node` and `detail` as attributes."""
+    logger.log(level, "%s: %s", node, detail, extra={"event": event, "node": node, "detail": detail})
+
+
+class _StderrHandler(logging.StreamHandler[Any]):
+    """Writes records to standard error, and rate-limits repeated messages above the debug level."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.setFormatter(logging.Formatter("%(asctime)s  %(levelname)-7s  %(message)s"))
+        self._since = 0.0
+        self._counts: Counter[tuple[str, int, str]] = Counter()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if not 0 <= record.created - self._since < REPEATS_S or len(self._counts) >= MAX_DISTINCT:
+            self.report_repeats()
+            self._since = record.created
+        try:
+            text = record.getMessage()
+        except Exception:  # a malformed log call in the application must not stop the node
+            self.handleError(record)
+            return
+        if record.levelno > logging.DEBUG:
+            # Warnings that differ only in an address or a duration are repeats. In info messages, the numbers matter.
+            text = _NUMBER.sub("N", text) if record.levelno >= logging.WARNING else text
+            kind = record.name, record.levelno, text[:1_000]
+            self._counts[kind] += 1
+            if self._counts[kind] > MAX_REPEATS:
+                return
+        super().emit(record)
+
+    def report_repeats(self) -> None:
+        """Log how often each message was suppressed, and reset the counters."""
+        counts, self._counts = self._counts, Counter()
+        for (name, level, text), count in list(counts.items()):
+            if (more := count - MAX_REPEATS) > 0:
+                super().emit(logging.LogRecord(name, level, "", 0, "%d more times: %s", (more, text), None))
+
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
+        """Drop a record that cannot be formatted or written.
+
+        The log file may be on a full disk, which is no reason to stop the node.
+        """
+
+
+@contextmanager
+def log_to_stderr() -> Iterator[None]:
+    """Write the records of all loggers to standard error while the context is open."""
+    root, handler = logging.getLogger(), _StderrHandler()
+    level = root.level
+    root.addHandler(handler)
+    root.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        root.setLevel(level)
+        root.removeHandler(handler)
+        handler.report_repeats()

@@ -1,0 +1,107 @@
+"""The application of a simulated node."""
+
+from collections.abc import Callable, Mapping
+from hashlib import sha256
+from io import BytesIO
+from typing import Any, BinaryIO
+
+from bftkit.chain.protocol.application import Finalized, ProposalContext
+from bftkit.chain.protocol.block import Block, Certificate
+from bftkit.chain.protocol.mempool.pool import Admission
+from bftkit.errors import ApplicationError, TransactionRejected
+from bftkit.testing.simulator.checks import INVALID
+
+Changes = Callable[[int], tuple[Mapping[bytes, int] | None, tuple[str, Mapping[str, object]] | None]]
+"""Returns the validators, and the engine with its options, that every application returns at a height."""
+
+
+SNAPSHOT_INTERVAL = 4
+"""Number of blocks between two snapshots."""
+
+
+def check(transaction: bytes) -> bytes:
+    """Refuse an invalid transaction, as the stateless check of a mempool."""
+    if transaction.startswith(INVALID):
+        raise TransactionRejected("it is invalid")
+    return transaction
+
+
+class Ledger:
+    """Hashes the non-empty payloads. Each line is a transaction. A payload must not start with `INVALID`.
+
+    `applied_at` receives the first height of each final transaction. The ledgers of a chain share it, so that a
+    snapshot can consist of the app hash alone. Each ledger reads only the entries up to its own height.
+    """
+
+    def __init__(self, first_height: int, changes: Changes, applied_at: dict[bytes, int]) -> None:
+        self._changes, self._applied_at = changes, applied_at
+        self.results: list[Finalized] = [Finalized(first_height - 1, bytes(32))]
+        """All results, oldest first. A crash may delete the last ones."""
+        self.pool: list[bytes] = []
+        """The transactions that no final block contains."""
+        self.is_busy: bool = False
+        """Whether there is always something to propose."""
+        self.cheats: bool = False
+        """Whether this application proposes and accepts invalid payloads, and exports false snapshots."""
+        self.diverges_at: int | None = None
+        """A height at which this application computes a wrong hash."""
+        self.retained: int | None = None
+        """The number of blocks to keep, or None to keep all."""
+
+    def tip(self) -> Finalized:
+        """Return the last result."""
+        return self.results[-1]
+
+    def propose(self, context: ProposalContext) -> bytes | None:
+        """Return the mempool's transactions, or else the oldest one in `pool`."""
+        payload = self.pool[0] if self.pool else b"load %d" % context.time_ms if self.is_busy else None
+        payload = b"\n".join(context.transactions) or payload
+        return INVALID + payload if self.cheats and payload is not None else payload
+
+    def validate(self, block: Block) -> bool:
+        """Refuse invalid payloads, unless this application cheats."""
+        return self.cheats or not block.payload.startswith(INVALID)
+
+    def finalize(self, block: Block, certificate: Certificate) -> Finalized:
+        """Apply a block, and return the changes that are planned for its height."""
+        self.pool = [payload for payload in self.pool if payload != block.payload]
+        app_hash = self.tip().app_hash
+        if block.payload or block.height == self.diverges_at:
+            app_hash = sha256(app_hash + block.payload + bytes(block.height == self.diverges_at)).digest()
+        retained = 0 if self.retained is None else max(0, block.height - self.retained)
+        transactions = block.payload.split(b"\n")
+        for each in transactions:
+            self._applied_at.setdefault(each, block.height)
+        self.results.append(self._result(block.height, app_hash, retain_height=retained, transactions=transactions))
+        return self.tip()
+
+    def _result(self, height: int, app_hash: bytes, **more: Any) -> Finalized:
+        validators, swap = self._changes(height)
+        engine, options = swap or (None, None)
+        return Finalized(height, app_hash, validators=validators, engine=engine, engine_options=options, **more)
+
+    def admit(self, transactions: list[bytes]) -> list[Admission | str]:
+        """Admit each transaction that is not applied. Its first byte is its sender, and its last its priority."""
+        height = self.tip().height
+        return [
+            "it has been applied"
+            if self._applied_at.get(each, height + 1) <= height
+            else Admission(sender=each[:1], priority=each[-1])
+            for each in transactions
+        ]
+
+    def export(self, highest: int) -> tuple[int, BinaryIO] | None:
+        """Return the newest snapshot, which repeats the app hash."""
+        kept = [each for each in self.results[1:] if each.height <= highest and not each.height % SNAPSHOT_INTERVAL]
+        if not kept:
+            return None
+        app_hash = sha256(kept[-1].app_hash).digest() if self.cheats else kept[-1].app_hash
+        return kept[-1].height, BytesIO(3 * app_hash + b"end")
+
+    def restore(self, height: int, file: BinaryIO) -> Finalized:
+        """Replace the state with a snapshot's, whether that is right or not."""
+        data = file.read()
+        self.results = [self._result(height, data[:32])]
+        if data != 3 * data[:32] + b"end":
+            raise ApplicationError("the snapshot is malformed")
+        return self.tip()

@@ -1,0 +1,328 @@
+"""One simulated machine of a chain: the production state machine and store, on a simulated disk in virtual time."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from bftkit.chain.protocol import events
+from bftkit.chain.protocol.block import EngineChoice
+from bftkit.chain.protocol.context import Context, MempoolRules, StateSync
+from bftkit.chain.protocol.ingress import Ingress, run_task
+from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.protocol.messages import CODEC, Proposal, Vote, has_type
+from bftkit.chain.storage.store import ChainStore
+from bftkit.core.engine import EngineSpec
+from bftkit.errors import ApplicationError, BftkitError, StorageError
+from bftkit.testing.faults.disk import SimulatedDisk
+from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
+from bftkit.testing.simulator.checks import ChainChecks
+from bftkit.testing.simulator.clock import BEGINNING_MS, VirtualClock
+from bftkit.testing.simulator.environment import Environment
+from bftkit.testing.simulator.ledger import Ledger
+from bftkit.testing.simulator.network import Network
+from bftkit.testing.violation import Violation
+
+COMPACTED_AFTER_BYTES = 16_384
+"""A small limit on the log's growth, so that runs compact it often."""
+
+LARGE_PAYLOAD_BYTES = 14
+"""A small limit too, so that some payloads get files."""
+
+CHUNK_BYTES = 16
+"""Makes a small snapshot have many chunks."""
+
+
+class ChainNode:
+    """Drives a `Machine` as `Validator` does: all pending inputs, at most one flush, and then the outputs.
+
+    Args:
+        environment: The run's time, choices and counters.
+        instance: This machine's number in the network. Twins are two instances with one key.
+        new_context: Returns the settings and the key for each start.
+        ledger: The application.
+        checks: The run's invariants.
+        network: Is told when the node starts and crashes.
+        send: Sends bytes from this instance to the nodes with these keys, or to all.
+    """
+
+    has_small_limits: bool = True
+    """Whether the store compacts its log, and writes payload files, much sooner than in production."""
+
+    def __init__(
+        self,
+        environment: Environment,
+        instance: int,
+        new_context: Callable[[], Context],
+        ledger: Ledger,
+        checks: ChainChecks,
+        network: Network,
+        send: Callable[[int, tuple[bytes, ...] | None, bytes], None],
+    ) -> None:
+        self._environment = environment
+        self._new_context = new_context
+        self._checks = checks
+        self._network = network
+        self._send = send
+        self.instance: int = instance
+        self.key: bytes = new_context().key
+        self.ledger: Ledger = ledger
+        self.disk: SimulatedDisk = SimulatedDisk(environment.choices.random("disk", instance))
+        rate = environment.choices.clock.among("rate", instance, environment.profile.clock_rates)
+        self.clock: VirtualClock = VirtualClock(environment.events, 1_000 * instance, rate)
+        self.skew_ms: int = 0
+        """How far the wall clock is ahead."""
+        self.engine: EngineChoice | None = None
+        """The engine that the configuration names."""
+        self.plugins: dict[str, EngineSpec] = {}
+        """The engines that this machine alone has in another release. Change them only before a restart."""
+        self.workers: int = 0
+        """The number of workers, which are slow and often finish only a part of a job."""
+        self.mempool: MempoolRules | None = None
+        self.state_sync: StateSync | None = None
+        self.outcomes: dict[bytes, events.Outcome] = {}
+        """The last outcome of each submitted transaction, by its hash."""
+        self.ingress: Ingress | None = None
+        self.machine: Machine | None = None
+        """The state machine, or None while the node is down."""
+        self.is_retired: bool = False
+        """Whether the node stays down."""
+        self.error: BftkitError | None = None
+        """The error with which the node has halted."""
+        self.may_halt: bool = False
+        """Whether such an error is expected. Otherwise it is a violation."""
+        self.crash_at_output: int = -1
+        """Number of outputs after which the node crashes, if not negative."""
+        self.reports: list[events.Report] = []
+        """The latest reports."""
+        self._store: ChainStore | None = None
+        self._life = 0
+        self._inputs: list[events.Input | events.Submitted | events.Worked] = []
+        self._is_busy = False
+        self._alarm: int | None = None
+        self._paused_until_us = 0
+
+    @property
+    def is_correct(self) -> bool:
+        """Whether the node's key is not Byzantine."""
+        return self.key not in self._checks.byzantine
+
+    @property
+    def height(self) -> int:
+        """The application's height."""
+        return self.ledger.tip().height
+
+    def _clocks(self) -> tuple[int, int]:
+        return self.clock.now_ms(), BEGINNING_MS + self._environment.events.now_us // 1_000 + self.skew_ms
+
+    # --- Starting and stopping -------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the node unless it is running or retired."""
+        if self.machine is None and not self.is_retired:
+            self._guarded(self._life, self._recover)
+
+    def _context(self) -> Context:
+        context = self._new_context()
+        common = context.find_engine
+        context.find_engine = lambda name: self.plugins.get(name) or common(name)
+        return context
+
+    def _recover(self) -> None:
+        context = self._context()
+        context.now, context.wall_ms = self._clocks()
+        limits = (COMPACTED_AFTER_BYTES, LARGE_PAYLOAD_BYTES, CHUNK_BYTES) if self.has_small_limits else ()
+        self._store = store = ChainStore(self.disk, context.genesis, self.key, *limits)
+        context.mempool, context.state_sync, context.chunk_bytes = self.mempool, self.state_sync, CHUNK_BYTES
+        context.can_export, chunks = True, store.saved_download(self.state_sync)
+        self._check_stored(store, self._checks.height + 1)
+        try:
+            self.machine = Machine(context, store.state, store.live, self.ledger.tip(), store.first_block, chunks)
+        except BftkitError as error:
+            self._halt(error)
+            return
+        self.ingress = Ingress(self.machine, self.workers, partial(self._checks.verified, context.verify))
+        self._environment.trace("s", self.instance, store.state.height, "")
+        self._network.start(self.instance)
+        self.submit(events.Configured(self.engine))
+
+    def crash(self, mode: CrashMode = CrashMode.TORN, down_us: int | None = None) -> None:
+        """Stop the node abruptly, and start it again after `down_us` if that is given."""
+        environment = self._environment
+        self._life += 1
+        self.machine = self.ingress = self._store = self._alarm = None
+        self._inputs, self._is_busy, self.crash_at_output = [], False, -1
+        self.disk.crash(mode)
+        self._lose_results()
+        environment.counters["crashes"] += 1
+        environment.trace("c", self.instance, self.height, mode.value)
+        self._network.crash(self.instance)
+        if down_us is not None:
+            environment.events.after(down_us, self.start)
+
+    def _lose_results(self) -> None:
+        """Let the application lose its last results in a crash."""
+        lost = self._environment.choices.crash.among("results", self.instance, (0, 0, 1, 3))
+        del self.ledger.results[max(1, len(self.ledger.results) - lost) :]
+
+    def pause(self, duration_us: int) -> None:
+        """Freeze the node's turns for a while."""
+        self._paused_until_us = self._environment.events.now_us + duration_us
+
+    def _halt(self, error: BftkitError) -> None:
+        if self.is_correct and not self.may_halt:
+            raise Violation(f"a correct node has halted: {error}") from error
+        self.error, self.is_retired = error, True
+        self.crash(CrashMode.KILL)
+
+    def _later(self, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
+        self._environment.events.after(delay_us, self._guarded, self._life, function, *arguments)
+
+    def _guarded(self, life: int, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function unless the node has crashed since, and restart the node after a fault of its disk."""
+        if life != self._life:
+            return
+        try:
+            function(*arguments)
+        except (SimulatedCrash, StorageError) as error:
+            if isinstance(error, StorageError) and not self.disk.failed and self.disk.capacity_bytes is None:
+                raise Violation(f"the store has failed on a healthy disk: {error}") from error
+            if isinstance(error, StorageError) and self._store is not None:
+                with suppress(SimulatedCrash, StorageError):
+                    self._store.close()
+            profile, choices = self._environment.drawn, self._environment.choices.crash
+            mode = choices.among("mode", self.instance, profile.crash_modes)
+            self.crash(
+                mode, 1_000 * (profile.down_ms[0] + choices.below("down", self.instance, profile.down_ms[1] + 1))
+            )
+
+    # --- Turns -------------------------------------------------------------------------------------------------------
+
+    def configure(self, engine: EngineChoice | None) -> None:
+        """Edit the configuration."""
+        self.engine = engine
+        self.submit(events.Configured(engine))
+
+    def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
+        """Queue an input, unless the node is down."""
+        if self.machine is not None:
+            self._inputs.append(event)
+            if not self._is_busy:
+                self._is_busy = True
+                self._later(max(0, self._paused_until_us - self._environment.events.now_us), self._turn)
+
+    def _delay_us(self, what: str, delay: tuple[int, int]) -> int:
+        return delay[0] + self._environment.choices.disk.below(what, self.instance, delay[1] + 1)
+
+    def _turn(self) -> None:
+        machine, store, environment = self.machine, self._store, self._environment
+        assert machine is not None and store is not None and self.ingress is not None
+        inputs, self._inputs = self._inputs, []
+        environment.counters["inputs"] += len(inputs)
+        outputs = self.ingress.turn(inputs, *self._clocks())
+        for output in outputs:
+            if isinstance(output, events.Install) and self.is_correct:
+                environment.counters["state syncs"] += 1
+                self._checks.restored(output.state, self.ledger.tip())
+        if self.is_correct and self.has_small_limits:
+            self._checks.bounded(machine, store)
+        others = store.stage(outputs)
+        environment.counters["writes"] += len(outputs) - len(others)
+        if store.needs_flush:
+            self._later(self._delay_us("sync", environment.profile.sync_us), self._flush, machine, store, others)
+        else:
+            self._release(machine, store, others)
+
+    def _flush(self, machine: Machine, store: ChainStore, outputs: list[events.Output]) -> None:
+        self._environment.counters["flushes"] += 1
+        before = store.durable_height
+        store.flush()
+        self._check_stored(store, before + 1)
+        self._later(self.disk.take_latency_us(), self._release, machine, store, outputs)
+
+    def _check_stored(self, store: ChainStore, height: int) -> None:
+        height = max(height, store.first_block)
+        while self.is_correct and height <= store.state.height:
+            for final in store.read(height):
+                self._checks.certified(final.block, final.certificate)
+                height += 1
+
+    def _release(self, machine: Machine, store: ChainStore, outputs: list[events.Output]) -> None:
+        for output in outputs:
+            self.crash_at_output -= self.crash_at_output > 0
+            if self.crash_at_output == 0:
+                raise SimulatedCrash
+            if isinstance(output, events.Halt):
+                self._halt(output.error)
+                return
+            self._perform(output, store)
+        if self.is_correct:
+            self._checks.one_epoch(machine)
+            if machine.engine_error is not None and not self.may_halt and not self.plugins:
+                raise Violation(f"a correct node has lost its engine: {machine.engine_error}")
+        deadline = machine.context.deadline
+        if self._alarm is None or deadline < self._alarm:
+            self._alarm = deadline
+            self._later(self.clock.virtual_us(max(1, deadline - self.clock.now_ms())), self._ring, deadline)
+        self._is_busy = bool(self._inputs) or (self.ingress is not None and self.ingress.has_work)
+        if self._is_busy:
+            self._later(0, self._turn)
+
+    def _ring(self, deadline: int) -> None:
+        if self._alarm == deadline:
+            self._alarm = None
+            self.submit(events.Tick())
+
+    def _perform(self, output: events.Output, store: ChainStore) -> None:
+        if isinstance(output, events.Send):
+            if self.is_correct and has_type(output.data, Proposal, Vote):
+                message = CODEC.decode(output.data)
+                assert isinstance(message, Vote | Proposal)
+                self._checks.sent(self.key, message)
+            self._send(self.instance, output.peers, output.data)
+        elif isinstance(output, events.Call):
+            self._later(self._delay_us("apply", self._environment.profile.apply_us), self._call, output, store)
+        elif isinstance(output, events.Load):
+            self.submit(events.Loaded(store.read(output.first)))
+        elif isinstance(output, events.Serve):
+            if data := store.reply(output.request):
+                self._send(self.instance, (output.peer,), data)
+        elif isinstance(output, events.Work):
+            self._later(self._delay_us("work", (100, 5_000)), self._work, output)
+        elif isinstance(output, events.Outcome):
+            self.outcomes[output.hash] = output
+        elif isinstance(output, events.Report):
+            self.reports = [*self.reports[-99:], output]
+            self._environment.trace("r", self.instance, self.height, output.text)
+            if self.is_correct and not self.plugins:
+                self._checks.reported(output)
+
+    def _work(self, job: events.Work) -> None:
+        assert self.machine is not None
+        context, done = (
+            self.machine.context,
+            self._environment.choices.disk.below("tasks", self.instance, 2 * len(job.tasks)),
+        )
+        run = partial(
+            run_task, context.find_engine, context.verify, self.mempool.check if self.mempool else len, job.scope
+        )
+        self._environment.counters["jobs"] += 1
+        self.submit(events.Worked(job.shard, list(map(run, job.tasks[:done]))))
+
+    def _call(self, call: events.Call, store: ChainStore) -> None:
+        name, height = str(call.__struct_config__.tag), 0
+        if isinstance(call, events.Propose | events.Validate | events.Finalize):
+            height = call.context.height if isinstance(call, events.Propose) else call.block.height
+        if self.is_correct and height:
+            self._checks.in_order(self.height, store.durable_height + (name != "finalize"), height)
+        self._environment.counters[name] += 1
+        try:
+            value = getattr(self.ledger, name)(*store.arguments_of(call))
+        except ApplicationError as error:
+            self.submit(events.Answered(None, error))
+            return
+        if isinstance(call, events.Validate) and value:
+            self._checks.accepted(self.key, call.block)
+        elif isinstance(call, events.Finalize):
+            self._environment.trace("x", self.instance, height, call.block.hash)
+        self.submit(events.Answered(value))

@@ -1,0 +1,419 @@
+"""One random run of a chain, drawn from a seed: stakes, changes, swaps, plugins, Byzantine validators and faults.
+
+First the faults strike. Then they heal, while Byzantine validators stay Byzantine. All correct nodes must now agree,
+include a lone transaction, complete a swap by configuration, and continue with as many validators down as may be.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from hashlib import sha256
+from typing import Any
+
+import msgspec
+
+from bftkit.chain.protocol.status import status_of
+from bftkit.chain.protocol.validator_set import ValidatorSet
+from bftkit.core.engine import EngineSpec
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.errors import ConfigurationError
+from bftkit.testing.engine_specs import Settings, default_options, library_specs, spec_of
+from bftkit.testing.engines.group import EngineGroup
+from bftkit.testing.engines.instance import GroupSettings
+from bftkit.testing.faults.plan import Fault, chosen_faults, draw_faults
+from bftkit.testing.faults.profile import Profile, profile_of
+from bftkit.testing.faults.random_choices import Choices
+from bftkit.testing.simulator.byzantine import BEHAVIOURS, mutate_engine
+from bftkit.testing.simulator.checks import INVALID
+from bftkit.testing.simulator.journal import Journal
+from bftkit.testing.simulator.ledger import SNAPSHOT_INTERVAL
+from bftkit.testing.simulator.link_faults import LinkFaults
+from bftkit.testing.simulator.node import ChainNode
+from bftkit.testing.simulator.outcome import Outcome
+from bftkit.testing.simulator.replay import replay_line
+from bftkit.testing.simulator.world import ChainWorld, short_choice
+from bftkit.testing.violation import Violation
+
+TIMEOUT_MS = 200
+"""The proposer timeout, which is short compared with the faults."""
+
+MAX_VALIDATORS = 31
+"""Maximum number of validators in the genesis."""
+
+SPARE_NODES = 2
+"""Number of nodes that start without power."""
+
+IDLE_MS = 2_000
+"""How long an idle chain is watched for writes."""
+
+_POWERS = ((1,), (1, 2, 3), (1, 10, 12, 30), (1, 2**50, 2**50 + 1))
+"""The values from which one run draws its powers."""
+
+ROLES = (*BEHAVIOURS, "cheats", "runs ahead", "is silent")
+"""What a Byzantine validator may do."""
+
+_HOUR_MS = 3_600_000
+
+
+def _tolerated(powers: int | list[int]) -> int:
+    return Quorum.of(FaultModel.BYZANTINE, powers).faults
+
+
+def _holds_transactions(node: ChainNode) -> bool:
+    return bool(node.ledger.pool or (node.machine and status_of(node.machine).mempool_transactions))
+
+
+def run_schedule(
+    seed: int,
+    *,
+    engine: str | EngineSpec = "pbft",
+    validators: int = 4,
+    profile: str | Profile = "all",
+    settings: Settings = (),
+) -> Outcome:
+    """Simulate a chain for one seed.
+
+    Args:
+        seed: Determines every random decision.
+        engine: The first engine: the name of an installed engine, or an engine specification.
+        validators: Number of validators in the genesis.
+        profile: A fixed `Profile`, or the name of a profile to draw from the seed.
+        settings: Overrides for the first engine's options, as `(name, value)` string pairs.
+
+    Returns:
+        The outcome. Violations are reported in the outcome and never raised.
+
+    Raises:
+        ConfigurationError: The arguments do not describe a valid simulation.
+        EngineError: The engine is not installed.
+    """
+    expect_possible(engine, validators, settings)
+    outcome = ChainSchedule(Choices(seed), profile_of(profile, seed), engine, validators, settings).finish()
+    return msgspec.structs.replace(outcome, replay=replay_line(seed, engine, validators, profile, settings))
+
+
+def expect_possible(engine: str | EngineSpec, validators: int, settings: Settings = ()) -> None:
+    """Check that a schedule can start with these arguments.
+
+    Raises:
+        ConfigurationError: The number of validators is out of range, or the engine rejects it or the settings.
+        EngineError: The engine is not installed.
+    """
+    spec = spec_of(engine)
+    if not 1 <= validators <= MAX_VALIDATORS:
+        raise ConfigurationError(f"a simulated chain must have 1 to {MAX_VALIDATORS} validators, not {validators}")
+    # A schedule may give power to the spare nodes.
+    size, options = max(validators + SPARE_NODES, spec.min_members), default_options(spec, settings)
+    try:
+        EngineGroup(spec, size, settings=GroupSettings(options=options)).start()
+    except ValueError as error:
+        raise ConfigurationError(
+            f"cannot build {spec.name} for the {size} validators of a schedule: {error}"
+        ) from error
+
+
+class ChainSchedule:
+    """A world with everything that will happen to it.
+
+    Args:
+        choices: The seed and the recorded decisions.
+        profile: The faults.
+        engine: The first engine. Swaps lead to the built-in engines and back.
+        validators: The number of validators in the genesis.
+        settings: Overrides for the first engine's options.
+        journal: Records all events.
+        is_sound: False for an engine that is known to be broken, with which only safety is checked.
+    """
+
+    def __init__(
+        self,
+        choices: Choices,
+        profile: Profile,
+        engine: str | EngineSpec,
+        validators: int,
+        settings: Settings = (),
+        journal: Journal | None = None,
+        *,
+        is_sound: bool = True,
+    ) -> None:
+        self._random = random = choices.random("chain")
+        self._size = validators
+        spec = spec_of(engine)
+        self._values = random.choice(_POWERS)
+        self._byzantine = random.sample(range(validators), min(profile.byzantine, _tolerated(validators)))
+        roles = [random.choice(ROLES) for _ in self._byzantine]
+        twins = self._byzantine[:1] if profile.twins else []
+        attacks_engine = bool(twins) or any(BEHAVIOURS.get(role) is mutate_engine for role in roles)
+        others = [each for each in library_specs() if each.name not in ("solo", spec.name)]
+        if attacks_engine:  # a crash-tolerant engine would only halt
+            others = [each for each in others if each.fault_model is FaultModel.BYZANTINE]
+        self._engines = [short_choice(spec, settings), *map(short_choice, others)]
+        self._is_live = (
+            is_sound and spec.replaces_leader and not (attacks_engine and spec.fault_model is FaultModel.CRASH)
+        )
+        self.world: ChainWorld = ChainWorld(
+            self._draw_powers(range(validators)),
+            spec.name,
+            profile,
+            choices=choices,
+            specs=[spec],
+            twins=twins,
+            timeout_ms=TIMEOUT_MS,
+            journal=journal,
+            engine_options=json.loads(self._engines[0].options),
+            block_interval_ms=random.choice((25, 60, 150)),
+            empty_blocks=random.random() < 0.2,
+            initial_height=random.choice((1, 1, 1_000)),
+            evidence_max_age=random.choice((2, 10_000)),
+        )
+        self.world.checks.blames_fairly = self._is_live
+        self._change_rate = random.choice((0.0, 0.0, 0.1, 1.0))
+        self._swap_rate = random.choice((0.0, 0.0, 0.05)) * is_sound
+        self._swaps = profile.swaps * is_sound
+        self._has_rollout = choices.random("rollout").random() < 0.15
+        """Whether operators install another version of the running engine by mistake, until the faults heal."""
+        if self._has_rollout:  # a swap could make that version the chain's
+            self._swap_rate = self._swaps = 0
+        self._is_busy = random.random() < 0.6
+        self.world.changes = self._draw_change
+        self._newcomer = self.world.nodes[validators + SPARE_NODES]
+        """A node that never has power, and may join by state sync."""
+        self._newcomer.is_retired = True
+        self._has_state_sync = random.random() < 0.5
+        if random.random() < 0.5:
+            self.world.use_mempools(random.choice((1 << 16, 1 << 20)))
+        for instance, role in zip(self._byzantine, roles, strict=True):
+            self._corrupt(self.world.corrupt(instance, BEHAVIOURS.get(role)), role)
+        if attacks_engine:
+            self.world.replayers += self._byzantine
+        for node in self.world.nodes:
+            node.may_halt, node.workers = not is_sound, random.choice((0, 0, 1, 3))
+            node.skew_ms += random.randint(-TIMEOUT_MS // 4, TIMEOUT_MS // 4)
+
+    def _corrupt(self, node: ChainNode, role: str) -> None:
+        self.world.environment.hits[f"validator {role}"] += 1
+        node.ledger.cheats = role == "cheats"
+        node.skew_ms = _HOUR_MS * (role == "runs ahead")
+        node.is_retired = role == "is silent"
+
+    # --- The workload ----------------------------------------------------------------------------------------------
+
+    def _draw_powers(self, members: Sequence[int]) -> list[int]:
+        """Draw powers for some nodes, and halve the Byzantine ones' until they hold less than a third."""
+        powers = [self._random.choice(self._values) * (node in members) for node in range(self._size + SPARE_NODES)]
+        while sum(powers[node] for node in self._byzantine) > _tolerated([power for power in powers if power]):
+            powers[max(self._byzantine, key=powers.__getitem__)] //= 2
+        return [*powers, 0]
+
+    def _draw_change(self, height: int) -> tuple[Mapping[bytes, int] | None, tuple[str, Any] | None]:
+        random, validators, swap = self._random, None, None
+        if random.random() < self._change_rate:
+            members: Sequence[int] = range(self._size)
+            if random.random() < 0.3:
+                correct = [node for node in range(self._size + SPARE_NODES) if node not in self._byzantine]
+                members = [*random.sample(correct, random.randint(1, len(correct))), *self._byzantine]
+            validators = self.world.stakes(self._draw_powers(members))
+        if random.random() < self._swap_rate:
+            choice = random.choice(self._engines)
+            swap = choice.name, json.loads(choice.options)
+        return validators, swap
+
+    def _plan(self) -> None:
+        world, random, environment = self.world, self._random, self.world.environment
+        profile, nodes = environment.profile, range(len(self.world.nodes))
+
+        def sometime(function: Callable[..., None], *arguments: Any, at_us: int | None = None) -> None:
+            at_us = random.randrange(1_000 * profile.duration_ms) if at_us is None else at_us
+            environment.events.after(at_us, environment.unless_healed, function, *arguments)
+
+        for number in range(profile.transactions):
+            sometime(world.submit, b"transaction %d" % number, *random.choice((nodes, [random.choice(nodes)])))
+        if world.nodes[0].mempool is not None:
+            sometime(self._burst, random.choice(nodes))
+        if self._has_state_sync:
+            sometime(self._join)
+        for _ in range(self._swaps):
+            choice, at_us = random.choice(self._engines), random.randrange(1_000 * profile.duration_ms)
+            for node in world.nodes:
+                if random.random() < 0.9:
+                    sometime(node.configure, choice, at_us=at_us + random.randrange(300_000))
+        for node in world.nodes if self._has_rollout else ():
+            if random.random() < 0.7:
+                sometime(self._install_other_version, node)
+        links = LinkFaults(environment, world.network).handlers()
+        faults = draw_faults(profile, len(nodes), environment.choices.random("faults"))
+        for fault in chosen_faults(faults, environment.choices.crash):
+            sometime(links.get(fault.kind, self._strike), fault, at_us=fault.at_us)
+
+    def _join(self) -> None:
+        if self.world.checks.blocks:
+            self.world.join(self._newcomer.instance)
+
+    def _install_other_version(self, node: ChainNode) -> None:
+        world = self.world
+        if node.machine is not None and node.height >= world.genesis.initial_height:  # the genesis has no version
+            spec = world.find_engine(world.genesis.engine)
+            node.plugins[spec.name] = msgspec.structs.replace(spec, version=f"{spec.version}+")
+            node.crash(down_us=20_000)
+            world.environment.hits["other version of the engine"] += 1
+
+    def _burst(self, instance: int) -> None:
+        for number in range(100):
+            self.world.submit(self._random.choice((b"a", b"b", INVALID)) + b" %d" % number, instance)
+
+    def _strike(self, fault: Fault) -> None:
+        """Inject a planned fault of a machine or its disk."""
+        world, node = self.world, self.world.nodes[fault.members[0]]
+        events, disk, soon = world.environment.events, node.disk, 1 + fault.number % 24
+        match fault.kind:
+            case "crashes":
+                node.crash(fault.mode, fault.lasts_us)
+            case "power_cuts":
+                for each in world.nodes:
+                    each.crash(fault.mode, fault.lasts_us + 10_000 * each.instance)
+            case "crash_loops":
+                for number in range(4):
+                    crash = partial(world.environment.unless_healed, node.crash, fault.mode, 20_000)
+                    events.after(number * (25_000 + fault.number % 100_000), crash)
+            case "crashes_in_recovery":
+                node.crash(fault.mode, fault.lasts_us)
+                disk.crash_after(soon)
+            case "crashes_at_output":
+                node.crash_at_output = soon
+            case "crashes_in_disk":
+                disk.crash_after(soon)
+            case "sync_errors" | "io_errors":
+                disk.fail("sync" if fault.kind == "sync_errors" else "write")
+            case "short_writes":
+                disk.short_write()
+            case "full_disks":
+                disk.fill(fault.number % 2_000)
+                events.after(fault.lasts_us, disk.make_room)
+            case "stalled_disks":
+                disk.slow("sync", 1 + fault.number % 500_000)
+                events.after(fault.lasts_us, disk.slow, "sync", 0)
+            case "pauses":
+                node.pause(fault.lasts_us)
+            case "clock_leaps":
+                node.clock.jump(fault.lasts_us // 1_000)
+        world.environment.hits[fault.kind] += 1
+
+    # --- The run ---------------------------------------------------------------------------------------------------
+
+    def finish(self) -> Outcome:
+        """Run the schedule, and return its outcome, including any violation."""
+        world, environment, violations, heal_ms = self.world, self.world.environment, [], None
+        try:
+            heal_ms = self._run()
+        except Violation as violation:
+            violations.append(str(violation))
+        headers = [block.header for block in world.checks.blocks.values()]
+        payloads = sum(bool(block.payload) for block in world.checks.blocks.values())
+        counters = environment.counters + Counter(
+            validator_changes=sum(header.next_validators is not None for header in headers),
+            evidence=sum(len(block.evidence) for block in world.checks.blocks.values()),
+        )
+        return Outcome(
+            seed=environment.choices.seed,
+            engine=world.genesis.engine,
+            validators=self._size,
+            profile=environment.drawn,
+            violations=tuple(violations),
+            events=environment.events.taken,
+            steps=counters["inputs"],
+            commits=len(headers),
+            payloads=payloads,
+            virtual_ms=world.now_ms,
+            trace_hash=environment.trace_hash,
+            counters=dict(counters),
+            faults_hit=dict(environment.hits),
+            swaps=sum(header.next_engine is not None for header in headers),
+            heal_ms=heal_ms,
+        )
+
+    def _run(self) -> int | None:
+        """Return the time from healing until all correct nodes have new blocks, or None if they need not get any."""
+        world, environment = self.world, self.world.environment
+        self._plan()
+        world.set_busy(is_busy=self._is_busy)
+        world.start()
+        world.run(environment.profile.duration_ms)
+        environment.heal()
+        world.network.end_faults()
+        self._newcomer.is_retired = True  # the validators may have changed too much for its trusted header
+        self._newcomer.crash()
+        for node in world.nodes:
+            node.disk.end_faults()
+            node.crash_at_output = -1
+            if node.plugins:
+                node.plugins.clear()
+                node.crash()
+        world.start()
+        world.set_busy(is_busy=True)
+        if not self._is_live:
+            world.run(environment.drawn.duration_ms)
+            return None
+        healed_at = world.now_ms
+        world.expect_blocks(2)
+        heal_ms = world.now_ms - healed_at
+        self._expect_swap()
+        self._expect_lone_transaction()
+        if self._has_state_sync:
+            world.set_busy(is_busy=True)
+            world.expect_blocks(SNAPSHOT_INTERVAL + 1)
+            world.join(self._newcomer.instance)
+            world.expect_blocks(1)
+        self._expect_tolerance()
+        return heal_ms
+
+    def _expect_swap(self) -> None:
+        world, checks = self.world, self.world.checks
+        self._swap_rate = 0.0
+        world.expect_blocks(2)
+        # A withdrawal makes the next value an edit, even if it is the same as before.
+        choice = self._random.choice(
+            [each for each in self._engines if each.name != checks.engine.name] or self._engines
+        )
+        for engine in (None, choice):
+            for node in world.correct:
+                node.configure(engine)
+        world.expect(f"the swap to {choice.name}", lambda: checks.engine.name == choice.name)
+
+    def _expect_lone_transaction(self) -> None:
+        """Check that one validator's transaction is included, and that the chain then writes nothing."""
+        world, counters = self.world, self.world.environment.counters
+        self._change_rate = 0.0
+        world.expect_blocks(2)
+        world.set_busy(is_busy=False)
+        for node in world.nodes:
+            node.ledger.pool.clear()
+        lone = self._random.choice([node for node in world.correct if node.key in self._validators()])
+        if lone.mempool is not None:
+            lone = self._random.choice(world.correct)
+            world.submit(b"lone \xff", lone.instance)
+            digest = sha256(b"lone \xff").digest()
+            world.expect("a gossiped transaction", lambda: digest in lone.outcomes and lone.outcomes[digest].height > 0)
+        if not world.genesis.empty_blocks and not self._byzantine:
+            world.submit(b"lone", lone.instance)
+            world.expect("a lone transaction", lambda: not any(map(_holds_transactions, world.correct)))
+            world.run(IDLE_MS)
+            before = counters["writes"]
+            world.run(IDLE_MS)
+            if counters["writes"] != before:
+                raise Violation("an idle chain keeps writing")
+
+    def _expect_tolerance(self) -> None:
+        """Stop as many validators as may fail, which exposes any that only follows the chain."""
+        world, validators = self.world, self._validators()
+        running = [node for node in world.correct if node.key in validators]
+        for node in self._random.sample(running, len(running)):
+            if validators.is_supermajority(each.key for each in running if each is not node):
+                running.remove(node)
+                node.is_retired = True
+                node.crash()
+        world.set_busy(is_busy=True)
+        world.expect_blocks(3)
+
+    def _validators(self) -> ValidatorSet:
+        return self.world.checks.validators_of(self.world.checks.height + 1)

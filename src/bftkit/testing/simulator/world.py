@@ -1,0 +1,314 @@
+"""A simulated chain: its nodes, the network between them, and the adversarial scheduler."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
+from typing import Any
+
+import msgspec
+
+from bftkit.chain.protocol.block import EngineChoice
+from bftkit.chain.protocol.context import Context, MempoolRules, StateSync
+from bftkit.chain.protocol.events import Received, Submitted, Woken
+from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.protocol.messages import CODEC, Blocks, EngineLog, EngineMessage, Proposal, Vote, has_type
+from bftkit.chain.protocol.status import status_of
+from bftkit.core.engine import EngineSpec
+from bftkit.core.ids import canonical
+from bftkit.errors import MalformedMessage
+from bftkit.testing.engine_specs import default_options, spec_of
+from bftkit.testing.engines.traits import observe_traits
+from bftkit.testing.faults.adversary import BODIES, DECISION, Action, EngineTraits, Label, label_of
+from bftkit.testing.faults.disk_files import CrashMode
+from bftkit.testing.faults.profile import CALM, Profile
+from bftkit.testing.faults.random_choices import Choices
+from bftkit.testing.simulator.byzantine import Behaviour
+from bftkit.testing.simulator.checks import ChainChecks
+from bftkit.testing.simulator.environment import Environment
+from bftkit.testing.simulator.epoch_schedule import CATCH_UP, EpochSchedule
+from bftkit.testing.simulator.journal import Journal
+from bftkit.testing.simulator.ledger import SNAPSHOT_INTERVAL, Ledger, check
+from bftkit.testing.simulator.network import Network
+from bftkit.testing.simulator.node import ChainNode
+from bftkit.testing.simulator.signing import RealSignatures, SignatureRegistry, Signatures
+from bftkit.testing.violation import Violation
+
+FINALITY = "finality vote"
+"""The kind by which the adversary knows the chain's own votes."""
+
+MAX_EVENTS = 3_000_000
+"""Maximum number of events before a run is reported as non-terminating."""
+
+_traits: dict[str, tuple[EngineSpec, EngineTraits]] = {}
+
+
+class ChainWorld:
+    """The nodes of a chain in virtual time. They are not started.
+
+    Args:
+        powers: The power of each node in the genesis, which is 0 for a full node.
+        engine: The first engine.
+        profile: The delays and random faults of the network and the disks. Planned faults are the caller's duty.
+        choices: The source of all random decisions.
+        specs: Engines that take the place of the installed ones with the same names.
+        twins: Nodes that run twice with one key, as instances after all others. They are Byzantine.
+        timeout_ms: The proposer timeout.
+        journal: Records all events.
+        **rules: Further arguments for `Genesis`.
+    """
+
+    # Benchmarks replace these in a subclass.
+    node_type: type[ChainNode] = ChainNode
+    network_type: type[Network] = Network
+
+    def __init__(
+        self,
+        powers: Sequence[int] = (1, 1, 1, 1),
+        engine: str = "pbft",
+        profile: Profile = CALM,
+        *,
+        choices: Choices | None = None,
+        specs: Sequence[EngineSpec] = (),
+        twins: Sequence[int] = (),
+        timeout_ms: int = 500,
+        journal: Journal | None = None,
+        **rules: Any,
+    ) -> None:
+        self.environment: Environment = Environment(choices or Choices(0), profile, journal)
+        if journal is not None:
+            journal.peek = _peek
+        signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
+        self.keys: list[bytes] = sorted(signatures.public_key(f"v{number}") for number in range(len(powers)))
+        """The public key of each node, in ascending order."""
+        self.genesis: Genesis = Genesis("simulated", dict(zip(self.keys, powers, strict=True)), engine=engine, **rules)
+        self.checks: ChainChecks = ChainChecks(self.genesis, signatures.verify)
+        self.checks.byzantine.update(self.keys[twin] for twin in twins)
+        own = {spec.name: spec for spec in specs}
+        self.find_engine: Callable[[str], EngineSpec] = lambda name: own.get(name) or spec_of(name)
+        self.changes: Callable[[int], Any] = lambda height: (None, None)
+        """Returns the changes for a height that is finalized for the first time; see `Changes`."""
+        self.behaviours: dict[int, Behaviour] = {}
+        """What each Byzantine instance makes of its messages."""
+        self.replayers: list[int] = []
+        """The instances that resend the messages of others as their own."""
+        self.drops: Callable[[int, int, Any], bool] | None = None
+        """Returns whether a decoded message from one instance to another is lost, for tests that script a fault."""
+        self.applied: list[str] = []
+        """The adversary's rules that have taken effect, in order."""
+        self._schedules: dict[int, EpochSchedule] = {}
+        self._labels: dict[bytes, tuple[EpochSchedule, Label]] = {}
+        self._random = self.environment.choices.random("behaviour")
+        keys = [*self.keys, *(self.keys[twin] for twin in twins)]
+        self.network: Network = self.network_type(
+            self.environment, len(keys), self._deliver, self.replayers, self._delay_us, _is_bulk
+        )
+        changes = cache(lambda height: self.changes(height))  # noqa: PLW0108  # the attribute may be replaced
+        applied_at: dict[bytes, int] = {}
+
+        def node(instance: int, key: bytes) -> ChainNode:
+            parts = self.genesis, key, partial(signatures.sign, key), signatures.verify, self.find_engine
+            context, ledger = (
+                partial(Context, *parts, timeout_ms, timeout_ms),
+                Ledger(self.genesis.initial_height, changes, applied_at),
+            )
+            return self.node_type(self.environment, instance, context, ledger, self.checks, self.network, self._send)
+
+        self.nodes: list[ChainNode] = [node(instance, key) for instance, key in enumerate(keys)]
+
+    # --- Scripting -------------------------------------------------------------------------------------------------
+
+    @property
+    def now_ms(self) -> int:
+        """The virtual time."""
+        return self.environment.events.now_us // 1_000
+
+    @property
+    def correct(self) -> list[ChainNode]:
+        """The correct nodes that are running."""
+        return [node for node in self.nodes if node.is_correct and node.machine is not None]
+
+    @property
+    def names(self) -> list[str]:
+        """A label for each instance, as in a chart."""
+        return [f"n{self.keys.index(node.key)}{'' if node.is_correct else ': Byzantine'}" for node in self.nodes]
+
+    def start(self) -> None:
+        """Start all nodes that are down."""
+        for node in self.nodes:
+            node.start()
+
+    def corrupt(self, instance: int, behaviour: Behaviour | None = None) -> ChainNode:
+        """Declare a node Byzantine, and return it."""
+        self.checks.byzantine.add(self.nodes[instance].key)
+        if behaviour is not None:
+            self.behaviours[instance] = behaviour
+        return self.nodes[instance]
+
+    def set_busy(self, *, is_busy: bool) -> None:
+        """Give all applications endless work, or none."""
+        for node in self.nodes:
+            node.ledger.is_busy = is_busy
+            node.submit(Woken())
+
+    def submit(self, payload: bytes, *instances: int) -> None:
+        """Give some nodes a transaction, through their mempools if they have one."""
+        for node in (self.nodes[instance] for instance in instances):
+            if node.mempool is None:
+                node.ledger.pool.append(payload)
+            node.submit(Woken() if node.mempool is None else Submitted(payload))
+
+    def use_mempools(self, max_bytes: int = 1 << 20, max_per_sender: int = 4_096) -> None:
+        """Give each node a mempool from its next start on."""
+        for node in self.nodes:
+            node.mempool = MempoolRules(check, max_bytes, max_per_sender)
+
+    def join(self, instance: int, back: int = SNAPSHOT_INTERVAL) -> ChainNode:
+        """Start a node, again if it is running, and let it trust the header `back` blocks before the last."""
+        node, block = (
+            self.nodes[instance],
+            self.checks.blocks[max(self.genesis.initial_height, self.checks.height - back)],
+        )
+        if node.machine is not None:
+            node.crash()
+        node.state_sync = StateSync(block.height, block.hash, trust_period_s=86_400, max_bytes=1 << 20)
+        node.is_retired = False
+        node.start()
+        return node
+
+    def stakes(self, powers: Sequence[int]) -> Mapping[bytes, int]:
+        """Return the validators in which each node has this power."""
+        return dict(zip(self.keys, powers, strict=True))
+
+    def run(self, duration_ms: int, until: Callable[[], bool] | None = None) -> bool:
+        """Advance the virtual time, and return whether a condition has come true before the end."""
+        events = self.environment.events
+
+        def must_stop() -> bool:
+            if events.taken > MAX_EVENTS:
+                raise Violation(f"the run does not end within {MAX_EVENTS:,} events")
+            return until is not None and until()
+
+        return must_stop() or events.run(events.now_us + 1_000 * duration_ms, must_stop)
+
+    def expect(self, what: str, until: Callable[[], bool], within_ms: int = 60_000) -> None:
+        """Run until a condition holds, or raise `Violation` with what each node is waiting for."""
+        if not self.run(within_ms, until):
+            statuses = [(node.instance, status_of(node.machine)) for node in self.correct if node.machine]
+            lines = [
+                f"n{instance} at {each.height} with {each.engine.name}: {each.waiting_for}"
+                for instance, each in statuses
+            ]
+            raise Violation(f"the chain has stalled before {what}; {'; '.join(lines)}")
+
+    def expect_blocks(self, count: int, within_ms: int = 60_000) -> None:
+        """Run until every running correct node has finalized `count` blocks after the highest final one."""
+        goal, nodes = self.checks.height + count, self.correct
+        self.expect(f"height {goal}", lambda: all(node.height >= goal for node in nodes), within_ms)
+
+    # --- Messages --------------------------------------------------------------------------------------------------
+
+    def _send(self, instance: int, peers: tuple[bytes, ...] | None, data: bytes) -> None:
+        sender, behaviour = self.nodes[instance], self.behaviours.get(instance)
+        if self.environment.profile.adversarial:
+            self._observe(sender, data)
+        for node in self.nodes:
+            if node.key == sender.key or (peers is not None and node.key not in peers):
+                continue
+            if behaviour is None or sender.machine is None:
+                self.network.send(instance, node.instance, data)
+            else:
+                for message in behaviour(sender.machine, self._random, CODEC.decode(data)):
+                    self.network.send(instance, node.instance, canonical(message))
+
+    def _deliver(self, sender: int, receiver: int, data: bytes) -> None:
+        if self.drops is None or not self.drops(sender, receiver, _peek(data)):
+            self.nodes[receiver].submit(Received(self.nodes[sender].key, bytes(data)))
+
+    # --- The adversarial scheduler ---------------------------------------------------------------------------------
+
+    def _observe(self, node: ChainNode, data: bytes) -> None:
+        """Label an outgoing message, and start the rules that wait for it. A finality vote reveals a decision."""
+        if node.machine is None or (ordering := node.machine.ordering) is None:
+            return
+        message, spec = CODEC.decode(data), self.find_engine(node.machine.state.epoch.engine.name)
+        if isinstance(message, EngineMessage) and message.epoch == ordering.epoch:
+            sender = node.machine.state.validators.indices[node.key]
+            label = label_of(spec, sender, ordering.codec.decode(message.data), ordering.view)
+        elif kind := {Vote: FINALITY, Proposal: BODIES, Blocks: CATCH_UP, EngineLog: CATCH_UP}.get(type(message)):
+            label = Label(ordering.view, kind)
+        else:
+            return
+        if ordering.epoch not in self._schedules:
+            self._schedules[ordering.epoch] = EpochSchedule(
+                self.environment, ordering.epoch, _traits_of(spec), len(self.nodes)
+            )
+        schedule = self._schedules[ordering.epoch]
+        self._labels[data] = schedule, label
+        schedule.draw(label.view)
+        rules = schedule.adversary.observe(self.now_ms, node.instance, label)
+        if label.kind == FINALITY:
+            rules += schedule.adversary.observe(self.now_ms, node.instance, Label(label.view, DECISION), label)
+        for rule in rules:
+            self.applied.append(f"epoch {schedule.epoch} {rule}")
+            self.environment.trace("f", node.instance, schedule.epoch, str(rule))
+            for instance in rule.members:
+                if rule.action is Action.CRASH:
+                    self._later(0, self._crash, self.nodes[instance], rule.action)
+                elif rule.action is Action.SUBMIT:
+                    self._later(0, self.submit, b"rule %d for %d" % (len(self.applied), instance), instance)
+        if schedule.adversary.take(Action.RESTART, node.instance, label):
+            self._later(sum(self.environment.profile.link_us), self._crash, node, Action.RESTART)
+
+    def _later(self, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
+        self.environment.events.after(delay_us, self.environment.unless_healed, function, *arguments)
+
+    def _crash(self, node: ChainNode, action: Action) -> None:
+        if node.machine is not None:
+            self.environment.hits[f"adversary: {action}"] += 1
+            node.crash(CrashMode.TORN, 1_000 * self.environment.profile.down_ms[0])
+
+    def _delay_us(self, sender: int, receiver: int, data: bytes) -> int | None:
+        environment, now = self.environment, self.now_ms
+        if not environment.profile.adversarial:
+            return 0
+        if not all(each.adversary.connects(now, sender, receiver) for each in self._schedules.values()):
+            environment.hits[f"adversary: {Action.ISOLATE}"] += 1
+            return None
+        if data not in self._labels:
+            return 0
+        schedule, label = self._labels[data]
+        delay_ms = schedule.adversary.delay_ms(now, sender, receiver, label)
+        if delay_ms != 0:
+            environment.hits[f"adversary: {Action.DROP if delay_ms is None else Action.DELAY}"] += 1
+            return None if delay_ms is None else 1_000 * min(delay_ms, max(1, environment.profile.duration_ms - now))
+        if rule := schedule.adversary.take(Action.TIMEOUT, receiver, label):
+            environment.hits[f"adversary: {Action.TIMEOUT}"] += 1
+            self.nodes[receiver].clock.jump(rule.duration_ms)
+        return 0
+
+
+def short_choice(spec: EngineSpec, settings: tuple[tuple[str, str], ...] = ()) -> EngineChoice:
+    """Return an engine with the short timeouts of simulations, and with `settings` applied."""
+    return EngineChoice.of(spec.name, msgspec.to_builtins(default_options(spec, settings)))
+
+
+def _traits_of(spec: EngineSpec) -> EngineTraits:
+    """Return the engine's kinds of messages with the finality vote. Observing them once for each engine is enough."""
+    known = _traits.get(spec.name)
+    if known is None or known[0] is not spec:
+        traits = observe_traits(spec, max(4, spec.min_members), default_options(spec))
+        known = _traits[spec.name] = (
+            spec,
+            msgspec.structs.replace(traits, normal_kinds=(*traits.normal_kinds, FINALITY)),
+        )
+    return known[1]
+
+
+def _is_bulk(data: bytes) -> bool:
+    return has_type(data, Proposal, Blocks)
+
+
+def _peek(data: bytes) -> Any:
+    try:
+        return CODEC.decode(data)
+    except MalformedMessage:
+        return data

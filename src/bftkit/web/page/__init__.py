@@ -1,4 +1,0 @@
-"""The live page: static files, cluster status and history, and controls.
-
-Read `routes.py` first.
-"""

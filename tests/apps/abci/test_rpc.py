@@ -1,0 +1,287 @@
+"""The RPC's encodings, errors, searches and subscriptions. `tests/outside/test_abci.py` checks its shapes."""
+
+import json
+import socket
+import threading
+from contextlib import ExitStack
+from hashlib import sha256
+
+import anyio
+import pytest
+from hypothesis import given, strategies as st
+from websockets.asyncio.client import connect
+from websockets.exceptions import ConnectionClosed
+
+from bftkit.apps.abci.home import host_and_port
+from bftkit.apps.abci.rpc import connections, documents
+from bftkit.apps.abci.rpc.arguments import RpcError
+from bftkit.apps.abci.rpc.methods import PARAMETERS
+from bftkit.apps.abci.rpc.query import Query
+from bftkit.apps.abci.rpc.server import MAX_REQUEST_BYTES, MAX_SUBSCRIPTIONS
+from bftkit.apps.abci.store import Database
+from tests.apps.abci.parts import members, until
+
+pytestmark = [pytest.mark.anyio, pytest.mark.network]
+
+
+@pytest.fixture
+async def node(tmp_path):
+    async with members(tmp_path) as [member]:
+        await member.start()
+        yield member
+
+
+async def test_arguments_in_a_url(node):
+    for written, transaction in (
+        ('"a=1"', b"a=1"),
+        ("0x623d32", b"b=2"),
+        (r'"c=\"%26\""', b'c="&"'),
+        ('"d=%ff"', b"d=\xff"),
+    ):
+        result = (await node.get(f"/broadcast_tx_commit?tx={written}")).json()["result"]
+        assert result["hash"] == sha256(transaction).hexdigest().upper()
+        assert (await node.get(f"/tx?hash=0x{result['hash']}&prove=false")).json()["result"]["height"] == result[
+            "height"
+        ]
+    assert (await node.get('/abci_query?data="a"&height=0')).json()["result"]["response"]["value"] == "MQ=="
+    assert (await node.get("/health")).json() == {"jsonrpc": "2.0", "id": -1, "result": {}}
+    for target, status, code in (
+        ("/block?height=x", 500, -32602),
+        ("/block?height=99", 500, -32603),
+        ("/no", 404, -32601),
+    ):
+        response = await node.get(target)
+        assert (response.status_code, response.json()["error"]["code"]) == (status, code)
+
+
+async def test_a_form_has_no_more_escapes_than_a_url(node):
+    for count, status in ((80_000, 200), (500_000, 500)):
+        response = await node._http.post(f"{node.url}/abci_query", content=b'data="%b"' % (b"%41" * count))
+        assert response.status_code == status
+
+
+async def test_a_refusal_is_a_result_and_a_duplicate_is_an_error(node):
+    refused = await node.rpc("broadcast_tx_commit", tx=b"junk")
+    assert (refused["check_tx"]["code"], refused["height"]) == (1, "0")
+    assert (await node.rpc("broadcast_tx_sync", tx=b"junk"))["log"] == "a transaction is key=value"
+    await node.commit(b"a=1")
+    error = (await node.reply("broadcast_tx_sync", tx=b"a=1"))["error"]
+    assert error == {"code": -32603, "message": "Internal error", "data": "tx already exists in cache"}
+    assert "Tx too large" in (await node.reply("broadcast_tx_async", tx=bytes(2**20 + 1)))["error"]["data"]
+
+
+async def test_what_is_not_supported_says_so(node):
+    calls = [("commit", {}), ("tx", {"prove": True}), ("tx_search", {"query": "tx.height=1", "prove": True})]
+    for method, params in calls:
+        assert "light clients and IBC are not supported" in (await node.reply(method, **params))["error"]["data"]
+    assert "only conditions such as" in (await node.reply("tx_search", query="a.b CONTAINS 'c'"))["error"]["data"]
+    assert "needs the WebSocket" in (await node.reply("subscribe"))["error"]["data"]
+
+
+async def test_no_argument_breaks_a_method(node):
+    values = [None, 0, -1, "-1", 2**64, "9" * 18, 1.5, True, "", "\x00", "=", [], {}]
+    for has_blocks in (False, True):
+        for method, parameters in PARAMETERS.items():
+            for params in [{}, *({name: value} for name in parameters for value in values)]:
+                params.setdefault("query", "tx.height>0")
+                assert len((await node.reply(method, **params)).keys() & {"result", "error"}) == 1
+        if not has_blocks:
+            await node.commit(b"a=1")
+    for body, code in ((b"{", -32700), (b"[]", -32600), (b"1", -32600), (b"[" * 99_999, -32600), (b"\xff", -32700)):
+        assert (await node._http.post(node.url, content=body)).json()["error"]["code"] == code
+    assert (await node._http.post(node.url, content=bytes(MAX_REQUEST_BYTES + 1))).status_code == 400
+
+
+async def test_a_search_combines_conditions_and_has_pages(node):
+    for transaction in (b"a=1", b"b=1", b"a=2", b"a=3"):
+        await node.commit(transaction)
+
+    async def heights(query, **params):
+        found = await node.rpc("tx_search", query=query, **params)
+        return int(found["total_count"]), [int(each["height"]) for each in found["txs"]]
+
+    assert await heights("set.key='a'") == (3, [1, 5, 7])
+    assert await heights("set.key = 'a' AND tx.height > 1 AND tx.height<=5") == (1, [5])
+    assert await heights("set.key='a'", order_by="desc", per_page="2", page="2") == (3, [1])
+    assert await heights(f"tx.hash='{sha256(b'b=1').hexdigest()}'") == await heights("tx.height=3") == (1, [3])
+    assert await heights("set.key='a' AND set.key='b'") == await heights("tx.hash='x'") == (0, [])
+    assert "within [1, 1] range" in (await node.reply("tx_search", query="tx.height=3", page=2))["error"]["data"]
+    node.application.edits["finalize_block"] = lambda request, fields: (
+        fields
+        | {
+            "tx_results": [
+                {"events": [{"type": b"set", "attributes": [{"key": b"key", "value": b"c"}]}]} for _ in request.txs
+            ]
+        }
+    )
+    await node.commit(b"c=1")
+    assert await heights("set.key='c'") == (0, []), "the attribute is not marked for the index"
+
+
+async def test_every_search_has_a_deadline(node, monkeypatch):
+    node.application.edits["prepare_proposal"] = lambda request, _: {"txs": list(request.txs) * 5_000}
+    await node.commit(b"a=1")
+    monkeypatch.setattr("bftkit.apps.abci.store.READ_TIMEOUT_S", -1)
+    for method, params in (("tx", {"hash": sha256(b"a=1").digest()}), ("tx_search", {"query": "set.key='a'"})):
+        assert "the search takes too long" in (await node.reply(method, **params))["error"]["data"]
+
+
+async def test_searches_that_overlap_every_block_do_not_let_the_log_grow(node, monkeypatch):
+    monkeypatch.setattr("bftkit.apps.abci.store.MAX_LOG_BYTES", 200_000, raising=False)
+    begun, ended, sizes = [], threading.Semaphore(0), []
+
+    def slow_search(store, *_):
+        rows = store._connection.execute("SELECT * FROM properties")  # holds a snapshot until it is closed
+        begun.append(True)
+        ended.acquire(timeout=60)
+        rows.close()
+        return 0, []
+
+    monkeypatch.setattr(Database, "search", slow_search)
+    for number in range(10):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(node.get, '/tx_search?query="tx.height>0"')
+            await until(lambda: begun and begun.pop())
+            await node.commit(b"%d=" % number + bytes(100_000))
+            sizes.append((node.home.data_dir / "results.db-wal").stat().st_size)
+            ended.release()
+    assert max(sizes) < 600_000
+
+
+async def test_subscriptions(node):
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+
+        async def call(method, query):
+            await websocket.send(json.dumps({"id": query, "method": method, "params": {"query": query}}))
+            return json.loads(await websocket.recv())
+
+        wanted = "tm.event='Tx' AND set.key='b'"
+        assert (await call("subscribe", wanted))["result"] == {}
+        assert (await call("subscribe", wanted))["error"]["data"] == "already subscribed"
+        assert "only the events" in (await call("subscribe", "tm.event='Vote'"))["error"]["data"]
+        await node.commit(b"a=1"), await node.commit(b"b=1")
+        event = json.loads(await websocket.recv())
+        assert (event["id"], event["result"]["events"]["tx.height"]) == (wanted, ["3"])
+        assert (await call("unsubscribe", wanted))["result"] == {}
+        await node.commit(b"b=2")
+        replies = [await call("subscribe", f"tx.height={number}") for number in range(MAX_SUBSCRIPTIONS + 1)]
+        assert ["result" in each for each in replies] == [True] * MAX_SUBSCRIPTIONS + [False]
+
+
+async def test_a_subscription_cannot_keep_a_long_identifier(node):
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        await websocket.send(json.dumps({"id": "x" * 100_000, "method": "subscribe", "params": ["tm.event='Tx'"]}))
+        assert json.loads(await websocket.recv())["error"]["code"] == -32600
+
+
+async def test_connections_beyond_the_limit_and_idle_ones_are_closed(node, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_CONNECTIONS", 2)
+    monkeypatch.setattr(connections, "WRITE_TIMEOUT_S", 300)
+    place = host_and_port(node.home.settings().rpc)
+    async with await anyio.connect_tcp(*place) as first, await anyio.connect_tcp(*place) as second:
+        async with await anyio.connect_tcp(*place) as third:
+            with pytest.raises((anyio.EndOfStream, anyio.BrokenResourceError)):
+                await third.receive()
+        monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 0.01)
+        for stream in (first, second):
+            await stream.send(b"GET /health HTTP/1.1\r\nhost: node\r\ncontent-length: 1\r\n\r\n")
+            with pytest.raises((anyio.EndOfStream, anyio.BrokenResourceError)):
+                await stream.receive()
+
+
+async def test_clients_that_do_not_read_hold_a_bounded_number_of_replies(node, monkeypatch):
+    height, built = await node.commit(b"a=" + bytes(1_000_000)), []
+    batch = [{"id": 1, "method": "block", "params": [height]}] * 2
+    assert ["result" in each for each in (await node._http.post(node.url, json=batch)).json()] == [True, False]
+    monkeypatch.setattr(connections, "MAX_UNSENT_BYTES", 100_000)
+    monkeypatch.setattr(connections, "WRITE_TIMEOUT_S", 0.3)
+    sending = connections.Clients.sending
+
+    def record(clients, data):
+        built.append(clients._waiting + clients._buffered)
+        return sending(clients, data)
+
+    monkeypatch.setattr(connections.Clients, "sending", record)
+    with ExitStack() as stack:
+        for _ in range(2):
+            client = stack.enter_context(socket.create_connection(host_and_port(node.home.settings().rpc)))
+            client.sendall(b"GET /block?height=%d HTTP/1.1\r\nhost: node\r\n\r\n" % height * 3)
+        await until(lambda: len(built) >= 2)
+    assert max(built) <= 100_000
+
+
+async def test_a_websocket_cannot_send_pings_without_end(node, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_RECEIVED_BYTES", 2_000)
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        for _ in range(100):
+            await websocket.send('{"id": 1, "method": "health"}')
+            await websocket.recv()
+        with pytest.raises(ConnectionClosed):
+            for number in range(100):
+                await (await websocket.ping(b"%100d" % number))
+
+
+async def test_a_websocket_that_sends_empty_messages_is_closed(node):
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        await websocket.send("")
+        assert json.loads(await websocket.recv())["error"]["code"] == -32700
+        await websocket.wait_closed()
+
+
+async def test_the_calls_of_clients_that_have_left_still_count(node, monkeypatch):
+    monkeypatch.setattr("bftkit.apps.abci.rpc.server.MAX_CONNECTIONS", 1)
+    released = anyio.Event()
+
+    async def hang(_, fields):
+        await released.wait()
+        return fields
+
+    node.application.edits["query"] = hang
+    async with await anyio.connect_tcp(*host_and_port(node.home.settings().rpc)) as stream:
+        await stream.send(b"GET /abci_query HTTP/1.1\r\nhost: node\r\n\r\n")
+        await until(lambda: node.application.calls("query"))
+    assert (await node.get("/health")).status_code == 503
+    released.set()
+
+
+async def test_subscribers_share_one_reading_of_a_block(node, monkeypatch):
+    read, execution = [], Database.execution
+    monkeypatch.setattr(Database, "execution", lambda store, height: read.append(height) or execution(store, height))
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        for number in range(MAX_SUBSCRIPTIONS):
+            await websocket.send(
+                json.dumps({"id": number, "method": "subscribe", "params": [f"tx.height<{number + 2}"]})
+            )
+            await websocket.recv()
+        await node.commit(b"a=1")
+        assert {json.loads(await websocket.recv())["id"] for _ in range(MAX_SUBSCRIPTIONS)} == set(range(5))
+    assert read.count(1) == 1
+
+
+async def test_results_are_not_described_on_the_event_loop(node, monkeypatch):
+    threads = set()
+
+    def recorded(function):
+        return lambda *arguments: threads.add(threading.current_thread()) or function(*arguments)
+
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        for name in ("events", "flattened"):
+            monkeypatch.setattr(documents, name, recorded(getattr(documents, name)))
+        await websocket.send(json.dumps({"id": 1, "method": "subscribe", "params": ["tm.event='NewBlock'"]}))
+        await websocket.recv()
+        await node.rpc("broadcast_tx_async", tx=b"a=1")
+        assert json.loads(await websocket.recv())["result"]["data"]["value"]["result_finalize_block"]["tx_results"]
+    await node.rpc("block_results", height=1)
+    await node.rpc("tx_search", query="tx.height=1")
+    await node.rpc("tx", hash=sha256(b"a=1").digest())
+    assert threads
+    assert threading.current_thread() not in threads
+
+
+@given(st.lists(st.sampled_from(["tx.height", "a.b", "=", "<", ">=", "'", "'x'", "5", " ", " AND "])).map("".join))
+def test_a_query_is_parsed_or_refused(written):
+    try:
+        query = Query.parse(written)
+    except RpcError:
+        return
+    assert query.equal or query.heights is not None

@@ -1,0 +1,439 @@
+"""A node's calls, its state on the disk, and its failures."""
+
+import asyncio
+import sqlite3
+import threading
+import time
+from contextlib import aclosing, closing
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import anyio
+import pytest
+
+from bftkit import (
+    ApplicationError,
+    CommandFailed,
+    ConfigurationError,
+    Genesis,
+    Node,
+    NotReady,
+    OutcomeUnknown,
+    Rejected,
+    Replicated,
+    SigningKey,
+    StateDiverged,
+    StorageError,
+    ValidatorConfig,
+    command,
+    genesis,
+    query,
+)
+from bftkit.apps.replicated import ErrorCode, Limits
+from bftkit.apps.replicated.node.state import DATABASE_FILE
+from bftkit.chain import restart_genesis
+from bftkit.errors import StateDamaged, StorageFull, StorageLocked
+from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call, until
+
+pytestmark = pytest.mark.anyio
+
+
+def alone_on_disk(directory):
+    group = Group(1)
+    group.disks[0] = directory
+    return group
+
+
+# --- Calls -----------------------------------------------------------------------------------------------------------
+
+
+async def test_a_command_sees_its_caller_and_its_block():
+    before = datetime.now(UTC) - timedelta(milliseconds=1)
+    async with Group(1).node() as node:
+        for height in (1, 2):
+            key, seen_height, time, origin = await call(node, Diary.context)
+            assert (key, seen_height, origin) == (KEYS[0].public_key, height, KEYS[0].public_key.hex())
+            assert node.validator.status().height >= height
+            assert before <= time <= datetime.now(UTC) + timedelta(seconds=1)
+
+
+async def test_a_failed_call_changes_nothing_and_does_not_stop_the_node(caplog):
+    async with Group(1).node() as node:
+        with pytest.raises(Rejected, match="the text is empty"):
+            await call(node, Diary.write, "")
+        for method in (Diary.divide, Diary.ratio):
+            with pytest.raises(CommandFailed, match="ZeroDivisionError"):
+                await call(node, method, 0)
+        with pytest.raises(Rejected):
+            await node.submit(b"\xc1", timeout=PATIENCE_S)
+        with pytest.raises(TypeError, match="encode_call"):
+            await node.submit(Diary.write)
+        assert await call(node, Diary.read) == []
+    assert "the command at 2/0 raised ZeroDivisionError" in caplog.text
+
+
+async def test_the_limits_apply_to_commands_queries_and_answers():
+    async with Group(1).node(limits=Limits(max_command_bytes=100, max_answer_bytes=100)) as node:
+        for _ in range(2):
+            await call(node, Diary.write, "a" * 80)
+        for code, attempt in (
+            (ErrorCode.COMMAND_TOO_LARGE, lambda: call(node, Diary.write, "a" * 100)),
+            (ErrorCode.QUERY_TOO_LARGE, lambda: node.query(bytes(101))),
+            (ErrorCode.ANSWER_TOO_LARGE, lambda: call(node, Diary.read)),
+        ):
+            with pytest.raises(Rejected) as refusal:
+                await attempt()
+            assert refusal.value.code == code
+
+
+async def test_queries_and_empty_blocks_do_not_run_the_hooks():
+    async with Group(1, empty_blocks=True, block_interval_ms=5).node() as node:
+        await call(node, Diary.write, "a")
+        seen = await call(node, Diary.seen)
+        await node.validator.wait_for_height(node.validator.status().height + 3)
+        assert await call(node, Diary.seen) == seen
+        assert seen[0] == 1
+
+
+async def test_the_chain_of_an_idle_class_stops_growing():
+    async with Group(1).node() as node:
+        await call(node, Diary.write, "a")
+        await node.validator.wait_for_height(2)
+        assert (await node.validator.block(2))[0].header.app_hash == node._state.app_hash
+        await anyio.sleep(0.2)
+        assert node.validator.status().height == 2
+
+
+async def test_the_class_never_runs_in_the_event_loop():
+    threads = []
+
+    class Witness(Replicated):
+        @command
+        def act(self) -> None:
+            threads.append(threading.get_ident())
+
+        @query
+        def look(self) -> None:
+            threads.append(threading.get_ident())
+
+    async with Group(1).node(0, Witness()) as node:
+        await call(node, Witness.act)
+        await call(node, Witness.look)
+    assert len(threads) == 2
+    assert threading.get_ident() not in threads
+
+
+@pytest.mark.full
+async def test_a_node_that_is_cut_off_answers_no_query_and_executes_its_command_once():
+    group = Group()
+    async with group.node(0) as first, group.node(1), group.node(2), group.node(3) as last:
+        await call(last, Diary.write, "a")
+        group.links[3].is_cut = True
+        await call(first, Diary.write, "b")
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(last.within(PATIENCE_S).call, Diary.write, "c")
+            await until(lambda: last._sender._flight is not None and last._sender._flight.transaction.number == 2)
+            with pytest.raises(NotReady, match="no block has ordered it"):
+                await last.within(0.2).call(Diary.read)
+            with pytest.raises(NotReady, match="was not executed"):
+                await last.within(0.01).call(Diary.write, "never")
+            group.links[3].is_cut = False
+        assert await call(last, Diary.read) == await call(first, Diary.read) == ["a", "b", "c"]
+
+
+async def test_a_command_without_a_quorum_has_an_unknown_outcome_and_runs_when_there_is_one():
+    group = Group(2)
+    async with group.node(0) as first:
+        with pytest.raises(OutcomeUnknown, match="may still be executed"):
+            await first.within(0.5).call(Diary.write, "a")
+        async with group.node(1):
+            assert await call(first, Diary.read) == ["a"]
+
+
+async def test_a_watch_yields_each_change_and_ends_with_the_node():
+    async with Group(1).node() as node:
+        with pytest.raises(TypeError, match="not a query"):
+            await anext(node.watch(Diary.write, "a"))
+        watch = node.watch(Diary.read)
+        assert await anext(watch) == []
+        await call(node, Diary.context)
+        await call(node, Diary.write_in, 0.05, "a")
+        assert await anext(watch) == ["a"]
+    async with aclosing(watch):
+        with pytest.raises(NotReady):
+            await anext(watch)
+
+
+async def test_calls_before_the_start_and_after_the_stop_are_refused():
+    node = Node(Group(1).config(0), KEYS[0], Diary())
+    for is_started in (False, True):
+        for method, arguments in ((Diary.write, ["a"]), (Diary.read, [])):
+            with pytest.raises(NotReady, match="not running") as error:
+                await node.call(method, *arguments)
+            assert error.value.is_final
+        if not is_started:
+            async with node:
+                await call(node, Diary.write, "a")
+    with pytest.raises(NotReady, match="only once"):
+        await node.__aenter__()
+
+
+# --- The disk --------------------------------------------------------------------------------------------------------
+
+
+async def test_a_restart_executes_nothing_again_and_keeps_the_timers(tmp_path):
+    group, executed = alone_on_disk(tmp_path), []
+    async with group.node() as node:
+        await call(node, Diary.write, "a")
+        await call(node, Diary.write_in, 3_600, "b")
+    async with group.node(clock=lambda: datetime.now(UTC).timestamp() + 3_601) as node:
+        async with aclosing(node.watch(Diary.read)) as answers:
+            while (executed := await anext(answers)) == ["a"]:
+                pass
+        assert (executed, (await call(node, Diary.seen))[0]) == (["a", "b"], 3)
+
+
+async def test_a_node_that_has_lost_its_state_replays_the_blocks_and_loses_no_new_command(tmp_path):
+    group = alone_on_disk(tmp_path)
+    async with group.node() as node:
+        for _ in range(3):
+            await call(node, Diary.write, "a")
+    (tmp_path / DATABASE_FILE).unlink()
+    async with group.node() as node:
+        assert await call(node, Diary.write, "a") == 4
+
+
+async def test_damage_gives_an_error_and_never_a_wrong_answer(tmp_path):
+    group = alone_on_disk(tmp_path)
+    async with group.node() as node:
+        for number in range(3):
+            await call(node, Diary.write, f"secret {number}" * 400)
+    with closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as database, database:
+        for number, data in database.execute("SELECT * FROM blobs").fetchall():
+            database.execute(
+                "UPDATE blobs SET data = ? WHERE number = ?", (data.replace(b"secret 1", b"public 1"), number)
+            )
+    with pytest.raises(StateDamaged):
+        async with group.node() as node:
+            await call(node, Diary.read)
+
+
+async def test_two_nodes_cannot_share_a_directory(tmp_path):
+    group = alone_on_disk(tmp_path)
+    async with group.node() as node:
+        with pytest.raises(StorageLocked):
+            await Node(group.config(0), KEYS[0], Diary()).__aenter__()
+        assert await call(node, Diary.write, "a") == 1
+
+
+async def test_an_imported_time_in_the_future_is_kept_with_a_warning(tmp_path, caplog):
+    (file := tmp_path / "file").write_text(
+        '{"format": "bftkit export 2", "time": "2999-01-01T00:00:00Z"}\n{"end": true}'
+    )
+    async with Group(1).node(initial_state=file) as node:
+        assert (await call(node, Diary.context))[2].year == 2999
+    assert "ahead of this machine's clock" in caplog.text
+
+
+class Other(Replicated):
+    @command
+    def act(self) -> None: ...
+
+
+class Changed(Diary, name="Diary"):
+    extra: int = 0
+
+
+class Next(Diary, name="Diary", version=2, previous=Diary):
+    extra: int = 0
+
+
+@pytest.mark.parametrize(
+    ("application", "options", "words"),
+    [
+        (Other, {}, "belongs to Diary"),
+        (Changed, {}, "does not match the schema.*run the old class.*`Node.export`.*start a new chain"),
+        (Next, {}, "has version 1 of Diary"),
+        (Diary, {"limits": Limits(max_key_bytes=99)}, "limits of a chain never change"),
+    ],
+)
+async def test_a_stored_state_needs_its_class_and_its_limits(application, options, words):
+    group = Group(1)
+    async with group.node() as node:
+        await call(node, Diary.write, "a")
+    with pytest.raises(ConfigurationError, match=words):
+        await group.node(0, application(), **options).__aenter__()
+    async with group.node() as node:
+        assert await call(node, Diary.read) == ["a"]
+
+
+async def test_a_state_belongs_to_its_chain_and_to_a_restart_of_it(tmp_path):
+    group = alone_on_disk(tmp_path)
+    async with group.node() as node:
+        await call(node, Diary.write, "a")
+        await node.validator.wait_for_height(2)
+    first, restarted = group.genesis, restart_genesis(group.config(0), KEYS[0].public_key, "again")
+    group.genesis = replace(first, chain_id="other")
+    with pytest.raises(ConfigurationError, match="another genesis"):
+        await group.node().__aenter__()
+    group.genesis = restarted
+    for count in (2, 3):
+        async with group.node() as node:
+            assert await call(node, Diary.write, "b") == count
+    (tmp_path / DATABASE_FILE).unlink()
+    with pytest.raises(ConfigurationError, match="continues a halted chain"):
+        await group.node().__aenter__()
+
+
+# --- Failures --------------------------------------------------------------------------------------------------------
+
+
+async def test_a_full_disk_stops_the_node_and_loses_nothing(monkeypatch):
+    def refuse(*arguments):
+        raise StorageFull("the disk is full")
+
+    group = Group(1)
+    with pytest.raises(StorageError, match="the disk is full"), monkeypatch.context() as patch:
+        async with group.node() as node:
+            patch.setattr(node._state._database, "commit", refuse)
+            await call(node, Diary.write, "a")
+    async with group.node() as node:
+        assert await call(node, Diary.read) == ["a"]
+
+
+async def test_a_fault_of_the_machine_stops_the_node_and_hides_the_half_of_the_block():
+    faults = [MemoryError()]
+
+    class Fragile(Diary):
+        @command
+        def fail(self) -> None:
+            if faults:
+                raise faults.pop()
+
+    group, instance = Group(1), Fragile()
+    with pytest.raises(ApplicationError, match="MemoryError"):
+        async with group.node(0, instance) as node:
+            await call(node, Fragile.fail)
+    assert "failed while it executed a block" in str(node._state._rows.failure)
+    async with group.node(0, Fragile()) as node:
+        assert (await call(node, Diary.seen))[0] == 1
+
+
+class Funded(Diary):
+    @genesis
+    def fund(self, text: str) -> None:
+        self.entries[0] = text
+
+
+@pytest.mark.full
+async def test_a_node_with_another_first_state_stops_before_it_answers():
+    group, arguments = Group(), {"genesis_arguments": {"text": "a"}}
+    async with (
+        group.node(0, Funded(), **arguments) as first,
+        group.node(1, Funded(), **arguments),
+        group.node(2, Funded(), **arguments),
+    ):
+        assert await call(first, Diary.read) == ["a"]
+        with pytest.raises(StateDiverged, match="the same class"):
+            async with group.node(3, Funded(), genesis_arguments={"text": "b"}) as last:
+                await call(last, Diary.read)
+
+
+async def test_a_node_that_is_cancelled_at_any_point_of_its_start_can_start_again(tmp_path):
+    group = alone_on_disk(tmp_path)
+    for delay in (0, 0.001, 0.003, 0.01, 0.03):
+        with anyio.move_on_after(delay):
+            async with group.node():
+                await anyio.sleep_forever()
+    async with group.node() as node:
+        assert await call(node, Diary.write, "a") == 1
+
+
+async def test_a_first_state_can_be_corrected_until_a_block_has_been_executed():
+    group = Group(1)
+    async with group.node(0, Funded(), genesis_arguments={"text": "wrong"}):
+        pass
+    for text in ("right", "too late"):
+        async with group.node(0, Funded(), genesis_arguments={"text": text}) as node:
+            assert await call(node, Diary.read) == ["right"]
+
+
+async def test_a_chain_can_be_restarted_again_before_its_first_block():
+    group = Group(3)
+    async with group.node(0) as node, group.node(1), group.node(2):
+        await call(node, Diary.write, "a")
+        await node.validator.wait_for_height(2)
+    group.genesis = restart_genesis(group.config(0), KEYS[0].public_key, "second", without=[KEYS[2].public_key])
+    async with group.node(0):
+        pass
+    group.genesis = restart_genesis(group.config(0), KEYS[0].public_key, "third", without=[KEYS[1].public_key])
+    async with group.node(0) as node:
+        assert await call(node, Diary.write, "b") == 2
+
+
+async def test_a_call_from_another_event_loop_is_refused_and_does_no_harm():
+    async with Group(1).node() as node:
+        with pytest.raises(NotReady, match="event loop that runs it"):
+            await anyio.to_thread.run_sync(lambda: asyncio.run(node.call(Diary.write, "a")))
+        assert await call(node, Diary.write, "b") == 1
+
+
+async def test_a_node_runs_and_stops_while_the_default_threads_are_busy(tmp_path):
+    config, limiter = replace(Group(1).config(0), data_dir=tmp_path), anyio.to_thread.current_default_thread_limiter()
+    borrowers = [object() for _ in range(int(limiter.available_tokens))]
+    try:
+        for borrower in borrowers:
+            limiter.acquire_on_behalf_of_nowait(borrower)
+        async with Node(config, KEYS[0], Diary()) as node:
+            assert (await call(node, Diary.write, "a"), await call(node, Diary.read)) == (1, ["a"])
+    finally:
+        for borrower in borrowers:
+            limiter.release_on_behalf_of(borrower)
+
+
+@pytest.mark.full
+def test_a_task_that_is_cancelled_at_any_step_of_the_stop_leaves_nothing_locked_or_open():
+    async def run(node, leaving):
+        async with node:
+            leaving.set()
+
+    async def main():
+        for steps in range(40):
+            group, leaving = Group(1), asyncio.Event()
+            task = asyncio.create_task(run(node := Node(group.config(0), KEYS[0], Diary()), leaving))
+            await leaving.wait()
+            for _ in range(steps):
+                await asyncio.sleep(0)
+                time.sleep(0.001)  # lets the threads end, so that the steps reach the end of the stop
+            task.cancel()
+            await asyncio.wait([task])
+            assert node._state._database is None
+            async with group.node():
+                pass
+
+    asyncio.run(main())
+
+
+CONFIG = Group(1).config(0)
+SMALL = ValidatorConfig(Genesis("small", {KEYS[0].public_key: 1}, max_payload_bytes=100_000), "data")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "words"),
+    [
+        (("node.toml", KEYS[0], Diary()), {}, "must be a ValidatorConfig"),
+        ((CONFIG, "key.pem", Diary()), {}, "must be a SigningKey"),
+        ((CONFIG, SigningKey(bytes(32)), Diary()), {}, "has no power"),
+        ((CONFIG, KEYS[0], Diary), {}, r"write Diary\(\)"),
+        ((SMALL, KEYS[0], Diary()), {}, "no room for the longest command"),
+        ((CONFIG, KEYS[0], Diary()), {"limits": Limits(max_row_bytes=0)}, "invalid limits"),
+        *(
+            ((CONFIG, KEYS[0], Diary()), {"clock": clock}, "Unix time in seconds")
+            for clock in (5, lambda: 1.8e12, lambda: float("nan"), datetime.now, anyio.sleep_forever)
+        ),
+        ((CONFIG, KEYS[0], Diary()), {"genesis_arguments": {"a": 1}, "initial_state": "file"}, "excludes"),
+    ],
+)
+def test_an_invalid_argument_is_refused_without_an_event_loop(arguments, options, words):
+    with pytest.raises(ConfigurationError, match=words):
+        Node(*arguments, **options)

@@ -1,0 +1,142 @@
+"""Transactions in a simulated chain."""
+
+from hashlib import sha256
+
+import pytest
+
+from bftkit.chain.protocol.events import Received
+from bftkit.chain.protocol.mempool.gossip import REPEAT_TIMEOUTS
+from bftkit.chain.protocol.mempool.intake import MAX_OTHER_BATCHES
+from bftkit.chain.protocol.messages import CODEC, Acknowledgement, Transactions
+from bftkit.testing.simulator.checks import INVALID
+from bftkit.testing.simulator.world import ChainWorld
+from tests.chain.test_costs import EXACT
+
+
+def started(powers=(1, 1, 1, 1, 0, 0), engine="pbft", **rules) -> ChainWorld:
+    world = ChainWorld(powers, engine, EXACT, **rules)
+    world.use_mempools(1 << 18)
+    world.start()
+    world.run(1_000)
+    return world
+
+
+def height_of(world: ChainWorld, node: int, transaction: bytes) -> int:
+    outcome = world.nodes[node].outcomes.get(sha256(transaction).digest())
+    return outcome.height if outcome else 0
+
+
+def test_a_transaction_of_a_full_node_behind_another_is_proposed():
+    world = started()
+    world.drops = lambda sender, receiver, _: 5 in (sender, receiver) and 4 not in (sender, receiver)
+    world.submit(b"far", 5)
+    world.expect("its block", lambda: height_of(world, 5, b"far") == 1, within_ms=2_000)
+
+
+@pytest.mark.parametrize("lost", [Transactions, Acknowledgement])
+def test_a_lost_message_is_repeated(lost):
+    world = started()
+    world.drops = lambda sender, receiver, message: isinstance(message, lost) and world.now_ms < 2_500
+    for transaction in (b"one", b"two"):
+        world.submit(transaction, 4)
+        world.run(100)
+    world.expect("both", lambda: all(height_of(world, 4, each) for each in (b"one", b"two")), within_ms=4_000)
+
+
+def test_a_transaction_outlives_the_pools_of_all_validators():
+    world = started((1, 1, 0))
+    world.nodes[1].crash()
+    world.nodes[0].ledger.propose = lambda context: None  # type: ignore[method-assign]
+    world.submit(b"kept", 2)
+    world.run(100)
+    world.nodes[0].crash()
+    del world.nodes[0].ledger.propose
+    world.drops = lambda sender, receiver, _: (sender, receiver) == (2, 1)
+    world.start()
+    world.expect("its block", lambda: height_of(world, 2, b"kept") > 0, within_ms=500 * REPEAT_TIMEOUTS + 2_000)
+
+
+def test_what_exceeds_a_peers_share_is_offered_again_soon():
+    world, transactions = started(block_interval_ms=200), [b"%d" % number for number in range(150)]
+    for transaction in transactions:
+        world.submit(transaction, 4)
+    world.expect("all", lambda: all(height_of(world, 4, each) for each in transactions), within_ms=4_000)
+
+
+def test_a_validators_transaction_crosses_each_of_its_links_once():
+    world, copies = started(), []
+    world.drops = lambda sender, receiver, message: bool(
+        isinstance(message, Transactions) and copies.append((sender, receiver))
+    )
+    world.submit(b"one", 2)
+    world.run(2_000)
+    assert sorted(copies) == [(2, 0), (2, 1), (2, 3)]
+
+
+@pytest.mark.parametrize("prefix", [b"valid", INVALID])
+@pytest.mark.parametrize("flooder", [3, 5], ids=["validator", "full node"])
+def test_a_well_paying_transaction_overtakes_a_flood(flooder, prefix):
+    world, numbers = started(block_interval_ms=50, max_payload_bytes=200), iter(range(1 << 30))
+    world.corrupt(flooder)
+    world.set_busy(is_busy=True)
+
+    def flood_until(condition) -> None:
+        while not condition():
+            junk = Transactions(0, tuple(b"%b %d \0" % (prefix, next(numbers)) for _ in range(100)))
+            for node in world.correct:
+                node.submit(Received(world.keys[flooder], CODEC.encode(junk)))
+            world.run(20)
+            assert world.now_ms < 5_000
+
+    flood_until(lambda: world.checks.height >= 5)
+    height = world.checks.height
+    world.submit(b"rich \xff", 4)
+    flood_until(lambda: height_of(world, 4, b"rich \xff"))
+    assert height_of(world, 4, b"rich \xff") <= height + 3
+
+
+def test_new_keys_cannot_lengthen_a_stateful_check_or_starve_each_other():
+    intake = started((1,)).nodes[0].machine.intake
+    for peer in range(64):
+        transactions = tuple(b"%d.%d" % (peer, number) for number in range(20))
+        intake.on_batch(peer.to_bytes(32), Transactions(1, transactions), has_power=False)
+    for entry in intake.take(10_000):
+        intake.on_checked(entry, (entry.source, ""))
+    sources = []
+    while call := intake.next_call():
+        assert len(call.values) <= 32
+        sources += call.values
+        intake.on_admissions(["refused"] * len(call.values))
+    assert (len(sources), len(set(sources[:64]))) == (64 * 20, 64)
+
+
+def test_batches_that_wait_for_the_stateful_check_lock_no_peer_out():
+    intake = started((1,)).nodes[0].machine.intake
+
+    def send(peer: int) -> bool:
+        transactions = (b"%d" % peer, b"shared", *(b"%d.%d" % (peer, number) for number in range(5)))
+        intake.on_batch(peer.to_bytes(32), Transactions(1, transactions), has_power=False)
+        for entry in intake.take(10_000):
+            intake.on_checked(entry, (entry.data, ""))
+        return not intake.has_room(peer.to_bytes(32))
+
+    assert [send(peer) for peer in range(MAX_OTHER_BATCHES + 1)] == [True] * MAX_OTHER_BATCHES + [False]
+    intake.on_admissions(["refused"] * len(intake.next_call().values))
+    assert send(999)
+    checked = []
+    while call := intake.next_call():
+        checked += call.values
+        intake.on_admissions(["refused"] * len(call.values))
+    assert (checked.count(b"shared"), b"999" in checked, b"0.0" in checked, intake._pending) == (1, True, False, {})
+
+
+def test_a_node_that_has_forgotten_a_final_transaction_does_not_keep_it():
+    world = started()
+    world.submit(b"once", 0)
+    world.expect("its block", lambda: height_of(world, 0, b"once") > 0)
+    world.run(1_000)
+    del world.nodes[4].machine.intake._final[digest := sha256(b"once").digest()]  # as after a restart
+    world.submit(b"once", 4)
+    world.run(100)
+    assert world.nodes[4].outcomes[digest].reason == "it has been applied"
+    assert not world.nodes[4].machine.intake.pool.entries

@@ -1,0 +1,189 @@
+"""The path of messages and transactions into one validator, turn by turn."""
+
+from hashlib import sha256
+
+from msgspec.structs import replace
+
+from bftkit.chain.protocol import events, ingress
+from bftkit.chain.protocol.context import MempoolRules
+from bftkit.chain.protocol.ingress import JOB_ITEMS, MAX_QUEUED, MAX_QUEUED_PER_STRANGER, Ingress
+from bftkit.chain.protocol.mempool.intake import GAP_TIMEOUTS, MAX_OTHER_BATCHES
+from bftkit.chain.protocol.mempool.pool import Admission
+from bftkit.chain.protocol.messages import CODEC, MAX_TRANSACTIONS, Acknowledgement, Status, Transactions
+from bftkit.testing.simulator.ledger import check
+from tests.chain.lone import TIMEOUT, WALL, Lone
+
+STRANGER = 4
+
+
+class Rig(Lone):
+    """A validator behind its channels. The test runs the jobs of its workers."""
+
+    def __init__(self, workers: int = 0) -> None:
+        self.checked: list[bytes] = []
+        self.admitted: list[bytes] = []
+        self.remembered: list[tuple] = []
+        self.jobs: list[events.Work] = []
+        super().__init__(mempool=MempoolRules(self.check, 16 << 20, 4_096))
+        self.ledger.admit = self.admit  # type: ignore[method-assign]
+        self.ingress = Ingress(self.machine, workers, lambda *claim: self.remembered.append(claim))
+
+    def check(self, transaction: bytes) -> bytes:
+        self.checked.append(transaction)
+        return check(transaction)
+
+    def admit(self, transactions):
+        self.admitted += transactions
+        return [Admission() for _ in transactions]
+
+    def message(self, peer: int, message) -> events.Received:
+        return events.Received(self.keys[peer], CODEC.encode(message))
+
+    def turn(self, *inputs) -> None:
+        produced = self.ingress.turn(inputs, self.now, WALL + self.now)
+        self.jobs += [each for each in produced if isinstance(each, events.Work)]
+        self.perform_outputs(produced)
+
+    def settle(self, *inputs) -> None:
+        self.turn(*inputs)
+        while self.ingress.has_work:
+            self.turn()
+
+    def work(self, job: events.Work, count: int | None = None) -> None:
+        context = self.machine.context
+        results = [
+            ingress.run_task(context.find_engine, context.verify, self.check, job.scope, task)
+            for task in job.tasks[:count]
+        ]
+        self.jobs.remove(job)
+        self.settle(events.Worked(job.shard, results))
+
+    def outcome(self, transaction: bytes) -> events.Outcome:
+        digest = sha256(transaction).digest()
+        return [each for each in self.outputs if isinstance(each, events.Outcome) and each.hash == digest][-1]
+
+
+def batch(count: int, prefix: bytes = b"") -> Transactions:
+    return Transactions(7, tuple(prefix + b"%d" % number for number in range(count)))
+
+
+def test_a_vote_overtakes_a_flood_of_transactions():
+    rig = Rig()
+    rig.turn(*[rig.message(STRANGER, batch(MAX_TRANSACTIONS))] * 50, rig.message(1, rig.vote(1, rig.block())))
+    assert rig.keys[1] in rig.machine.height.votes.first
+    assert len(rig.checked) < JOB_ITEMS
+    assert (rig.machine.context.dropped_messages, rig.ingress.is_full) == (49, False)
+    assert "sends faster than this node can take" in rig.reports[0]
+
+
+def test_a_peer_may_send_its_next_batch_only_when_the_last_is_done():
+    rig = Rig()
+    rig.turn(rig.message(1, batch(200)))
+    rig.turn(rig.message(1, batch(1, b"early")))
+    assert not rig.sent(Acknowledgement)
+    rig.settle()
+    assert (rig.sent(Acknowledgement), rig.admitted) == ([Acknowledgement(7)], list(batch(200).transactions))
+
+
+def test_a_flood_delays_another_source_by_one_turn_at_most():
+    rig = Rig()
+    rig.turn(rig.message(1, batch(MAX_TRANSACTIONS)))
+    rig.turn(rig.message(STRANGER, batch(1, b"other")))
+    rig.turn()
+    assert b"other0" in rig.admitted
+
+
+def test_the_batches_of_strangers_are_bounded_and_leave_room_for_validators():
+    rig = Rig()
+    data = CODEC.encode(batch(MAX_TRANSACTIONS))
+    rig.turn(*(events.Received(number.to_bytes(32), data) for number in range(200)), rig.message(1, batch(99, b"v")))
+    assert len(rig.machine.intake.inboxes) == MAX_OTHER_BATCHES + 1
+    assert rig.machine.context.dropped_messages == 200 - MAX_OTHER_BATCHES and "dropped a message" in rig.reports[-1]
+
+
+def test_a_full_channel_slows_validators_down_and_drops_for_strangers():
+    rig = Rig()
+    rig.turn(*[rig.message(STRANGER, Status(0))] * 100)
+    assert (rig.machine.context.dropped_messages, rig.ingress.is_full) == (100 - MAX_QUEUED_PER_STRANGER, False)
+    rig.turn(*(rig.message(1, Status(0, position=number)) for number in range(MAX_QUEUED + JOB_ITEMS)))
+    assert rig.ingress.is_full and "the peers must wait" in rig.reports[-1]
+    rig.settle()
+    assert rig.machine.peers.status_at(rig.keys[1], 0).position == MAX_QUEUED + JOB_ITEMS - 1
+    assert not rig.ingress.is_full
+
+
+def test_each_transaction_is_checked_once_and_an_invalid_one_goes_no_further():
+    rig, transactions = Rig(), (b"one", b"invalid", b"two", b"one")
+    rig.settle(*(rig.message(peer, Transactions(0, transactions)) for peer in (1, 2)), events.Submitted(b"invalid"))
+    assert (sorted(rig.checked), rig.admitted) == ([b"invalid", b"one", b"two"], [b"one", b"two"])
+    assert rig.outcome(b"invalid").reason == "it is invalid"
+    rig.serve(rig.block(b"one"))
+    rig.settle(rig.message(3, Transactions(0, (b"one", b"two"))), events.Submitted(b"one"))
+    assert (len(rig.checked), rig.outcome(b"one").height) == (3, 1)
+    assert rig.admitted[2:] == [b"two"], "the rest is checked again after a block"
+
+
+def test_a_source_keeps_its_order_however_the_workers_finish():
+    rig = Rig(workers=3)
+    rig.settle(rig.message(1, batch(500)))
+    assert len(rig.jobs) == 3
+    while rig.jobs:
+        rig.work(rig.jobs[-1], count=len(rig.checked) % 50)  # the rest of a job is left to the validator
+    assert rig.admitted == list(batch(500).transactions)
+    assert sorted(rig.checked) == sorted(rig.admitted)
+
+
+def test_workers_verify_messages_but_a_forged_one_still_does_not_count():
+    rig = Rig(workers=1)
+    block = rig.block()
+    votes = [rig.message(peer, rig.vote(peer, block)) for peer in (1, 1, 1, 1, 1, 2)]
+    forged = replace(rig.vote(3, block), signature=rig.vote(1, block).signature)
+    others = [rig.message(2, rig.claim(2)), rig.message(2, rig.proposal(block)), rig.message(3, forged)]
+    rig.turn(*votes, *others)
+    assert not rig.machine.height.votes.first
+    assert sum(map(bool, rig.jobs[0].tasks)) == 8, "one peer cannot occupy a worker"
+    rig.work(rig.jobs[0])
+    assert list(rig.machine.height.votes.first) == rig.keys[1:3]
+    assert len(set(rig.remembered)) == 4 and all(rig.signatures.verify(*claim) for claim in rig.remembered)
+
+
+def test_a_message_cannot_pass_for_another_type():
+    rig = Rig()
+    rig.settle(events.Received(rig.keys[STRANGER], b"\xdc\x0c\x00\x07" + bytes(9_999)))
+    assert not rig.reports
+
+
+def test_new_keys_do_not_lock_out_a_full_node():
+    rig = Rig()
+    floods = [CODEC.encode(batch(300, b"%d " % number)) for number in range(MAX_OTHER_BATCHES)]
+    rig.turn(*(events.Received(number.to_bytes(32), data) for number, data in enumerate(floods)))
+    rig.turn(rig.message(STRANGER, batch(999, b"honest")))
+    for _ in range(20):
+        rig.turn()
+    assert b"honest0" in rig.admitted
+
+
+def test_a_refused_transaction_causes_no_proposal():
+    rig = Rig()
+    rig.settle(events.Submitted(b"one"))
+    rig.machine.height.turns.has_work = False
+    rig.ledger.admit = lambda values: ["no funds"] * len(values)  # type: ignore[method-assign]
+    rig.settle(events.Submitted(b"two"))
+    assert not rig.machine.height.turns.has_work
+
+
+def test_a_light_load_needs_no_worker():
+    rig = Rig(workers=2)
+    rig.turn(rig.message(1, rig.vote(1, rig.block())), events.Submitted(b"one"))
+    assert (rig.jobs, rig.admitted, len(rig.machine.height.votes.first)) == ([], [b"one"], 1)
+
+
+def test_a_submitter_learns_of_an_unusable_length_and_of_a_gap_that_stays():
+    rig = Rig()
+    rig.ledger.admit = lambda values: [Admission(sender="a", sequence=1, next_sequence=0)] * len(values)  # type: ignore[method-assign]
+    rig.settle(*map(events.Submitted, (b"", bytes(600_000), b"second")))
+    assert all("the limits are 1 and" in rig.outcome(each).reason for each in (b"", bytes(600_000)))
+    assert not rig.outcome(b"second").reason
+    rig.now += GAP_TIMEOUTS * TIMEOUT
+    rig.turn()
+    assert "earlier sequence number" in rig.outcome(b"second").reason

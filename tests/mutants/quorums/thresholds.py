@@ -1,0 +1,260 @@
+"""Two mutants for each threshold of voting power: one counts members, and one is off by one.
+
+A row of `THRESHOLDS` quotes the code and puts braces around the expressions that supply the threshold. A mutant passes
+those expressions through `by_heads` or `off_by_one`. `tests/mutants/test_thresholds.py` checks that no row is missing.
+"""
+
+import re
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+
+from bftkit.core.engine import EngineContext
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.core.votes import VoteTally
+from tests.mutants.runner import Mutant, fails, rewriting
+from tests.thresholds import (
+    test_core as core,
+    test_hotstuff as hotstuff,
+    test_pbft as pbft,
+    test_raft as raft,
+    test_templates as templates,
+)
+
+SIMPLEX = "tests.testing.template.simplex:simplex_spec"
+FIXED_LEADER = "tests.testing.template.fixed_leader:fixed_leader_spec"
+
+
+class Threshold(msgspec.Struct, frozen=True):
+    """One place that compares voting power with a threshold."""
+
+    target: str
+    code: str
+    """A quotation that occurs once in the target. An ellipsis separates several quotations."""
+    test: Callable[[], None]
+    """The test that catches both mutants."""
+    off: tuple[str, str] | None = None
+    """The edit that is off by one in the harmful direction, where `off_by_one` does not apply."""
+    heads: tuple[str, str] | None = None
+    """The edit that counts members, where `by_heads` does not apply."""
+
+
+def by_heads(holder: Any) -> Any:
+    """Return a quorum, tally or context in which every power is 1."""
+
+    def change(quorum: Quorum) -> Quorum:
+        is_byzantine = quorum == Quorum.of(FaultModel.BYZANTINE, quorum.powers)
+        return Quorum.of(FaultModel.BYZANTINE if is_byzantine else FaultModel.CRASH, quorum.members)
+
+    return _changed(holder, change)
+
+
+def off_by_one(holder: Any) -> Any:
+    """Return a quorum, tally or context that demands one unit less and tolerates one unit more."""
+
+    def change(quorum: Quorum) -> Quorum:
+        steps = {"quorum": -1, "weak": -1, "max_signers": -1, "faults": 1, "max_faulty": 1}
+        return msgspec.structs.replace(quorum, **{name: getattr(quorum, name) + step for name, step in steps.items()})
+
+    return _changed(holder, change)
+
+
+def _changed(holder: Any, change: Callable[[Quorum], Quorum]) -> Any:
+    if isinstance(holder, EngineContext):  # with only the fields that the check of a certificate reads
+        return SimpleNamespace(start=holder.start, membership=SimpleNamespace(quorum=change(holder.membership.quorum)))
+    if isinstance(holder, VoteTally):
+        tally = VoteTally(change(holder._quorum))
+        for signer, (statement, signature) in holder._votes.items():
+            tally.add(signer, statement, signature)
+        return tally
+    return change(holder)
+
+
+def _computed(code: str, test: Callable[[], None], heads: str, off: str) -> Threshold:
+    """Return the row for a threshold that `Quorum.of` computes."""
+    return Threshold("bftkit.core.quorum:Quorum.of", code, test, heads=(code, heads), off=(code, off))
+
+
+def _in(module: str, *rows: tuple[Any, ...]) -> list[Threshold]:
+    return [Threshold(f"{module}:{name}", *rest) for name, *rest in rows]
+
+
+# fmt: off
+THRESHOLDS = [
+    _computed("(total - 1) // 3", core.test_tolerated_byzantine_members, "(len(powers) - 1) // 3", "(total + 2) // 3"),
+    _computed("(total + faults) // 2 + 1", core.test_a_quorum, "2 * len(powers) // 3 + 1", "(total + faults) // 2"),
+    _computed("faults + 1", core.test_a_set_with_a_correct_member, "(len(powers) + 2) // 3", "faults"),
+    _computed("(total - 1) // 2", core.test_tolerated_crashes, "(len(powers) - 1) // 2", "(total + 1) // 2"),
+    _computed("total // 2 + 1", core.test_a_majority, "len(powers) // 2 + 1", "total // 2"),
+    _computed("bisect_right(lightest, faults)", core.test_the_lightest_members_may_be_faulty_together,
+              "(len(powers) - 1) // 3", "bisect_left(lightest, faults)"),
+    _computed("bisect_left(lightest, quorum) + 1", core.test_the_lightest_members_need_the_most_signatures,
+              "2 * len(powers) // 3 + 1", "bisect_left(lightest, quorum)"),
+    *_in(
+        "bftkit.core.quorum",
+        ("Quorum.is_quorum", "{self}.power_of(members) >= {self}.quorum", core.test_a_quorum),
+        ("Quorum.includes_correct", "{self}.power_of(members) >= {self}.weak", core.test_a_set_with_a_correct_member),
+        ("Quorum.is_supermajority", "3 * self.power_of(members) > 2 * sum(self.powers)", core.test_a_supermajority,
+         ("> 2 *", ">= 2 *"),
+         ("self.power_of(members) > 2 * sum(self.powers)", "len(set(members)) > 2 * self.members")),
+        ("Quorum.tolerates", "{self}.power_of(members) <= {self}.faults", core.test_tolerated_byzantine_members),
+        ("Quorum.reached_by_quorum", "{self}._reached(values, {self}.quorum)",
+         core.test_the_value_that_a_quorum_has_reached),
+        ("Quorum.reached_by_correct", "{self}._reached(values, {self}.weak)",
+         core.test_the_value_that_a_correct_member_has_reached),
+    ),
+    *_in(
+        "bftkit.core.votes",
+        ("VoteTally.includes_correct", "{self}._powers.get(content, 0) >= {self}._quorum.weak",
+         core.test_a_tally_includes_a_correct_voter),
+        ("VoteTally.certificate", "{self}._powers.get(content, 0) < {quorum}.quorum",
+         core.test_a_tally_builds_a_certificate),
+        ("VoteTally.certificate", "{quorum}.max_signers",
+         core.test_a_tally_leaves_out_only_signatures_that_no_quorum_needs),
+    ),
+    *_in(
+        "bftkit.core.certificate",
+        ("signers_problem", "{quorum}.powers, {quorum}.quorum", core.test_the_signers_of_a_certificate),
+        ("certificate_problem", "{quorum}.powers, {quorum}.quorum", core.test_a_certificate),
+    ),
+    Threshold("bftkit.core.block:quorum_problem", "certificate_problem(certificate, {context.membership.quorum})",
+              core.test_the_certificate_of_a_block),
+
+    Threshold("bftkit_raft.election:on_vote", "{state.quorum}.is_quorum", raft.test_a_candidate_wins),
+    Threshold("bftkit_raft.election:has_lost_quorum", "{state.quorum}.is_quorum", raft.test_a_leader_stays_in_office),
+    Threshold("bftkit_raft.commit:commit_by_counting", "{state.quorum}.reached_by_quorum", raft.test_a_leader_commits),
+
+    *_in(
+        "bftkit_pbft.normal_case",
+        ("vote", "{slot.prepares}.certificate(", pbft.test_a_proposal_is_prepared),
+        ("decide", "{slot.commits}.certificate(", pbft.test_a_proposal_is_decided),
+        ("on_prepare", "{slot.prepares}.includes_correct", pbft.test_prepares_reveal_a_missing_proposal),
+        ("on_commit", "{slot.commits}.includes_correct", pbft.test_commits_reveal_a_missing_proposal),
+        ("note_ahead", "{state.quorum}.reached_by_correct", pbft.test_votes_beyond_the_window_start_catch_up),
+    ),
+    *_in(
+        "bftkit_pbft.view_change",
+        ("follow_suspicion", "{state.quorum}.includes_correct", pbft.test_suspicions_end_a_view),
+        ("join_higher_view", "{state.quorum}.reached_by_correct", pbft.test_a_replica_joins_a_higher_view),
+        ("_hears_quorum", "{state.quorum}.is_quorum", pbft.test_a_primary_receives_enough_commits),
+        ("skip_view", "{quorum}.is_quorum(present if", pbft.test_a_primary_that_is_away_is_replaced),
+        ("skip_view", "{quorum}.is_quorum(present)",
+         pbft.test_a_replica_follows_a_lone_member_if_the_next_view_can_decide),
+        ("skip_view", "{quorum}.is_quorum(staying)", pbft.test_a_replica_ignores_a_lone_member_if_the_rest_can_decide),
+    ),
+    *_in(
+        "bftkit_pbft.new_view",
+        ("make_new_view", "{state.quorum}.is_quorum", pbft.test_the_new_primary_starts_its_view),
+        ("make_new_view", "{state.quorum}.max_signers", pbft.test_a_new_view_names_enough_light_members),
+    ),
+    *_in(
+        "bftkit_pbft.validation",
+        ("_checkpoint_problem", "certificate_problem(checkpoint.certificate, {context.membership.quorum})",
+         pbft.test_a_checkpoint_is_valid),
+        ("_prepared_problem", "certificate_problem(proof.certificate, {quorum})",
+         pbft.test_a_prepared_certificate_is_valid),
+        ("_prepared_problem", "{quorum}.max_signers", pbft.test_a_prepared_certificate_is_short_enough,
+         ("max_signers", "max_signers + 1")),
+        ("_check_new_view", "{context.membership.quorum}.is_quorum", pbft.test_a_new_view_is_valid),
+        ("commit_problem", "certificate_problem(certificate, {context.membership.quorum})",
+         pbft.test_a_commit_proof_is_valid),
+    ),
+    Threshold("bftkit_pbft.request_timers:start_view_change_timer", "{state.quorum}.is_quorum",
+              pbft.test_the_view_change_timer_starts),
+    Threshold("bftkit_pbft.engine:missing_in_view_change", "{state.quorum}.is_quorum",
+              pbft.test_the_status_names_the_new_primary),
+    Threshold("bftkit_pbft.window:window_length", "{context.membership.quorum}.max_signers",
+              pbft.test_a_view_change_with_a_full_window_of_the_longest_certificates_fits_in_a_message),
+
+    Threshold("bftkit_hotstuff.state:initial_state", "CertificateCollector({context.membership.quorum}",
+              hotstuff.test_votes_form_a_qc),
+    Threshold("bftkit_hotstuff.voting:on_vote", "{tally}.includes_correct", hotstuff.test_votes_reveal_a_missing_block),
+    *_in(
+        "bftkit_hotstuff.pacemaker",
+        ("count_timeouts", "{state.quorum}.includes_correct", hotstuff.test_a_replica_joins_a_timeout),
+        ("count_timeouts", "{state.quorum}.is_quorum", hotstuff.test_timeouts_form_a_tc),
+        ("count_timeouts", "{state.quorum}.max_signers", hotstuff.test_a_tc_holds_enough_light_members),
+        ("skip_round", "{state.quorum}.is_quorum",
+         hotstuff.test_a_replica_stays_in_a_round_whose_voters_can_form_a_qc),
+    ),
+    *_in(
+        "bftkit_hotstuff.validation",
+        ("certificate_problem", "qc_problem({context}", hotstuff.test_a_qc_is_valid),
+        ("timeout_certificate_problem", "{context.membership.quorum}.is_quorum", hotstuff.test_a_tc_is_valid),
+    ),
+    Threshold("bftkit_hotstuff.certificates:Ed25519Certificates.problem", "quorum_problem({context}",
+              hotstuff.test_a_qc_is_valid),
+    Threshold("bftkit_hotstuff.leader_reputation:_choose", "{state.quorum}.powers, {state.quorum}.faults",
+              hotstuff.test_the_latest_authors_are_not_elected),
+    *_in(
+        "bftkit_hotstuff.engine",
+        ("_should_skip", "{state.quorum}.powers…{state.quorum}.faults",
+         hotstuff.test_any_slow_leader_is_skipped_while_faulty_leaders_explain_the_failures),
+        ("_should_skip", "failed >= rotations",
+         hotstuff.test_the_slowest_leader_is_skipped_until_several_rotations_have_failed,
+         ("failed >= rotations", "failed > rotations"), ("min(powers) == max(powers)", "True")),
+    ),
+    *_in(
+        "bftkit_hotstuff.slow_leaders",
+        ("SlowLeaderTracker.slowest", "{self._quorum}.powers, {self._quorum}.faults",
+         hotstuff.test_slow_leaders_count_as_the_slowest),
+        ("SlowLeaderTracker._knows_usual", "{self._quorum}.tolerates",
+         hotstuff.test_a_leader_is_found_slow_without_measurements_of_some_members),
+        ("SlowLeaderTracker._penalty_factor", "{quorum}.max_faulty…{quorum}.faults // {quorum}.powers",
+         hotstuff.test_a_penalty_grows_with_the_number_of_members_that_may_be_faulty),
+    ),
+
+    Threshold(SIMPLEX, "CertificateCollector({context.membership.quorum}", templates.test_simplex_ends_a_view),
+    Threshold(SIMPLEX, "qc_problem({context}, certificate, get_args", templates.test_simplex_accepts_a_certificate),
+    Threshold(SIMPLEX, "qc_problem({context}, block.justify", templates.test_simplex_accepts_the_parent_of_a_block),
+    Threshold(SIMPLEX, 'qc_problem({context}, certificate, ["finalize"]',
+              templates.test_simplex_accepts_a_commit_proof),
+    Threshold(FIXED_LEADER, "{self.context.membership.quorum}.is_quorum", templates.test_the_fixed_leader_decides),
+]
+# fmt: on
+
+EQUIVALENT = {
+    "bftkit.core.votes:CertificateCollector.add": "It only calls `VoteTally.certificate`; each user has its own row.",
+}
+"""Functions that name a threshold but have no mutants of their own, with the reason."""
+
+
+def unmarked(code: str) -> str:
+    """Return a quotation as it is in the source."""
+    return re.sub(r"[{}]", "", code)
+
+
+def _edits(code: str, change: Callable[[Any], Any]) -> list[tuple[str, str]]:
+    call = rf"__import__('importlib').import_module('{__name__}').{change.__name__}(\1)"
+    return [(unmarked(part), re.sub(r"\{(.*?)\}", call, part)) for part in code.split("…")]
+
+
+def _editing(target: str, edits: list[tuple[str, str]]) -> Callable[[Any], Any]:
+    if target in (SIMPLEX, FIXED_LEADER):
+        return lambda original: lambda *others: original(*others, *edits)
+    rewrite = rewriting(*(text for edit in edits for text in edit))
+    # The source of a property or a class method includes its decorator.
+    return lambda original: rewrite(getattr(original, "fget", None) or getattr(original, "__func__", original))
+
+
+def _mutants_of(row: Threshold) -> list[Mutant]:
+    place = f"{row.target.rpartition('.')[2] if row.target.startswith('tests') else row.target} `{unmarked(row.code)}`"
+    variants = (
+        ("counts members", "A threshold is an amount of voting power.", row.heads, by_heads),
+        ("is off by one", "A threshold is exact.", row.off, off_by_one),
+    )
+    return [
+        Mutant(
+            f"threshold: {place} {name}",
+            breaks,
+            row.target,
+            _editing(row.target, [edit] if edit else _edits(row.code, change)),
+            fails(row.test),
+        )
+        for name, breaks, edit, change in variants
+    ]
+
+
+MUTANTS = [mutant for row in THRESHOLDS for mutant in _mutants_of(row)]
