@@ -7,6 +7,7 @@ from bftkit.testing.faults.disk_files import CrashMode
 from tests.chain import (
     test_attacks as attacks,
     test_block_rules as blocks,
+    test_checkpoints as checkpoints,
     test_containment as containment,
     test_costs as costs,
     test_faults as faults,
@@ -18,6 +19,7 @@ from tests.chain.storage import test_store as store
 from tests.mutants.runner import Mutant, fails, rewriting
 
 _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides_it
+_TORN = checkpoints.test_a_chain_continues_after_a_power_failure_has_torn_the_writes_of_a_checkpoint
 _FALSE = machine.test_a_fetched_block_must_be_certified
 _FORGED = sync.test_a_forged_offer_is_not_downloaded
 
@@ -204,7 +206,15 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("the log is not ahead of the store", "_check_log", "(highest := saved.height) > state.height + 1", "False",
          machine.test_a_block_store_that_has_lost_blocks_is_refused),
     ],
+    "protocol.records": [
+        ("the decision at a checkpoint is kept", "LiveRecords._apply_to_epoch", ">= covered", "> covered",
+         _TORN, "hotstuff", 3, checkpoints.ALL),
+    ],
     "protocol.ordering": [
+        ("the decision at a checkpoint is replayed", "Ordering.__init__", "anchor.entry.proof", "None",
+         _TORN, "hotstuff", 3, checkpoints.ALL),
+        ("the decision at a checkpoint is durable", "Ordering._append", "barrier=is_checkpoint", "barrier=False",
+         checkpoints.test_only_the_decision_at_a_checkpoint_must_be_durable_before_the_next_message),
         ("the engine's version outlasts an epoch", "Ordering.__init__", "= state.engine_version,", "= '',",
          attacks.test_the_version_of_the_engine_outlasts_a_change_of_stakes),
         ("a reference covers the height", "reference", '"reference", height,', '"reference",',

@@ -141,6 +141,10 @@ class Ordering:
         records = self._guarded(lambda: [msgspec.msgpack.decode(record, type=spec.records) for record in encoded])
         self._engine = self._guarded(spec.build, self._setup, genesis, self._stable, records)
         self._guarded(lambda: self._perform(self._engine.start(context.now)))
+        if anchor := saved.decisions.get(self._stable.position):
+            # An engine that chains its blocks builds on this one. Its own record of the block follows the checkpoint
+            # in the log, so a power failure can lose that record on all validators.
+            self._inbox.append(inputs.CaughtUp(context.now, anchor.entry.position, (), anchor.entry.proof))
         self._catch_up([decision.entry for decision in saved.decisions.values()])
 
     def _guarded(self, function: Callable[..., _T], *arguments: Any) -> _T:
@@ -391,9 +395,11 @@ class Ordering:
                 height, block_hash = ref.number, ref.content
         self._log[entry.position] = entry
         self._tip = checkpoint_of(entry.position, height, block_hash)
-        # Not a barrier: after a crash, the engine or a peer supplies the decision again.
-        self._context.outputs.append(Write(Decision(self.epoch, entry), barrier=False))
-        if entry.position % CHECKPOINT_INTERVAL == 0:
+        # After a crash, the engine or a peer supplies a decision again, unless a checkpoint has covered it. So the
+        # decision at a checkpoint is durable before the vote for that checkpoint is sent.
+        is_checkpoint = entry.position % CHECKPOINT_INTERVAL == 0
+        self._context.outputs.append(Write(Decision(self.epoch, entry), barrier=is_checkpoint))
+        if is_checkpoint:
             self._unsigned = CheckpointVote(self.epoch, entry.position, height, block_hash, b"")
         if height > tip.height:
             self._void()

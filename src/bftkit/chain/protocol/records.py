@@ -63,6 +63,7 @@ class LiveRecords:
     epoch: int = 0
     steps: dict[int, Step] = field(default_factory=dict)
     decisions: dict[int, Decision] = field(default_factory=dict)
+    """The decision at the stable checkpoint, if this validator has seen it, and those after it."""
     stable: Stable | None = None
 
     def apply(self, record: Record) -> None:
@@ -88,7 +89,7 @@ class LiveRecords:
         else:
             self.stable = record
             covered = record.checkpoint.position
-            self.decisions = {position: each for position, each in self.decisions.items() if position > covered}
+            self.decisions = {position: each for position, each in self.decisions.items() if position >= covered}
 
     def drop_final(self, height: int, epoch: int) -> None:
         """Drop the proposals up to a final height, and the engine's records from before an epoch."""

@@ -1,0 +1,80 @@
+"""The decision at a stable checkpoint outlives the checkpoint: HotStuff needs its proof to extend the chain."""
+
+import pytest
+
+from bftkit.chain.protocol.engines import CHECKPOINT_INTERVAL
+from bftkit.chain.protocol.events import Write
+from bftkit.chain.protocol.records import Decision, Stable
+from bftkit.chain.storage.store import ChainStore
+from bftkit.testing.faults.disk_files import CrashMode
+from bftkit.testing.simulator.world import ChainWorld
+from tests.chain.test_costs import EXACT
+
+pytestmark = pytest.mark.full
+
+ALL = {0, 1, 2, 3}
+
+
+def tear_the_checkpoint(world: ChainWorld, keeps_decision: set[int]) -> None:
+    """Run until three nodes have crashed with a stable checkpoint as the last record of their logs."""
+    stage, torn = ChainStore.stage, set()
+
+    def stage_a_prefix(store, outputs):
+        records = [each.record for each in outputs if isinstance(each, Write)]
+        ends = [place for place, record in enumerate(records) if isinstance(record, Stable)]
+        if not ends:
+            return stage(store, outputs)
+        node = next(node for node in world.nodes if node._store is store)
+        stage(store, map(Write, records[: ends[0] + 1]))
+        if node.instance not in keeps_decision:  # as if the node had adopted the checkpoint from a peer
+            assert isinstance(store.live.decisions.pop(records[ends[0]].checkpoint.position), Decision)
+            store._compact()
+        store.flush()
+        torn.add(node.instance)
+        node.crash(CrashMode.KILL)
+        return []
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ChainStore, "stage", stage_a_prefix)
+        world.expect("three torn checkpoints", lambda: len(torn) == 3)
+
+
+@pytest.mark.parametrize(
+    ("engine", "absent", "keeps_decision"),
+    [
+        ("raft", 3, ALL),
+        ("pbft", 3, ALL),
+        *(("hotstuff", absent, ALL) for absent in range(4)),
+        *(("hotstuff", absent, {0}) for absent in (2, 3)),
+    ],
+)
+def test_a_chain_continues_after_a_power_failure_has_torn_the_writes_of_a_checkpoint(engine, absent, keeps_decision):
+    world = ChainWorld((1, 1, 1, 1), engine, EXACT, block_interval_ms=200)
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(2)
+    world.nodes[absent].crash(CrashMode.KILL)
+    tear_the_checkpoint(world, keeps_decision)
+    for node in world.nodes:
+        if node.instance != (absent + 1) % 4:
+            node.start()
+    world.run(10_000)
+    world.start()
+    world.expect_blocks(5)
+
+
+def test_only_the_decision_at_a_checkpoint_must_be_durable_before_the_next_message():
+    stage, barriers = ChainStore.stage, {}
+
+    def watched(store, outputs):
+        writes = [each for each in outputs if isinstance(each, Write) and isinstance(each.record, Decision)]
+        barriers.update((each.record.entry.position, each.barrier) for each in writes)
+        return stage(store, outputs)
+
+    world = ChainWorld((1, 1, 1, 1), "hotstuff", EXACT)
+    world.set_busy(is_busy=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ChainStore, "stage", watched)
+        world.start()
+        world.expect("a checkpoint", lambda: CHECKPOINT_INTERVAL + 1 in barriers)
+    assert [position for position, is_barrier in barriers.items() if is_barrier] == [CHECKPOINT_INTERVAL]
