@@ -125,6 +125,9 @@ async def test_a_lack_of_file_descriptors_does_not_end_the_listener(monkeypatch,
                 raise errors.pop()
             return await self._listener.accept()
 
+        def extra(self, attribute):
+            return self._listener.extra(attribute)
+
     monkeypatch.setattr(tls.TlsTransport, "_accept", lambda self, listener: accept(self, Exhausted(listener)))
     async with listening(notary := Notary(), MemoryStorage(), 0) as validator:
         await add(validator, notary, b"one")

@@ -3,6 +3,7 @@
 import math
 import os
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from socket import create_connection
 from types import SimpleNamespace
 
 import anyio
@@ -121,6 +122,16 @@ async def test_advertising_the_address_of_another_node_does_not_cut_its_connecti
         a._learn(identity(2, address=b.address).record)
         await until(lambda: "other-key" in a.reports and not b._handshakes)
         assert b._connections.get(PUBLIC[0]) is established
+
+
+@pytest.mark.parametrize("steps", range(4))
+async def test_a_connection_that_arrives_as_the_node_stops_raises_nothing_in_the_event_loop(steps):
+    async with Node(0) as node:
+        await anyio.wait_all_tasks_blocked()
+        client = create_connection(split_address(node.address))
+        for _ in range(steps):
+            await anyio.lowlevel.checkpoint()
+    client.close()
 
 
 async def test_a_validator_that_is_added_by_its_key_is_dialled(monkeypatch):

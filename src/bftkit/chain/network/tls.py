@@ -331,6 +331,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     async def _accept(self, listener: SocketListener) -> None:
         while True:
             try:
+                # A waiting `accept` of asyncio raises in the event loop if it is cancelled as a connection arrives.
+                await anyio.wait_readable(listener.extra(SocketAttribute.raw_socket))
                 stream = await listener.accept()
             except CONNECTION_ERRORS as error:
                 self._report("accept-failed", f"cannot accept a connection: {error}")
