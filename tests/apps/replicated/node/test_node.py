@@ -164,6 +164,16 @@ async def test_a_watch_yields_each_change_and_ends_with_the_node():
             await anext(watch)
 
 
+async def test_a_watch_ends_if_the_node_begins_to_stop_during_its_first_block(monkeypatch):
+    async def order_and_stop(command, timeout):
+        node._sender = None
+
+    async with Group(1).node() as node:
+        monkeypatch.setattr(node, "_order", order_and_stop)
+        with pytest.raises(NotReady, match="not running"):
+            await anext(node.watch(Diary.read))
+
+
 async def test_calls_before_the_start_and_after_the_stop_are_refused():
     node = Node(Group(1).config(0), KEYS[0], Diary())
     for is_started in (False, True):

@@ -130,10 +130,10 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
         self._require_short(request, ErrorCode.QUERY_TOO_LARGE)
         await self._order(None, math.inf)
         while True:
+            self._running()  # a node that is stopping can still be read, but announces no further block
             has_block = self._has_block
             yield await self._read(request)
             await has_block.wait()
-            self._running()
 
     async def export(self, path: str | os.PathLike[str], *, stale_ok: bool = False, timeout: float = 5.0) -> None:
         """Write the state to a new file as JSON Lines, from which a new chain can start as its `initial_state`.
