@@ -41,7 +41,6 @@ SIZES = {"pbft": "4,7", "raft": "3,5,7", "hotstuff": "4,7"}
 """The group sizes that a campaign simulates, by engine."""
 VARIANTS = {
     "hotstuff with three chains": ("hotstuff", "rules=three_chain"),
-    "hotstuff with leaders in turn": ("hotstuff", "leaders=round_robin"),
 }
 """Non-default engine options that change the protocol rules. Each runs with a tenth of the seeds."""
 LARGEST = 31

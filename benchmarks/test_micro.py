@@ -53,7 +53,7 @@ def test_a_quorum_of_votes_is_counted_into_a_certificate(benchmark):
 
 
 def test_a_backup_decides_a_position(benchmark):
-    """All engine steps for one position, from the available batch to the commit, without signatures or disk."""
+    """All engine steps for one position, from the proposal to the commit, without signatures or disk."""
     own = 1
     context = context_of(own, MEMBERS)
     messages = [
@@ -61,7 +61,8 @@ def test_a_backup_decides_a_position(benchmark):
         *((sender, Prepare(0, 1, DIGEST)) for sender in range(MEMBERS)),
         *((sender, CommitVote(0, 1, DIGEST)) for sender in range(MEMBERS)),
     ]
-    steps = [BatchesAvailable(0, REFS), *(Received(0, sender, signed(sender, message)) for sender, message in messages)]
+    proposal, *votes = (Received(0, sender, signed(sender, message)) for sender, message in messages)
+    steps = [proposal, BatchesAvailable(0, REFS, decided=True), *votes]
 
     def fresh():
         engine = build(context, genesis_of(context), START, ())

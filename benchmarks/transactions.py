@@ -2,7 +2,7 @@
 
 python -m benchmarks.transactions admit WORKERS COUNT     one validator admits transfers, and makes no blocks
 python -m benchmarks.transactions threads THREADS COUNT   only the signatures, in threads beside a busy event loop
-python -m benchmarks.transactions light WORKERS COUNT     one validator finalizes one transfer at a time
+python -m benchmarks.transactions light WORKERS COUNT     one validator commits one transfer at a time
 python -m benchmarks.transactions transfers RATE SECONDS  four processes get transfers at a fixed total rate
 python -m benchmarks.transactions valid 0 SECONDS         a fifth one floods them with valid transfers
 python -m benchmarks.transactions invalid 0 SECONDS       or with invalid ones

@@ -20,7 +20,7 @@ import anyio
 import psutil
 
 from bftkit import SigningKey
-from bftkit.chain import Finalized, Genesis, Validator, ValidatorConfig
+from bftkit.chain import Executed, Genesis, Validator, ValidatorConfig
 
 VALIDATORS = 4
 WARM_UP_S = 2
@@ -32,27 +32,33 @@ class Load:
         self.payload = bytes(size)
 
     def tip(self):
-        return Finalized(0)
+        return 0
 
     def propose(self, context):
         return self.payload or None
 
-    def validate(self, block):
+    def validate(self, block, pending):
         return True
 
-    def finalize(self, block, certificate):
-        return Finalized(block.height, block.header.payload_hash if block.payload else block.header.app_hash)
+    def execute(self, block):
+        return Executed(block.height, block.header.payload_hash)
+
+    def commit(self, block, certificate):
+        pass
 
 
 class AsyncLoad(Load):
     async def propose(self, context):
         return super().propose(context)
 
-    async def validate(self, block):
+    async def validate(self, block, pending):
         return True
 
-    async def finalize(self, block, certificate):
-        return super().finalize(block, certificate)
+    async def execute(self, block):
+        return super().execute(block)
+
+    async def commit(self, block, certificate):
+        pass
 
 
 async def serve(arguments) -> None:

@@ -13,7 +13,7 @@ import json
 import logging
 import os
 import sqlite3
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -28,7 +28,7 @@ from websockets.asyncio.connection import Connection
 from websockets.asyncio.server import ServerConnection, broadcast, serve
 from websockets.exceptions import WebSocketException
 
-from bftkit.chain import Block, Certificate, Finalized, Genesis, ProposalContext, Validator, read_config, write_genesis
+from bftkit.chain import Block, Certificate, Executed, Genesis, ProposalContext, Validator, read_config, write_genesis
 
 FEE, FIRST_BALANCE, FIRST_STAKE = 1, 1_000, 100
 MAX_PENDING = 1_000  # a block with the whole mempool has less than the payload limit of 1 MiB
@@ -90,6 +90,14 @@ class Account(msgspec.Struct):
 # --- The state and the mempool ---
 
 
+def rows_of(accounts: dict[str, Account]) -> list[tuple[Any, ...]]:
+    return sorted((key, *astuple(account)) for key, account in accounts.items())
+
+
+def state_hash(accounts: dict[str, Account]) -> bytes:
+    return sha256(msgspec.json.encode(rows_of(accounts))).digest()
+
+
 class Ledger:
     """Accounts in SQLite. To stay short, it reads, hashes and writes all accounts for each block."""
 
@@ -98,25 +106,21 @@ class Ledger:
         self.mempool: dict[tuple[int, str], Transaction] = {}  # by nonce and sender
         self.database = sqlite3.connect(path)
         self.database.execute("CREATE TABLE IF NOT EXISTS accounts (key PRIMARY KEY, balance, stake, nonce)")
-        self.database.execute("CREATE TABLE IF NOT EXISTS blocks (height INTEGER PRIMARY KEY, payload, state_hash)")
+        self.database.execute("CREATE TABLE IF NOT EXISTS blocks (height INTEGER PRIMARY KEY, payload)")
         if not self.accounts():
             self.store(0, b"", {key: Account(FIRST_BALANCE, FIRST_STAKE) for key in network.ports})
 
     def accounts(self) -> dict[str, Account]:
         return {key: Account(*values) for key, *values in self.database.execute("SELECT * FROM accounts")}
 
-    def last_result(self) -> tuple[int, bytes, dict[bytes, int]]:
-        """Return the height of the last stored block, and the state hash and the stakes after it."""
-        height, state_hash = self.database.execute("SELECT max(height), state_hash FROM blocks").fetchone()
-        stakes = self.database.execute("SELECT key, stake FROM accounts WHERE stake > 0")
-        return height, state_hash, {bytes.fromhex(key): stake for key, stake in stakes}
+    def height(self) -> int:
+        return int(self.database.execute("SELECT max(height) FROM blocks").fetchone()[0])
 
     def store(self, height: int, payload: bytes, accounts: dict[str, Account]) -> None:
-        rows = sorted((key, *astuple(account)) for key, account in accounts.items())
-        state_hash = sha256(msgspec.json.encode(rows)).digest()
         with self.database:  # one transaction, so that a crash cannot separate the state from its height
-            self.database.executemany("REPLACE INTO accounts VALUES (?, ?, ?, ?)", rows)
-            self.database.execute("INSERT INTO blocks VALUES (?, ?, ?)", (height, payload, state_hash))
+            self.database.executemany("REPLACE INTO accounts VALUES (?, ?, ?, ?)", rows_of(accounts))
+            self.database.execute("INSERT INTO blocks VALUES (?, ?)", (height, payload))
+        self.mempool = {slot: each for slot, each in self.mempool.items() if each.nonce >= accounts[each.sender].nonce}
 
     def apply(self, accounts: dict[str, Account], transaction: Transaction) -> bool:
         """Apply a transaction to the given accounts, or return False and leave them unchanged."""
@@ -169,12 +173,6 @@ class Ledger:
             return None
         accounts[proposer.hex()].balance += body.reward
         return accounts
-
-    def commit(self, height: int, payload: bytes, proposer: bytes) -> None:
-        if (accounts := self.execute(payload, proposer)) is None:
-            raise ValueError(f"the final block {height} is invalid")
-        self.store(height, payload, accounts)
-        self.mempool = {slot: each for slot, each in self.mempool.items() if each.nonce >= accounts[each.sender].nonce}
 
 
 # --- The network ---
@@ -272,21 +270,27 @@ class Consensus:
         self.ledger = ledger
         self.validator = Validator(read_config(directory / "node.toml"), key, self, transport=peers)
 
-    async def tip(self) -> Finalized:
-        height, state_hash, stakes = self.ledger.last_result()
-        return Finalized(height, state_hash, validators=stakes)
+    async def tip(self) -> int:
+        return self.ledger.height()
 
     async def propose(self, context: ProposalContext) -> bytes | None:
         return self.ledger.build()
 
-    async def validate(self, block: Block) -> bool:
+    async def validate(self, block: Block, pending: Sequence[Block]) -> bool:
         return self.ledger.execute(block.payload, block.proposer) is not None
 
-    async def finalize(self, block: Block, certificate: Certificate) -> Finalized:
-        self.ledger.commit(block.height, block.payload, block.proposer)
-        return await self.tip()
+    async def execute(self, block: Block) -> Executed:
+        if (accounts := self.ledger.execute(block.payload, block.proposer)) is None:
+            raise ValueError(f"the ordered block {block.height} is invalid")
+        self.accounts = accounts
+        stakes = {bytes.fromhex(key): each.stake for key, each in accounts.items() if each.stake}
+        return Executed(block.height, state_hash(accounts), validators=stakes)
 
-    def status(self) -> dict[str, Any]:
+    async def commit(self, block: Block, certificate: Certificate) -> None:
+        self.ledger.store(block.height, block.payload, self.accounts)
+
+    async def status(self) -> dict[str, Any]:
+        await self.validator.barrier()  # catch up with every payment that any node has reported
         status = self.validator.status()
         powers = {key.hex(): power for key, power in status.validators.items()}
         return {"height": status.height, "engine": status.engine.name, "powers": powers}
@@ -303,7 +307,7 @@ class Consensus:
 def init(root: Path, port: int) -> None:
     keys = [Key(os.urandom(32)) for _ in range(4)]
     network = Network(f"coins-{os.urandom(4).hex()}", {key.public_key.hex(): port + n for n, key in enumerate(keys)})
-    genesis = Genesis(network.id, {key.public_key: FIRST_STAKE for key in keys}, engine="pbft")
+    genesis = Genesis(network.id, {key.public_key: FIRST_STAKE for key in keys}, engine="pbft", term_ms=0)
     for number, key in enumerate(keys):
         directory = root / f"n{number}"
         directory.mkdir(0o700, parents=True)
@@ -328,10 +332,13 @@ async def run(directory: Path, key: Key, network: Network, *, cheat: bool) -> No
             return json.dumps(admit(data))
         if path == "/export":
             return await consensus.export()
-        return json.dumps(consensus.status() | {"accounts": ledger.accounts()}, default=asdict)
+        return json.dumps(await consensus.status() | {"accounts": ledger.accounts()}, default=asdict)
 
     async with consensus.validator, peers.open(admit, answer):
-        await asyncio.Future()  # until the process is stopped
+        while True:  # only the leader makes blocks, and it may have missed the first gossip
+            await asyncio.sleep(1)
+            for transaction in ledger.mempool.values():
+                peers.gossip(msgspec.json.encode(transaction))
 
 
 async def call(options: argparse.Namespace, key: Key, network: Network) -> None:

@@ -5,13 +5,14 @@ For a validator that starts from a file, set `workers = 3` in its node.toml inst
 
 import os
 from collections import Counter
+from collections.abc import Sequence
 
 import anyio
 from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 
 from bftkit import Genesis, SigningKey, Validator, ValidatorConfig
-from bftkit.chain import Block, Certificate, Finalized, MemoryStorage, ProposalContext
+from bftkit.chain import Block, Certificate, Executed, MemoryStorage, ProposalContext
 
 TRANSACTION_BYTES = 32 + 64 + 8  # a public key, a signature and a number
 
@@ -32,13 +33,13 @@ class Application:
         self.payload = payload
         self.verified_by = Counter[int | None]()
 
-    async def tip(self) -> Finalized:
-        return Finalized(0)
+    async def tip(self) -> int:
+        return 0
 
     async def propose(self, context: ProposalContext) -> bytes | None:
         return self.payload
 
-    async def validate(self, block: Block) -> bool:
+    async def validate(self, block: Block, pending: Sequence[Block]) -> bool:
         from workers import verify  # a worker cannot import a function of the main program
 
         starts = range(0, len(block.payload), TRANSACTION_BYTES)
@@ -46,8 +47,11 @@ class Application:
         self.verified_by = Counter(processes)
         return None not in processes
 
-    async def finalize(self, block: Block, certificate: Certificate) -> Finalized:
-        return Finalized(block.height)
+    async def execute(self, block: Block) -> Executed:
+        return Executed(block.height)
+
+    async def commit(self, block: Block, certificate: Certificate) -> None:
+        """Store nothing, because this application has no state."""
 
 
 async def main() -> None:

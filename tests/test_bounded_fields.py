@@ -30,7 +30,7 @@ TRUSTED = {
 
 EXEMPT = {
     (
-        "chain.protocol.engines",
+        "chain.protocol.consensus.engines",
         "spec.options_type",
     ): "the options have a bounded length, and the kit checks their ranges",
     ("chain.protocol.light_client", "kind"): "it checks a header or certificate that the caller has already decoded",
@@ -38,7 +38,7 @@ EXEMPT = {
     ("apps.abci.snapshots", "Manifest"): "it is within a bounded frame, and must then match a certified header",
     ("apps.abci.rpc.server", "_Request | list[_Request]"): "CometBFT's requests, whose total length is bounded",
     ("apps.abci.rpc.arguments", "Any"): "the same requests; each argument is then converted to its type",
-    ("chain.protocol.ordering", "spec.records"): "the validator's own log",
+    ("chain.protocol.consensus.ordering", "spec.records"): "the validator's own log",
     ("core.codec", "union_type"): "`Codec` checks its type itself",
     ("apps.replicated.node.transaction", "list[bytes]"): "it splits a payload, whose length the genesis bounds",
 }

@@ -173,7 +173,8 @@ def test_only_the_chain_and_the_test_kit_host_an_engine():
         if isinstance(node, ast.Attribute) and node.attr in {"build", "step"}
         if re.search(r"spec|engine", ast.unparse(node.value), re.IGNORECASE)
     ]
-    assert {node.attr for source, node in uses if source.package == "bftkit.chain.protocol"} == {"build", "step"}
+    host = "bftkit.chain.protocol.consensus"
+    assert {node.attr for source, node in uses if source.package == host} == {"build", "step"}
     check(
         (source.at(node) for source, node in uses if not source.package.startswith(HOSTS)),
         "Write an application of `Validator` instead of a second host.",

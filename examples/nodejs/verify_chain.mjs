@@ -1,5 +1,6 @@
 // Verify a chain's last block from its genesis, by the rules of docs/reference/chain-format.md.
-//   node verify_chain.mjs genesis.toml headers.json      the second file is the output of `own_node.py export`
+//   node verify_chain.mjs genesis.toml headers.json [--allow-majority]
+// The second file is the output of `own_node.py export`.
 // It applies no trust period, so it assumes that more than two thirds of every past validator set are still honest.
 import { createHash, createPublicKey, verify } from "node:crypto";
 import { readFileSync } from "node:fs";
@@ -21,6 +22,10 @@ function bytes(hex, least = 32, most = least) {
   check(typeof hex === "string" && new RegExp(`^([0-9a-f]{2}){${least},${most}}$`).test(hex), "invalid bytes");
   return sized(Buffer.from(hex, "hex"));
 }
+function boolean(value) {
+  check(typeof value === "boolean", "invalid boolean");
+  return integer(Number(value));
+}
 function string(text, most = 256) {
   check(typeof text === "string" && text.isWellFormed() && [...text].length <= most, "invalid string");
   return sized(Buffer.from(text));
@@ -31,13 +36,31 @@ const optional = (value, encoder) => list(value === null ? [] : [encoder(value)]
 const engine = ({ name, options }) => Buffer.concat([string(name), string(options, 1024)]);
 const ascends = (pairs) => pairs.every(([key], at) => at === 0 || pairs[at - 1][0] < key);
 const total = (stakes) => stakes.reduce((sum, [, power]) => sum + BigInt(power), 0n);
-function validatorSet({ stakes }) {
+function validatorsHash({ stakes, majority }) {
   check(stakes.length >= 1 && stakes.length <= 256 && ascends(stakes) && total(stakes) <= 2n ** 60n, "invalid set");
   check(stakes.every(([key, power]) => power >= 1 && isStrictPoint(key)), "invalid validator");
   // A power of 2^53 or more must be a decimal string, because JSON.parse rounds such a number.
   const exact = (power) => (typeof power === "string" ? BigInt(power) : power);
-  return list(stakes.map(([key, power]) => list([bytes(key), integer(exact(power), 2n ** 60n)])));
+  const pairs = stakes.map(([key, power]) => list([bytes(key), integer(exact(power), 2n ** 60n)]));
+  return hash("validators", list(pairs), boolean(majority));
 }
+const parametersHash = (p) => hash(
+  "parameters", integer(p.block_interval_ms), optional(p.empty_block_interval_ms, integer),
+  integer(p.max_payload_bytes),
+);
+function blockHash(h) {
+  const fields = hash(
+    "header", string(h.chain_id), integer(h.height), integer(h.time_ms),
+    ...[h.proposer, h.parent_hash, h.payload_hash, h.consensus_hash].map((each) => bytes(each)),
+    integer(h.epoch), bytes(h.validators_hash), engine(h.engine), string(h.engine_version), boolean(h.ends_term),
+  );
+  return hash("block", integer(h.height), bytes(h.parent_hash), bytes(fields));
+}
+const resultHash = (r) => hash(
+  "result", bytes(r.genesis_hash), integer(r.height), bytes(r.block_hash), bytes(r.validators_hash),
+  bytes(r.state_hash), bytes(r.app_hash, 0, 64), optional(r.next_validators, (each) => bytes(validatorsHash(each))),
+  optional(r.next_engine, engine), optional(r.next_parameters, (each) => bytes(parametersHash(each))),
+);
 
 // OpenSSL accepts points that libsodium refuses: those of small order, and those with a non-canonical encoding.
 const P = 2n ** 255n - 19n;
@@ -54,48 +77,48 @@ function isSigned(key, data, signature) {
 
 // Read the file as `write_genesis` writes it, with one value on each line, and return the first trusted state.
 function readGenesis(text) {
-  const g = { parent_hash: "", excluded: [] };
-  const validators = { stakes: [] };
+  const g = { empty_block_interval_ms: null, majority_engines: [], parent_hash: "", restarts: 0, excluded: [] };
+  const stakes = [];
   for (const [, name, value] of text.matchAll(/^(\w+) = (.+)$/gm)) {
     check(name !== "engine_options", "this program cannot read a genesis with engine options");
-    if (name.length === 64) validators.stakes.push([name, BigInt(value)]);
+    if (name.length === 64) stakes.push([name, BigInt(value)]);
     else g[name] = JSON.parse(value);
   }
+  const validators = { stakes, majority: g.majority_engines.includes(g.engine) };
   const genesisHash = hash(
-    "genesis", string(g.chain_id), integer(g.initial_height), integer(g.time_ms),
-    bytes(hash("validators", validatorSet(validators))), engine({ name: g.engine, options: "{}" }),
-    ...[g.block_interval_ms, Number(g.empty_blocks), g.max_payload_bytes, g.evidence_max_age].map((n) => integer(n)),
-    bytes(g.parent_hash, 0, 32), list(g.excluded.map((key) => bytes(key))),
+    "genesis", string(g.chain_id), integer(g.initial_height), integer(g.time_ms), bytes(validatorsHash(validators)),
+    engine({ name: g.engine, options: "{}" }), list(g.majority_engines.map((name) => string(name))),
+    integer(g.term_ms), integer(g.depth), bytes(parametersHash(g)), integer(g.evidence_max_age),
+    bytes(g.parent_hash, 0, 32), integer(g.restarts), list(g.excluded.map((key) => bytes(key))),
   );
-  return { chainId: g.chain_id, height: g.initial_height - 1, time: g.time_ms, hash: genesisHash, validators };
+  return { genesisHash, height: g.initial_height - 1, time: g.time_ms, hash: genesisHash, validators };
 }
 
-// Check one header against the trusted state, and return the next trusted state.
-function accept(trusted, { header: h, certificate: { height, block_hash, votes } }) {
-  const blockHash = hash(
-    "header", string(h.chain_id), integer(h.height), integer(h.time_ms),
-    ...[h.proposer, h.parent_hash, h.payload_hash, h.consensus_hash].map((each) => bytes(each)),
-    bytes(h.app_hash, 0, 64), bytes(h.validators_hash), bytes(h.state_hash), engine(h.engine),
-    string(h.engine_version), optional(h.next_validators, validatorSet), optional(h.next_engine, engine),
-  );
+// Check one header and its result against the trusted state, and return the next trusted state.
+function accept(trusted, { header: h, certificate: { result: r, votes } }, allowMajority) {
+  const { validators } = trusted;
+  const following = r.next_validators ?? validators;
+  const vote = encode("vote", bytes(r.genesis_hash), integer(r.height), bytes(resultHash(r)));
   const rule = (number, holds) => check(holds, `block ${h.height} breaks rule ${number}`);
-  rule(2, h.chain_id === trusted.chainId);
+  rule(2, r.genesis_hash === trusted.genesisHash);
   rule(3, h.height > trusted.height && h.time_ms > trusted.time);
   rule(4, h.height !== trusted.height + 1 || h.parent_hash === trusted.hash);
-  rule(5, h.validators_hash === hash("validators", validatorSet(trusted.validators)));
-  rule(6, height === h.height && block_hash === blockHash);
-  const powers = new Map(trusted.validators.stakes);
-  const vote = encode("vote", string(h.chain_id), integer(height), bytes(blockHash));
+  rule(5, r.validators_hash === validatorsHash(validators));
+  rule(6, r.height === h.height && r.block_hash === blockHash(h));
+  const powers = new Map(validators.stakes);
   rule(7, ascends(votes) && votes.every(([key, signature]) => powers.has(key) && isSigned(key, vote, signature)));
-  rule(7, 3n * total(votes.map(([key]) => [key, powers.get(key)])) > 2n * total(trusted.validators.stakes));
-  return { ...trusted, height, time: h.time_ms, hash: blockHash, validators: h.next_validators ?? trusted.validators };
+  const [power, all] = [total(votes.map(([key]) => [key, powers.get(key)])), total(validators.stakes)];
+  rule(7, validators.majority && following.majority ? 2n * power > all : 3n * power > 2n * all);
+  rule(8, allowMajority || !(validators.majority || following.majority));
+  return { ...trusted, height: h.height, time: h.time_ms, hash: r.block_hash, validators: following };
 }
 
 try {
-  const [genesis, headers] = process.argv.slice(2).map((path) => readFileSync(path, "utf8"));
+  const [genesis, headers] = process.argv.slice(2, 4).map((path) => readFileSync(path, "utf8"));
+  const allowMajority = process.argv[4] === "--allow-majority";
   const proofs = JSON.parse(headers);
   check(proofs.length > 0, "there is no header to verify");
-  const last = proofs.reduce(accept, readGenesis(genesis));
+  const last = proofs.reduce((trusted, proof) => accept(trusted, proof, allowMajority), readGenesis(genesis));
   console.log(`block ${last.height} is final: ${last.hash}`);
   console.log(`engines: ${[...new Set(proofs.map(({ header }) => header.engine.name))].join(", ")}`);
   console.log(`total power: ${total(last.validators.stakes)}`);

@@ -7,10 +7,8 @@ from bftkit.core.block import ChainedHeader, headers_of
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.log import CommitProof
 from bftkit.core.outputs import EngineOutput, Persist
-from bftkit_hotstuff.commit import rebuild_history
 from bftkit_hotstuff.messages import CompactedState
 from bftkit_hotstuff.pacemaker import count_timeouts, take_qc
-from bftkit_hotstuff.request_timers import note_ordered
 from bftkit_hotstuff.state import State
 
 
@@ -19,8 +17,6 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
     if event.checkpoint.position < state.tree.low:
         return []
     state.stable = event.checkpoint
-    if event.checkpoint.position > state.committed:
-        state.history.clear()
     state.tree.forget_through(event.checkpoint.position)
     out: list[EngineOutput] = [Persist(snapshot(state), replaces_earlier=True)]
     count_timeouts(state, out)  # a replica that was left behind has not timed out yet, and the TC may need it
@@ -31,7 +27,6 @@ def snapshot(state: State) -> CompactedState:
     """Return a snapshot of the engine's persistent state that replaces all earlier records."""
     tree = state.tree
     nodes = sorted(tree.nodes.values(), key=lambda node: (node.height, node.round))
-    history = tuple(past for past in state.history if past.height <= tree.low)
     return CompactedState(
         state.voted_round,
         state.voted_block,
@@ -42,7 +37,6 @@ def snapshot(state: State) -> CompactedState:
         state.lock,
         tree.anchor,
         tuple(node.block for node in nodes),
-        history,
     )
 
 
@@ -50,20 +44,15 @@ def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
     """Skip positions learnt through catch-up, leaving the last voted round and the lock unchanged."""
     out: list[EngineOutput] = []
     for ref in event.refs:
-        note_ordered(state, ref)
+        state.offers.pop(ref.digest, None)
     if event.proof is not None and event.proof.certificate is not None:
         take_qc(state, event.proof.certificate, out)
     tip = proved_block(event.position, event.proof)
     if event.position == state.committed and state.tree.tip is None and tip is not None:
         state.tree.learn_tip(tip)
-        rebuild_history(state, tip)
-        return out
-    if event.position <= state.committed:
-        return out
-    rebuild_history(state, tip)
-    state.tree.jump(event.position, tip)
-    state.tree.prune()
-    state.failures = state.skipped_rounds = 0
+    elif event.position > state.committed:
+        state.tree.jump(event.position, tip)
+        state.tree.prune()
     return out
 
 

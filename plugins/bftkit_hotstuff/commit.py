@@ -13,8 +13,6 @@ from bftkit.core.engine import EngineContext
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import EngineOutput
 from bftkit_hotstuff.block_sync import report_behind, want_block
-from bftkit_hotstuff.messages import LeaderRecord
-from bftkit_hotstuff.request_timers import note_ordered
 from bftkit_hotstuff.state import State
 from bftkit_hotstuff.validation import block_refs_problem, certificate_problem, window_length
 
@@ -31,16 +29,6 @@ def commits_last(chain: Sequence[ChainedHeader], length: int) -> bool:
     return len(chain) == length and all(
         child.round == parent.round + 1 and follows(child, parent) for child, parent in pairwise(chain)
     )
-
-
-def decided_branch(state: State, node: BlockNode) -> list[BlockNode]:
-    """Return the blocks that a QC for `node` would commit, newest first."""
-    branch = list(state.tree.branch(node.id))
-    length = state.chain_length
-    for place in range(len(branch) - length + 1):
-        if commits_last([one.header for one in branch[place : place + length]], length):
-            return branch[place + length - 1 :]
-    return []
 
 
 def decide(state: State, out: list[EngineOutput]) -> None:
@@ -60,11 +48,9 @@ def decide(state: State, out: list[EngineOutput]) -> None:
         state.undecided = state.high_qc
         return
     for node, commit in commits:
-        record_history(state, node)
         out.append(commit)
         for ref in node.block.refs:
-            note_ordered(state, ref)
-        state.failures = state.skipped_rounds = 0
+            state.offers.pop(ref.digest, None)
     state.tree.prune()
 
 
@@ -108,52 +94,3 @@ def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
         return certificate_problem(context, certificate)
 
     return chain_problem(entry, rule) or block_refs_problem(context, entry.refs)
-
-
-# --- History of committed blocks, from which `leader_reputation.py` elects leaders ------------------------------------
-
-
-def history_length(state: State) -> int:
-    """Return the number of committed blocks in a full leader reputation history, which equals the group size."""
-    return state.quorum.members
-
-
-def leader_record(header: ChainedHeader) -> LeaderRecord:
-    """Return the leader reputation record for a block."""
-    return LeaderRecord(header.height, header.author, header.voters)
-
-
-def record_history(state: State, node: BlockNode) -> None:
-    """Add a committed block to the leader reputation history, and penalize members that have not voted recently."""
-    if state.history and state.history[-1].height != node.height - 1:
-        state.history.clear()
-    state.history.append(leader_record(node.header))
-    del state.history[: -history_length(state)]
-    if len(state.history) == history_length(state):
-        voters = voters_in(state.history)
-        for member in range(state.quorum.members):
-            if not voters >> member & 1:
-                state.slow_leaders.on_missed_votes(member, state.now)
-
-
-def voters_in(history: Sequence[LeaderRecord]) -> int:
-    """Return the bit mask of the members that voted for the parent of any block in the history."""
-    voters = 0
-    for record in history:
-        voters |= int.from_bytes(record.voters, "little")
-    return voters
-
-
-def rebuild_history(state: State, tip: ChainedHeader | None) -> None:
-    """Rebuild the leader reputation history from a committed block and its stored ancestors."""
-    history: list[LeaderRecord] = []
-    header = tip
-    while header is not None and header.height > state.context.start.position and len(history) < history_length(state):
-        history.append(leader_record(header))
-        parent = state.tree.get(header.parent)
-        header = parent.header if parent is not None else None
-    history.reverse()
-    below = [record for record in state.history if history and record.height < history[0].height]
-    if below and below[-1].height == history[0].height - 1:
-        history = [*below, *history]
-    state.history = history[-history_length(state) :]

@@ -15,14 +15,11 @@ from bftkit.core.log import CommitEntry
 from bftkit.core.statement import Statement
 from bftkit_hotstuff.block_sync import MAX_WANTED
 from bftkit_hotstuff.messages import MAX_BLOCKS, PROPOSAL_KIND, TIMEOUT_KIND
-from bftkit_hotstuff.request_timers import RELAY, RETRANSMIT, ROUND
+from bftkit_hotstuff.retransmission import REPEAT_FETCH, REPEAT_ROUND, REPEAT_TIMEOUT
 from bftkit_hotstuff.state import State
 
 CHAINS = {"jolteon": 2, "three_chain": 3}
 """Commit chain length for each rule set, duplicated here to keep the check independent of the engine."""
-
-ROUNDS_COUNTED = 18
-"""Maximum number of rounds with a vote tally: `voting.ROUNDS_AHEAD` plus the current and previous rounds."""
 
 
 class HotStuffInvariants:
@@ -32,7 +29,7 @@ class HotStuffInvariants:
         self._voted: list[dict[int, bytes]] = [{} for _ in range(members)]
         """The block that each member voted for, by round."""
         self._timed_out = [0] * members
-        """For each member, the highest round in which it signed a TIMEOUT."""
+        """For each member, the highest round for which it signed a TIMEOUT, which is the last round of a view."""
         self._certified: dict[int, bytes] = {}
         """The id of the unique certified block in each round."""
         self._decided: dict[int, bytes] = {}
@@ -71,13 +68,14 @@ class HotStuffInvariants:
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
         """Describe any pending work that has no running timer, or return None."""
         state: State = engine.state
-        if RETRANSMIT not in running and (state.wanted or _has_work(state)):
-            return "messages to be sent again"
-        if state.has_timed_out:
-            return None
-        if ROUND not in running and _has_work(state):
-            return "blocks"
-        return "batches for the leader" if state.tracked and RELAY not in running else None
+        for timer, is_needed, what in (
+            (REPEAT_ROUND, _has_work(state), "batches to be committed"),
+            (REPEAT_FETCH, bool(state.wanted), "missing blocks"),
+            (REPEAT_TIMEOUT, state.has_timed_out, "the end of the view"),
+        ):
+            if is_needed and timer not in running:
+                return what
+        return None
 
     def stepped(self, member: ReplicaIndex, engine: Any) -> str | None:
         """Check that a member's rounds never decrease, its commits match other members', and its tables are bounded."""
@@ -159,7 +157,7 @@ def marks_of(state: State) -> Marks:
 
 def _has_work(state: State) -> bool:
     """Return whether any batch is waiting to be proposed, or is in a certified but uncommitted block."""
-    return bool(state.tracked) or any(node.block.refs for node in state.tree.branch(block_of(state.high_qc)))
+    return bool(state.offers) or any(node.block.refs for node in state.tree.branch(block_of(state.high_qc)))
 
 
 def _tc_problem(state: State) -> str | None:
@@ -203,8 +201,8 @@ def _size_problem(state: State) -> str | None:
             return f"the member keeps a block at height {node.height}, although height {tree.low} is stable"
         if tree.is_orphan(node.header):
             return f"the member keeps a block at height {node.height} that conflicts with the committed branch"
-    if len(state.votes.tallies) > ROUNDS_COUNTED:
-        return f"the member counts votes in {len(state.votes.tallies)} rounds, more than {ROUNDS_COUNTED}"
+    if len(state.votes.tallies) > 1:
+        return f"the member counts votes in {len(state.votes.tallies)} rounds, not only in the current one"
     if len(state.wanted) > MAX_WANTED:
         return f"the member asks for {len(state.wanted)} blocks, more than {MAX_WANTED}"
     return None

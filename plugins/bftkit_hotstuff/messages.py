@@ -1,9 +1,9 @@
 """The messages that HotStuff replicas exchange, and the records that they persist.
 
 A *block* is an ordered list of batches on top of a parent. Its id is the digest of its header, which contains all that
-must be agreed on: round, height, parent, the parent's voters, author and batches, but no signature. A *quorum
-certificate* (QC) is a quorum of votes for one block id. A *timeout certificate* (TC) is a quorum of TIMEOUTs for one
-round, each with the round of the newest QC that its signer knew (Jolteon, FC'22, §3).
+must be agreed on: round, height, parent, author and batches, but no signature. A *quorum certificate* (QC) is a quorum
+of votes for one block id. A *timeout certificate* (TC) is a quorum of TIMEOUTs for one view, each with the round of the
+newest QC that its signer knew (Jolteon, FC'22, §3).
 """
 
 from typing import Annotated
@@ -15,6 +15,7 @@ from bftkit.core.bounds import Digest, Number, Positive, Signature, WireStruct
 from bftkit.core.certificate import QuorumCertificate, SchemeSignature
 from bftkit.core.ids import MAX_MEMBERS, ReplicaIndex, digest_of
 from bftkit.core.statement import SignedMessage, Statement
+from bftkit_hotstuff.views import EndingView, last_round, view_of
 
 PROPOSAL_KIND = "proposal"
 TIMEOUT_KIND = "timeout"
@@ -36,9 +37,9 @@ GENESIS_QC = first_certificate(0)
 """The QC of the genesis block."""
 
 
-def timeout_statement(round_number: int, high_qc_round: int) -> Statement:
+def timeout_statement(view: int, high_qc_round: int) -> Statement:
     """Return the statement for a TIMEOUT, which includes the round of the signer's newest QC (Jolteon Fig. 2)."""
-    return Statement(TIMEOUT_KIND, round_number, 0, digest_of("hotstuff timeout", high_qc_round))
+    return Statement(TIMEOUT_KIND, last_round(view), 0, digest_of("hotstuff timeout", high_qc_round))
 
 
 class TimeoutVote(WireStruct, frozen=True):
@@ -51,12 +52,17 @@ class TimeoutVote(WireStruct, frozen=True):
 
 
 class TimeoutCertificate(WireStruct, frozen=True):
-    """A quorum of TIMEOUT messages for one round, together with the highest QC reported in those messages."""
+    """A quorum of TIMEOUT messages for one view, together with the highest QC reported in those messages."""
 
-    round: Positive
+    view: EndingView
     votes: Annotated[tuple[TimeoutVote, ...], Meta(max_length=MAX_MEMBERS)]
     """The signed TIMEOUTs, sorted by signer."""
     high_qc: QuorumCertificate
+
+    @property
+    def round(self) -> int:
+        """Return the round that the TC ends, which is the last round of its view."""
+        return last_round(self.view)
 
     @property
     def high_qc_round(self) -> int:
@@ -75,7 +81,7 @@ class Proposal(SignedMessage, tag="proposal", frozen=True):
 
     block: ChainedBlock
     tc: TimeoutCertificate | None
-    """The previous round's TC, or None if the block's parent is from the previous round."""
+    """The previous view's TC, or None if the block's parent is from the previous round."""
     signature: Signature = b""
 
     @property
@@ -83,19 +89,18 @@ class Proposal(SignedMessage, tag="proposal", frozen=True):
         """Return the round of the proposed block."""
         return self.block.round
 
+    @property
+    def view(self) -> int:
+        """Return the view that contains `round`."""
+        return view_of(self.round)
+
     def statement(self) -> Statement:
         """Return the statement that the leader signs."""
         return Statement(PROPOSAL_KIND, self.block.round, 0, self.block.header().id)
 
 
-class RelayedProposal(WireStruct, tag="relayed-proposal", frozen=True):
-    """A leader's proposal, forwarded to a member that may have missed the original."""
-
-    proposal: Proposal
-
-
 class Vote(SignedMessage, tag="vote", frozen=True):
-    """A vote for a block, sent to the next leader.
+    """A vote for a block, sent to the leader.
 
     A correct member votes only after storing the block's batches, and votes for at most one block per round.
     """
@@ -107,23 +112,28 @@ class Vote(SignedMessage, tag="vote", frozen=True):
     """Signature share for schemes that cannot build QCs from `signature` (see `CertificateScheme`)."""
     signature: Signature = b""
 
+    @property
+    def view(self) -> int:
+        """Return the view that contains `round`."""
+        return view_of(self.round)
+
     def statement(self) -> Statement:
         """Return the statement that the voter signs."""
         return Statement(VOTE_KIND, self.round, 0, self.block)
 
 
 class Timeout(SignedMessage, tag="timeout", frozen=True):
-    """Notice that the sender has timed out and will no longer vote in the round."""
+    """Notice that the sender has timed out and will no longer vote in the view."""
 
-    round: Positive
+    view: EndingView
     high_qc: QuorumCertificate
     tc: TimeoutCertificate | None
-    """The TC that started the round, or None if a QC started it."""
+    """The TC that started the view, or None if `high_qc` shows that the view has begun."""
     signature: Signature = b""
 
     def statement(self) -> Statement:
         """Return the statement that the sender signs."""
-        return timeout_statement(self.round, round_of(self.high_qc))
+        return timeout_statement(self.view, round_of(self.high_qc))
 
 
 class Certificates(WireStruct, tag="certificates", frozen=True):
@@ -136,6 +146,25 @@ class Certificates(WireStruct, tag="certificates", frozen=True):
     def round(self) -> int:
         """Return the round that these certificates allow a replica to enter."""
         return max(round_of(self.high_qc), self.tc.round if self.tc is not None else 0) + 1
+
+    @property
+    def view(self) -> int:
+        """Return the view that contains `round`."""
+        return view_of(self.round)
+
+
+class FetchCertificates(WireStruct, tag="fetch-certificates", frozen=True):
+    """A request for `Certificates`, which only a member in a later round or with a newer QC answers."""
+
+    round: Positive
+    """The sender's round."""
+    high_qc_round: Number
+    """Round of the sender's newest QC."""
+
+    @property
+    def view(self) -> int:
+        """Return the view that contains `round`."""
+        return view_of(self.round)
 
 
 class FetchBlocks(WireStruct, tag="fetch-blocks", frozen=True):
@@ -158,7 +187,7 @@ class Blocks(WireStruct, tag="blocks", frozen=True):
     blocks: Annotated[tuple[ChainedBlock, ...], Meta(max_length=MAX_BLOCKS)]
 
 
-HotStuffMessage = Proposal | RelayedProposal | Vote | Timeout | Certificates | FetchBlocks | Blocks
+HotStuffMessage = Proposal | Vote | Timeout | Certificates | FetchCertificates | FetchBlocks | Blocks
 """Union of all HotStuff message types."""
 
 
@@ -177,21 +206,13 @@ class Voted(WireStruct, tag="voted", frozen=True):
     """The QC of the locked block, or None under Jolteon's rules."""
 
 
-class TimedOutRound(WireStruct, tag="gave-up", frozen=True):
-    """Record of a round timeout and the current certificates, persisted before the TIMEOUT is sent."""
+class TimedOutView(WireStruct, tag="timed-out", frozen=True):
+    """Record of a timeout and the current certificates, persisted before the TIMEOUT is sent."""
 
-    round: int
+    view: int
     high_qc: QuorumCertificate
     tc: TimeoutCertificate | None
     lock: QuorumCertificate | None
-
-
-class LeaderRecord(WireStruct, frozen=True):
-    """A leader reputation entry, which records who proposed a committed block and who voted for its parent."""
-
-    height: int
-    author: ReplicaIndex
-    voters: bytes
 
 
 class CompactedState(WireStruct, tag="snapshot", frozen=True):
@@ -203,8 +224,8 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     """Id of the last block that the replica voted for."""
     voted_tc: TimeoutCertificate | None
     """The TC in the proposal for `voted_block`, kept so that the author can resend the proposal."""
-    timed_out: TimedOutRound | None
-    """The last round that timed out."""
+    timed_out: TimedOutView | None
+    """The last view in which the replica timed out."""
     high_qc: QuorumCertificate
     tc: TimeoutCertificate | None
     lock: QuorumCertificate | None
@@ -212,9 +233,7 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     """The header of the block at the checkpoint, if it is known."""
     blocks: tuple[ChainedBlock, ...]
     """The blocks above the checkpoint, parents first."""
-    history: tuple[LeaderRecord, ...]
-    """Leader reputation records for the latest committed blocks up to the checkpoint."""
 
 
-HotStuffRecord = Voted | TimedOutRound | CompactedState
+HotStuffRecord = Voted | TimedOutView | CompactedState
 """Union of all persisted record types."""

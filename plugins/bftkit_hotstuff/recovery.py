@@ -1,7 +1,7 @@
 """Rebuilding a replica's state from its records after a restart.
 
 The records restore this replica's votes and timeouts, the newest QC, and the blocks above the stable checkpoint. Other
-members' votes, batch bodies and timers are not restored.
+members' votes, the host's offers and timers are not restored.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,8 +11,10 @@ from bftkit.core.block import ChainedBlock, round_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit_hotstuff.messages import CompactedState, HotStuffRecord, Proposal, TimedOutRound, TimeoutCertificate, Voted
+from bftkit_hotstuff.messages import CompactedState, HotStuffRecord, Proposal, TimedOutView, TimeoutCertificate, Voted
+from bftkit_hotstuff.pacemaker import enter_round
 from bftkit_hotstuff.state import State, initial_state
+from bftkit_hotstuff.views import last_round
 
 
 def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: Sequence[HotStuffRecord]) -> State:
@@ -24,7 +26,7 @@ def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: 
     # Jolteon Fig. 2, Advance Round: the newest certificate decides which round this is.
     if state.tc is not None and state.tc.round <= round_of(state.high_qc):
         state.tc = None
-    state.round = max(round_of(state.high_qc), state.tc.round if state.tc is not None else 0) + 1
+    enter_round(state, max(round_of(state.high_qc), state.tc.round if state.tc is not None else 0) + 1)
     _propose_again(state)
     return state
 
@@ -64,8 +66,8 @@ def _replay_voted(state: State, record: Voted) -> None:
     _learn(state, record.high_qc, None)
 
 
-def _replay_gave_up(state: State, record: TimedOutRound) -> None:
-    state.voted_round = max(state.voted_round, record.round)
+def _replay_timed_out(state: State, record: TimedOutView) -> None:
+    state.voted_round = last_round(record.view)
     state.timed_out = record
     state.lock = record.lock
     _learn(state, record.high_qc, record.tc)
@@ -80,12 +82,10 @@ def _replay_snapshot(state: State, record: CompactedState) -> None:
     anchor = record.anchor
     if anchor is not None and anchor.height == state.tree.low:
         state.tree.anchor = state.tree.tip = anchor
-        if record.history and record.history[-1].height == anchor.height:
-            state.history = list(record.history)
 
 
 _REPLAYS: dict[type, Callable[[State, Any], None]] = {
     Voted: _replay_voted,
-    TimedOutRound: _replay_gave_up,
+    TimedOutView: _replay_timed_out,
     CompactedState: _replay_snapshot,
 }

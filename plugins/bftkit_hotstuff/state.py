@@ -1,13 +1,13 @@
 """The state of a HotStuff replica, and the invariants that every handler maintains.
 
 * `round` is one more than the round of the newest of `high_qc` and `tc`: only certificates advance it, never a clock.
+* `leader` leads the view that contains `round`, and `timeouts` holds only TIMEOUTs for that view.
 * `voted_round` never decreases, also across restarts. A replica neither votes nor proposes in that round or below. A
-  timeout raises it, so no vote follows a TIMEOUT in the same round.
+  timeout raises it to the view's last round, so no vote follows a TIMEOUT in the same view.
 * `high_qc` never decreases. It is at least as new as the QC in any block that this replica voted for, and in any
   TIMEOUT that it sent.
 * `tree.committed` rises by one with each `Commit`, or jumps with `CaughtUp`.
-* A batch that is here and not committed stays in `pending`, also while a block contains it: so an orphaned block loses
-  no batch.
+* An offer stays in `offers` until it is committed or withdrawn, or the view ends.
 """
 
 from dataclasses import dataclass, field
@@ -15,8 +15,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.batch_queue import PendingBatches
-from bftkit.core.block import MAX_LINKS, block_of, first_certificate, round_of
+from bftkit.core.block import MAX_LINKS, first_certificate, round_of
 from bftkit.core.block_tree import BlockNode, BlockTree
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
@@ -27,41 +26,15 @@ from bftkit.core.quorum import Quorum
 from bftkit.core.timers import TimerState
 from bftkit.core.votes import CertificateCollector, EquivocationProof
 from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import (
-    GENESIS_QC,
-    LeaderRecord,
-    Proposal,
-    TimedOutRound,
-    Timeout,
-    TimeoutCertificate,
-    Vote,
-)
-from bftkit_hotstuff.slow_leaders import SlowLeaderTracker
+from bftkit_hotstuff.messages import GENESIS_QC, TimedOutView, Timeout, TimeoutCertificate, Vote
 from bftkit_hotstuff.validation import window_length
+from bftkit_hotstuff.views import view_of
 
 LONG_AGO_MS = 1 << 40
 """A duration longer than any real delay, negated to form a timestamp that means "never"."""
 
 REPORTS_KEPT = 64
 """Number of recent equivocation reports kept to suppress duplicates."""
-
-BLOCKS_PER_DOUBLING = 32
-"""Number of certified but uncommitted blocks per doubling of the round timeout."""
-
-
-@dataclass(slots=True)
-class TrackedBatch:
-    """An uncommitted, locally stored batch that this replica expects a leader to propose."""
-
-    ref: BatchRef
-    arrived: int
-    offered: int = 0
-    """Bit mask of the members to which this replica has forwarded the batch."""
-
-    def offer_to(self, member: ReplicaIndex) -> bool:
-        """Mark the batch as forwarded to a member, and return whether it was newly marked."""
-        before, self.offered = self.offered, self.offered | 1 << member
-        return self.offered != before
 
 
 @dataclass(slots=True)
@@ -85,36 +58,29 @@ class State(TimerState):
     stable: CheckpointCertificate
     tree: BlockTree
     votes: CertificateCollector
-    """Vote tallies by round, from the previous round to `ROUNDS_AHEAD` rounds in the future."""
-    pending: PendingBatches
-    """Uncommitted batches whose bodies are stored locally."""
-    timeouts: list[Timeout | None]
-    """Each member's most recent TIMEOUT."""
+    """The votes of the current round, which only the leader counts."""
+    leader: ReplicaIndex
+    """The leader of the current view."""
     resent_at: list[int]
     """Time of the last rate-limited retransmission to each member."""
-    slow_leaders: SlowLeaderTracker
-    """The tracker that decides which slow leaders this replica skips."""
-    history: list[LeaderRecord] = field(default_factory=list)
-    """Recent committed blocks for leader election.
-
-    The list is either empty or contiguous up to `tree.committed`.
-    """
+    last_asked: ReplicaIndex
+    """The member that this replica last asked for certificates, apart from the leader."""
 
     round: int = 1
-    entered_at: int = 0
-    """Time at which this replica entered the current round."""
+    view_entered_at: int = 0
+    """Time at which this replica entered the current view."""
+    offers: dict[bytes, BatchRef] = field(default_factory=dict)
+    """The batches that the host has offered to this leader, by digest, in the order of the offers."""
+    timeouts: dict[ReplicaIndex, Timeout] = field(default_factory=dict)
+    """The TIMEOUTs for the current view, by sender."""
     voted_round: int = 0
     """The highest round in which this replica voted or timed out."""
     voted_block: bytes = b""
     """Id of the last block that this replica voted for."""
     voted_tc: TimeoutCertificate | None = None
     """The TC in the proposal for `voted_block`, kept so that the proposal can be resent."""
-    timed_out: TimedOutRound | None = None
-    """Record of the last round in which this replica timed out."""
-    own_timeout: Timeout | None = None
-    """This replica's signed TIMEOUT, once the broadcast has been delivered locally."""
-    timeout_sent_for: int = 0
-    """The last round whose TIMEOUT was sent since this process started."""
+    timed_out: TimedOutView | None = None
+    """Record of the last view in which this replica timed out."""
     high_qc: QuorumCertificate = GENESIS_QC
     """The newest known QC (qc_high in the paper)."""
     undecided: QuorumCertificate | None = None
@@ -125,42 +91,14 @@ class State(TimerState):
     """The QC for the locked block, or None under Jolteon's rules."""
     proposal: BlockNode | None = None
     """The current round's block, or None if it has not arrived."""
-    rivals: dict[ReplicaIndex, Proposal] = field(default_factory=dict)
-    """Competing proposals for this round, kept until the missing parent arrives and identifies the leader."""
     unannounced: bool = False
     """Whether this replica formed `high_qc` and has not yet sent it to any peer."""
     accused: dict[tuple[ReplicaIndex, str, int], None] = field(default_factory=dict)
     """Signer, kind and round of the latest equivocations that were reported."""
-    tracked: dict[bytes, TrackedBatch] = field(default_factory=dict)
-    """All pending batches, in order of arrival."""
     wanted: dict[bytes, Wanted] = field(default_factory=dict)
     """Certified blocks that are being fetched, by id."""
-    relays: dict[tuple[ReplicaIndex, ReplicaIndex], int] = field(default_factory=dict)
-    """For each (author, member) pair, the time until which the author's messages are relayed to the member."""
-    failures: int = 0
-    """Number of rounds since the last commit that ran for their full timeout."""
-    grace_ms: int | None = None
-    """Grace period that replaces the round timeout, or None if the current leader is not being skipped."""
-    elected: ReplicaIndex | None = None
-    """Cached result of the last leader election, or None if the leader was unknown."""
-    elected_for: tuple[bytes, int, int] = (b"", 0, 0)
-    """Cache key for `elected`: the certified block, the round and the committed height."""
-    away: tuple[ReplicaIndex, ...] = ()
-    """Members that the host reports as away."""
-    stopped: tuple[ReplicaIndex, ...] = ()
-    """The members in `away` that are also disconnected."""
-    connected: tuple[ReplicaIndex, ...] = ()
-    """Peers that are connected to this replica."""
-    repeated_to: set[ReplicaIndex] = field(default_factory=set)
-    """Members that connected during the current round and to which the round's messages were resent."""
-    given_up: int = 0
-    """The last round that this replica abandoned early because other members were unavailable."""
-    skipped_rounds: int = 0
-    """Number of rounds since the last commit that ended early because the leader was away or skipped."""
-    waiting_since: int | None = None
-    """Time at which the round timeout started, or None if the timeout is not running."""
-    retransmissions: int = 0
-    """Number of retransmissions in the current round."""
+    timed_phase: tuple[int, bool] = (0, False)
+    """The round when the timers were last updated, and whether that round had a proposal."""
     settled: int = 0
     """A height up to which f + 1 correct members are known to have committed."""
     behind_reported_at: int = -LONG_AGO_MS
@@ -182,6 +120,16 @@ class State(TimerState):
     def own(self) -> ReplicaIndex:
         """Return this replica's index."""
         return self.context.own
+
+    @property
+    def view(self) -> int:
+        """Return the current view."""
+        return view_of(self.round)
+
+    @property
+    def is_leader(self) -> bool:
+        """Return whether this replica leads the current view."""
+        return self.leader == self.context.own
 
     @property
     def committed(self) -> int:
@@ -212,10 +160,6 @@ class State(TimerState):
         """Return the maximum distance between a certified block and its voters' committed height (see `may_vote`)."""
         return max(window_length(self.context), MAX_LINKS)
 
-    def relays_to(self, peer: ReplicaIndex, author: ReplicaIndex) -> bool:
-        """Return whether `peer` recently missed a proposal from `author` and therefore needs relayed messages."""
-        return self.relays.get((author, peer), 0) > self.now
-
     def vote_for(self, node: BlockNode) -> Vote:
         """Return this replica's unsigned vote for a block."""
         vote = Vote(node.round, node.id)
@@ -228,39 +172,19 @@ class State(TimerState):
         return None if self.round == round_of(self.high_qc) + 1 else self.tc
 
     @property
-    def is_skipping_leader(self) -> bool:
-        """Return whether the current round is shortened because its leader has been slow."""
-        return self.grace_ms is not None
-
-    @property
     def has_timed_out(self) -> bool:
-        """Return whether this replica has timed out in the current round."""
-        return self.timed_out is not None and self.timed_out.round == self.round
+        """Return whether this replica has timed out in the current view."""
+        return self.timed_out is not None and self.timed_out.view == self.view
 
     @property
     def others(self) -> tuple[ReplicaIndex, ...]:
         """Return the other members in circular order, starting after this replica."""
         return self.context.others
 
-    @property
-    def timeout_ms(self) -> int:
-        """Return the round timeout, which grows by 50% per failed round since the last commit, up to a cap.
-
-        It also doubles with every `BLOCKS_PER_DOUBLING` certified blocks that wait for a commit. So the number of
-        waiting blocks grows only with the logarithm of an outage's length, and they stay below `MAX_LINKS`.
-        """
-        timeout = self.options.view_timeout_ms
-        for _ in range(min(self.failures, 16)):
-            timeout += timeout // 2
-        doublings = self.tree.undecided(block_of(self.high_qc)) // BLOCKS_PER_DOUBLING
-        # The cap costs no liveness: rounds advance by certificates only, so slow replicas are never left behind.
-        return min(timeout, self.options.longest_timeout_ms) << doublings
-
 
 def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> State:
     """Create the initial engine state at a stable checkpoint, before any records are replayed."""
     options: HotStuffOptions = context.options
-    members = len(context.membership)
     return State(
         context=context,
         options=options,
@@ -270,8 +194,7 @@ def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> 
         tree=BlockTree(checkpoint.position, context.start.position),
         high_qc=first_certificate(context.start.position),
         votes=CertificateCollector(context.membership.quorum, options.scheme.votes),
-        pending=PendingBatches(members),
-        timeouts=[None] * members,
-        resent_at=[-LONG_AGO_MS] * members,
-        slow_leaders=SlowLeaderTracker(context.own, context.membership.quorum, options.view_timeout_ms),
+        leader=context.leaders.leader(0),
+        resent_at=[-LONG_AGO_MS] * len(context.membership),
+        last_asked=context.own,
     )

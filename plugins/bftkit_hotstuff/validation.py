@@ -17,14 +17,15 @@ from bftkit_hotstuff.messages import (
     Blocks,
     Certificates,
     FetchBlocks,
+    FetchCertificates,
     HotStuffMessage,
     Proposal,
-    RelayedProposal,
     Timeout,
     TimeoutCertificate,
     Vote,
     timeout_statement,
 )
+from bftkit_hotstuff.views import last_round, view_of
 
 
 def window_length(context: EngineContext) -> int:
@@ -44,7 +45,9 @@ def check(context: EngineContext, sender: ReplicaIndex, message: HotStuffMessage
 
     The caller verifies the signatures.
     """
-    return None if type(message) is FetchBlocks else _CHECKS[type(message)](context, sender, message)
+    if isinstance(message, FetchBlocks | FetchCertificates):
+        return None
+    return _CHECKS[type(message)](context, sender, message)
 
 
 def block_refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str | None:
@@ -78,8 +81,13 @@ def timeout_certificate_problem(context: EngineContext, tc: TimeoutCertificate) 
     return certificate_problem(context, tc.high_qc)
 
 
-def _entry_problem(context: EngineContext, round_number: int, qc: QuorumCertificate, tc: Any) -> str | None:
-    """Return why a QC and an optional TC do not justify entering a round, or None if they do."""
+def _entry_problem(
+    context: EngineContext, round_number: int, qc: QuorumCertificate, tc: TimeoutCertificate | None
+) -> str | None:
+    """Return why a QC and an optional TC do not justify entering a round, or None if they do.
+
+    A TC leads only to the first round of a view, so a leader cannot skip rounds within its view.
+    """
     if round_of(qc) >= round_number:
         return "the QC is not from an earlier round than the message"
     if round_number == round_of(qc) + 1:
@@ -92,8 +100,11 @@ def _entry_problem(context: EngineContext, round_number: int, qc: QuorumCertific
 def _block_problem(context: EngineContext, block: ChainedBlock) -> str | None:
     if problem := block_problem(context, block, context.options.batches_per_block):
         return problem
-    if context.options.leaders == "round_robin" and block.author != context.leaders.leader(block.round):
-        return "the author of a block does not lead its round"
+    view = view_of(block.round)
+    if block.author != context.leaders.leader(view):
+        return "the author of a block does not lead its view"
+    if block.round == last_round(view):
+        return "a block is from the last round of a view, which is reserved for timeouts"
     return certificate_problem(context, block.justify)
 
 
@@ -104,19 +115,17 @@ def _check_proposal(context: EngineContext, sender: ReplicaIndex, message: Propo
     return _block_problem(context, block) or _entry_problem(context, block.round, block.justify, message.tc)
 
 
-def _check_relayed_proposal(context: EngineContext, sender: ReplicaIndex, message: RelayedProposal) -> str | None:
-    return _check_proposal(context, message.proposal.block.author, message.proposal)
-
-
 def _check_vote(context: EngineContext, sender: ReplicaIndex, message: Vote) -> str | None:
     scheme: CertificateScheme = context.options.scheme
     return scheme.share_problem(context, sender, message.statement(), message.share)
 
 
 def _check_timeout(context: EngineContext, sender: ReplicaIndex, message: Timeout) -> str | None:
-    return certificate_problem(context, message.high_qc) or _entry_problem(
-        context, message.round, message.high_qc, message.tc
-    )
+    qc, tc = message.high_qc, message.tc
+    entered = (round_of(qc) if tc is None else tc.round) + 1
+    if view_of(entered) != message.view:
+        return "a TIMEOUT is not for the view that its certificates show"
+    return certificate_problem(context, qc) or _entry_problem(context, entered, qc, tc)
 
 
 def _check_certificates(context: EngineContext, sender: ReplicaIndex, message: Certificates) -> str | None:
@@ -140,7 +149,6 @@ def _check_blocks(context: EngineContext, sender: ReplicaIndex, message: Blocks)
 
 _CHECKS: dict[type, Callable[[EngineContext, ReplicaIndex, Any], str | None]] = {
     Proposal: _check_proposal,
-    RelayedProposal: _check_relayed_proposal,
     Vote: _check_vote,
     Timeout: _check_timeout,
     Certificates: _check_certificates,
@@ -160,8 +168,6 @@ def claims(
             yield MemberSignature(sender, message.statement(), message.signature)
             yield from scheme.claims(message.block.justify)
             yield from _timeout_claims(message.tc, scheme)
-        case RelayedProposal(proposal):
-            yield from claims(proposal.block.author, proposal, scheme)
         case Vote():
             yield MemberSignature(sender, message.statement(), message.signature)
         case Timeout():
@@ -179,7 +185,7 @@ def claims(
 def _timeout_claims(tc: TimeoutCertificate | None, scheme: CertificateScheme) -> Iterator[MemberSignature]:
     if tc is not None:
         for vote in tc.votes:
-            yield MemberSignature(vote.signer, timeout_statement(tc.round, vote.high_qc_round), vote.signature)
+            yield MemberSignature(vote.signer, timeout_statement(tc.view, vote.high_qc_round), vote.signature)
         yield from scheme.claims(tc.high_qc)
 
 
@@ -190,9 +196,4 @@ def routing_key(message: HotStuffMessage) -> bytes:
 
     A round's proposal and votes share one key, and all other messages share another.
     """
-    match message:
-        case Proposal() | Vote():
-            return b"%d" % message.round
-        case RelayedProposal(proposal):
-            return b"%d" % proposal.round
-    return b"rounds"
+    return b"%d" % message.round if isinstance(message, Proposal | Vote) else b"rounds"

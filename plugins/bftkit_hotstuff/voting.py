@@ -3,30 +3,23 @@
 Jolteon Fig. 2, Vote; HotStuff Algorithm 4 and 5 for `three_chain`.
 """
 
-from bftkit.core.block import VOTE_KIND, ChainedBlock, round_of
+from bftkit.core.block import ChainedBlock, round_of
 from bftkit.core.block_tree import BlockNode
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
 from bftkit.core.votes import EquivocationProof
-from bftkit_hotstuff.block_sync import request_block
-from bftkit_hotstuff.leader_reputation import next_leader
 from bftkit_hotstuff.messages import TimeoutCertificate, Vote, Voted
 from bftkit_hotstuff.pacemaker import take_qc
-from bftkit_hotstuff.request_timers import is_certified
 from bftkit_hotstuff.state import State
-
-ROUNDS_AHEAD = 16
-"""Number of future rounds for which votes are kept, because votes may arrive before their proposal."""
-
 
 # --- The voting rules -------------------------------------------------------------------------------------------------
 
 
 def may_vote(state: State, node: BlockNode) -> bool:
-    """Return whether a block has a known parent, lies within the window, and satisfies the voting rules."""
-    block = node.block
-    if state.tree.header(node.header.parent) is None or node.round != state.round:
+    """Return whether a block follows a known parent, lies within the window, and satisfies the voting rules."""
+    block, parent = node.block, state.tree.header(node.header.parent)
+    if parent is None or node.height != parent.height + 1:
         return False
     # Empty blocks may exceed the window so that its last blocks can be committed, but only as far as a commit proof can
     # reach.
@@ -96,26 +89,21 @@ def cast_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
     out.append(Persist(Voted(node.block, state.voted_tc, newer, state.lock)))
     if node.block.author == state.own and proposal is not None:
         out.append(Broadcast(proposal))
-    send_vote(state, node, out)
-
-
-def send_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
-    """Send a vote to the next leader, or broadcast it if that leader is unknown or might not form the QC."""
-    collector = next_leader(state, node)
-    vote = state.vote_for(node)
-    tracker, now = state.slow_leaders, state.now
-    # A late collector makes the author's round fail. The others then blame the author, and need its vote too.
-    suspects = tracker.is_skipped if node.block.author == state.own else tracker.has_failed
-    if collector is None or collector in state.away or suspects(collector, now) or suspects(node.block.author, now):
-        out.append(Broadcast(vote))
-    else:
-        out.append(Send(collector, vote))
+    out.append(Send(state.leader, state.vote_for(node)))
 
 
 def repeat_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
     """Resend this replica's vote for the current block, unless the replica has not voted or has timed out."""
     if state.voted_block == node.id and not state.has_timed_out:
-        send_vote(state, node, out)
+        out.append(Send(state.leader, state.vote_for(node)))
+
+
+def counts_votes(state: State, round_number: int) -> bool:
+    """Return whether this replica is the leader, and still lacks the QC of a round.
+
+    A correct member cannot vote in a later round than the leader's, because the leader has not proposed there.
+    """
+    return state.is_leader and round_number == state.round
 
 
 def on_vote(state: State, event: Received) -> list[EngineOutput]:
@@ -125,19 +113,12 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     message: Vote = event.message
-    if is_certified(state, message.round):
-        return out
-    if not state.round - 1 <= message.round <= state.round + ROUNDS_AHEAD:
+    if not counts_votes(state, message.round):
         return out
     result = state.votes.add(event.sender, message)
-    tally = state.votes.tallies[VOTE_KIND, message.round]
     if isinstance(result, EquivocationProof):
         state.report_equivocation(result, out)
     elif result is not None:
         take_qc(state, result, out)
         state.unannounced = True
-    elif tally.includes_correct(message.block):
-        # One of f + 1 voters is correct, so the block is this round's. The author may not reach this replica, whose
-        # own vote may be needed.
-        request_block(state, message.block, tally.signatures(message.block), out)
     return out

@@ -3,13 +3,11 @@
 Checkpoints are created by the host, not by the engine.
 """
 
-from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist
 from bftkit_pbft.messages import Accepted, CompactedState, FetchNewView
-from bftkit_pbft.normal_case import decide, deliver, vote
-from bftkit_pbft.request_timers import note_committed, note_progress
+from bftkit_pbft.normal_case import deliver, propose, vote
 from bftkit_pbft.state import State
 
 
@@ -34,27 +32,15 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
             if slot is not None:
                 vote(state, slot, out)
     deliver(state, out)
+    propose(state, out)
     return out
 
 
 def advance_window(state: State, checkpoint: CheckpointCertificate) -> None:
     """Raise the low water mark to a checkpoint, and discard the slots that the checkpoint covers (PBFT §4.3)."""
-    old = state.low
     state.stable = checkpoint
-    if checkpoint.position > old:
-        take_back(state, state.drop_through(checkpoint.position))
-        state.next_position = max(state.next_position, checkpoint.position + 1)
-
-
-def take_back(state: State, refs: list[BatchRef]) -> None:
-    """Requeue the tracked batches of abandoned proposals, and drop the untracked ones."""
-    for ref in refs:
-        if ref.digest in state.ordered:
-            continue
-        if any(ref.digest in queue for queue in state.tracked):  # `ref.origin` may no longer be a member
-            state.pending.add(ref)
-        else:
-            state.held.pop(ref.digest, None)
+    state.slots = {position: slot for position, slot in state.slots.items() if position > checkpoint.position}
+    state.next_position = max(state.next_position, checkpoint.position + 1)
 
 
 def snapshot(state: State) -> CompactedState:
@@ -73,31 +59,13 @@ def snapshot(state: State) -> CompactedState:
     )
 
 
-def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
+def on_caught_up(state: State, event: CaughtUp) -> list[EngineOutput]:
     """Advance past the log positions that the replica obtained through catch-up."""
     out: list[EngineOutput] = []
-    for ref in event.refs:
-        state.pending.discard(ref.digest)
-        note_committed(state, ref)
-        if ref.digest not in state.ordered:
-            state.held.pop(ref.digest, None)
     if event.position <= state.committed:
         return out
     # Prepared certificates stay until a stable checkpoint covers them: a VIEW-CHANGE must contain them (PBFT §4.4).
-    before, state.committed = state.committed, event.position
-    decided = {ref.digest for ref in event.refs}
-    for position in range(before + 1, event.position + 1):
-        slot = state.slots.get(position)
-        for ref in (slot.refs or ()) if slot is not None else ():
-            if ref.digest not in decided and state.ordered.get(ref.digest) == position:
-                del state.ordered[ref.digest]
-                if (held := state.held.get(ref.digest)) is not None:
-                    take_back(state, [held])
-    note_progress(state, out)
+    state.committed = event.position
     state.next_position = max(state.next_position, event.position + 1)
-    for position in range(event.position + 1, state.top + 1):
-        slot = state.slots.get(position)
-        if slot is not None:
-            decide(state, slot, out)
     deliver(state, out)
     return out

@@ -12,7 +12,6 @@ from bftkit.core.inputs import (
     CaughtUp,
     CheckpointStable,
     EngineInput,
-    MembersAway,
     Received,
     SuspectLeader,
     TimerFired,
@@ -20,7 +19,7 @@ from bftkit.core.inputs import (
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
 from bftkit.core.timers import Handler, dispatch_timer
-from bftkit_pbft.checkpointing import on_stable
+from bftkit_pbft.checkpointing import on_caught_up, on_stable
 from bftkit_pbft.config import PbftOptions
 from bftkit_pbft.messages import (
     COMMIT_KIND,
@@ -52,36 +51,16 @@ from bftkit_pbft.normal_case import (
     on_prepare,
 )
 from bftkit_pbft.recovery import restore, start_again
-from bftkit_pbft.request_timers import (
-    RELAY,
-    RETRANSMIT,
-    VIEW_CHANGE,
-    WATCH,
-    arm_timers,
-    behind_view,
-    has_undecided,
-    on_relay_timeout,
-    window_is_full,
-)
 from bftkit_pbft.retransmission import (
+    arm_timer,
     on_fetch_new_view,
     on_fetch_proposal,
     on_fetch_view_change,
     on_retransmit_timeout,
 )
-from bftkit_pbft.state import Slot, State
+from bftkit_pbft.state import RETRANSMIT, State
 from bftkit_pbft.validation import check, claims, commit_problem, routing_key
-from bftkit_pbft.view_change import (
-    on_caught_up,
-    on_members_away,
-    on_suspect,
-    on_suspect_leader,
-    on_view_change,
-    on_view_change_copy,
-    on_view_change_timeout,
-    on_watch_timeout,
-    skip_view,
-)
+from bftkit_pbft.view_change import on_suspect, on_suspect_leader, on_view_change, on_view_change_copy
 from bftkit_pbft.window import window_length
 
 MESSAGE_HANDLERS: dict[type, Handler] = {
@@ -102,12 +81,7 @@ MESSAGE_HANDLERS: dict[type, Handler] = {
 FETCHES = (FetchProposal, FetchNewView, FetchViewChange)
 """Request types that trigger a reply without advancing the protocol."""
 
-TIMER_HANDLERS: dict[str, Handler] = {
-    WATCH: on_watch_timeout,
-    RELAY: on_relay_timeout,
-    RETRANSMIT: on_retransmit_timeout,
-    VIEW_CHANGE: on_view_change_timeout,
-}
+TIMER_HANDLERS: dict[str, Handler] = {RETRANSMIT: on_retransmit_timeout}
 
 
 def on_received(state: State, event: Received) -> list[EngineOutput]:
@@ -127,7 +101,6 @@ INPUT_HANDLERS: dict[type, Handler] = {
     CheckpointStable: on_stable,
     CaughtUp: on_caught_up,
     SuspectLeader: on_suspect_leader,
-    MembersAway: on_members_away,
 }
 
 
@@ -145,7 +118,7 @@ class PbftEngine:
         """
         self.state.now = now
         out = start_again(self.state)
-        arm_timers(self.state, out)
+        arm_timer(self.state, out)
         return out
 
     def step(self, event: EngineInput) -> list[EngineOutput]:
@@ -153,9 +126,7 @@ class PbftEngine:
         state = self.state
         state.now = event.now
         out = INPUT_HANDLERS[type(event)](state, event)
-        arm_timers(state, out)
-        if state.away or not state.active:
-            skip_view(state, out)
+        arm_timer(state, out)
         return out
 
     @property
@@ -200,8 +171,6 @@ SPEC = EngineSpec(
     routing_key=routing_key,
     commit_problem=commit_problem,
     is_redundant=is_redundant,
-    suspects_leaders=True,
-    skips_away_members=True,
     signing={
         PREPARE_KIND: SigningRule(guarded=True, raises_floor=0),
         COMMIT_KIND: SigningRule(guarded=True, raises_floor=0),
@@ -217,14 +186,14 @@ def status(state: State) -> EngineStatus:
     """Return the view, the primary, and what this replica is waiting for."""
     mode = "normal" if state.active else "view change"
     waiting_for, waiting_on = what_is_missing(state)
-    return EngineStatus(state.view, state.primary, state.committed, mode, waiting_for, waiting_on, _has_voted(state))
+    return EngineStatus(state.view, state.leader, state.committed, mode, waiting_for, waiting_on, _has_voted(state))
 
 
 def _has_voted(state: State) -> bool:
     """Return whether this replica has sent a COMMIT, and so may have helped to decide a position."""
     # PBFT §4.2: a replica sends COMMIT only with a prepared certificate, which it keeps.
-    is_prepared = any(slot.prepared is not None for slot in state.slots.values())
-    return is_prepared or max(state.committed, state.low) > state.context.start.position
+    has_committed = max(state.committed, state.low) > state.context.start.position
+    return has_committed or any(slot.prepared is not None for slot in state.slots.values())
 
 
 def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
@@ -235,37 +204,31 @@ def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
         return missing_in_view_change(state)
     if state.committed < state.low:
         return f"the state of checkpoint {state.low}, by catch-up", state.others
-    if has_undecided(state):
-        position = state.committed + 1
-        while (slot := state.slots.get(position)) is not None and slot.decision is not None and not slot.missing:
-            position += 1
-        return missing_at(state, position, slot)
-    slot = state.slots.get(state.committed + 1)
-    if slot is not None and slot.missing:
-        return f"bodies of {len(slot.missing)} batches of position {slot.position}", state.others
-    if state.tracked_count:
-        if window_is_full(state):
-            return f"a stable checkpoint above {state.low}: the window is full", ()
-        return f"a proposal for {state.tracked_count} waiting batches", (state.primary,)
+    if state.committed >= state.vote_limit:
+        return f"a stable checkpoint above {state.low}: the window is full", ()
+    if state.committed < state.top:
+        return missing_at(state, state.committed + 1)
+    if state.suspects:
+        trusting = tuple(member for member, view in enumerate(state.suspected) if view < state.view)
+        return f"further suspicions of the primary of view {state.view}", trusting
     return "", ()
 
 
 def missing_in_view_change(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
     """Describe what the view change is waiting for, and list the members that have yet to act."""
-    absent = behind_view(state)
-    if not state.quorum.is_quorum(state.quorum.others(absent)):
-        return f"a quorum of view changes to view {state.view}", absent
+    if state.leader is None:
+        behind = tuple(member for member, view in enumerate(state.reached) if view < state.view)
+        return f"a quorum of view changes to view {state.view}", behind
     return f"the new view {state.view}", (state.primary,)
 
 
-def missing_at(state: State, position: int, slot: Slot | None) -> tuple[str, tuple[ReplicaIndex, ...]]:
+def missing_at(state: State, position: int) -> tuple[str, tuple[ReplicaIndex, ...]]:
     """Describe what an undecided log position is waiting for, and list the members that have yet to act."""
+    slot = state.slots.get(position)
     if slot is None or slot.refs is None:
         return f"the proposal of position {position}", (state.primary,)
-    if slot.missing:
-        return f"bodies of {len(slot.missing)} batches of position {position}", state.others
-    if position > state.vote_limit:
-        return f"a stable checkpoint above {state.low}: the window is full", ()
+    if not slot.is_available:
+        return f"the batch of position {position}", (state.primary,)
     if not slot.commit_voted:
         return f"prepares for position {position}", slot.prepares.missing(slot.digest)
     return f"commits for position {position}", slot.commits.missing(slot.digest)

@@ -17,10 +17,8 @@ from bftkit_pbft.messages import (
     ViewChange,
     proposal_digest,
 )
-from bftkit_pbft.request_timers import RELAY, RETRANSMIT, VIEW_CHANGE, WATCH
-from bftkit_pbft.state import State
+from bftkit_pbft.state import RETRANSMIT, State
 from bftkit_pbft.view_change import VIEWS_KEPT
-from bftkit_pbft.window import window_length
 
 _OF_A_VIEW = frozenset((PREPARE_KIND, COMMIT_KIND))
 
@@ -77,23 +75,11 @@ class PbftInvariants:
         return None
 
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
-        """Describe any pending work that has no running timer, or return None (PBFT §4.4, §4.5.2)."""
+        """Describe any pending work that has no running timer, or return None."""
         state: State = engine.state
         undecided = state.top > state.committed or state.committed < state.low
-        offered = any(watched.since is not None for queue in state.tracked for watched in queue.values())
-        if (undecided or offered or not state.active or state.candidates) and RETRANSMIT not in running:
+        if (undecided or state.suspects or not state.active or state.candidates) and RETRANSMIT not in running:
             return "messages to be sent again"
-        if not state.active:
-            left = sum(
-                power
-                for power, kept, seen in zip(state.quorum.powers, state.view_changes, state.seen_view, strict=True)
-                if max(max(kept, default=0), seen) >= state.view
-            )
-            return "members for a new view" if left >= state.quorum.quorum and VIEW_CHANGE not in running else None
-        if (any(state.tracked) or state.top > state.committed) and WATCH not in running:
-            return "batches for the primary"
-        if state.unforwarded and state.primary != state.own and RELAY not in running:
-            return "batches to be offered"
         return None
 
     def stepped(self, member: ReplicaIndex, engine: Any) -> str | None:
@@ -104,11 +90,9 @@ class PbftInvariants:
         self._view[member], self._low[member] = state.view, state.low
         if state.slots and not state.low < min(state.slots) <= max(state.slots) <= state.window_end:
             return f"the member keeps positions outside ({state.low}, {state.window_end}]"
-        if any(not state.slots.keys() >= set(positions) for positions in state.waiting.values()):
-            return "the member waits for bodies of positions that it has discarded"
         if any(len(kept) > VIEWS_KEPT for kept in state.view_changes):
             return "the member keeps too many view changes from one sender"
-        if any(len(early) > 2 * window_length(state.context) + state.options.in_flight for early in state.early):
+        if any(len(early) > 2 * state.window for early in state.early):
             return "the member keeps too many messages of later views"
         if any(not _proved(state, message) for kept in state.view_changes for message in kept.values()):
             return "the member keeps a view change whose certificates lack a quorum"

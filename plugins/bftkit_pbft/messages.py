@@ -1,7 +1,7 @@
 """The messages that PBFT replicas exchange, and the records that they persist.
 
-A *proposal* is an ordered list of batches for one position. Its digest does not contain the view, so it stays the same
-in a later view (PBFT §4.4). The null proposal has no batches.
+A *proposal* assigns one batch to a position, except for the null proposal, whose `refs` are empty. Its digest does not
+contain the view, so it stays the same in a later view (PBFT §4.4).
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ def proposal_digest(refs: Sequence[BatchRef]) -> bytes:
 
 
 class PrePrepare(SignedMessage, tag="pre-prepare", frozen=True):
-    """The primary's proposal of a list of batch references for a log position.
+    """The primary's proposal of a batch for a log position.
 
     The message also counts as the primary's PREPARE, because both messages sign the same statement.
     """
@@ -82,7 +82,7 @@ class CommitVote(SignedMessage, tag="commit", frozen=True):
 
 
 class Suspect(WireStruct, tag="suspect", frozen=True):
-    """Notice that the sender suspects the view's primary but is still participating in the view."""
+    """Notice that the sender suspects the view's primary, but goes on voting. It holds until the view ends."""
 
     view: Number
 

@@ -8,7 +8,7 @@ from bftkit.core.inputs import Received
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Reject, ReportEquivocation, Send, StartCatchUp
 from bftkit.core.timers import cancel_timer
 from bftkit.core.votes import EquivocationProof
-from bftkit_pbft.checkpointing import advance_window, take_back
+from bftkit_pbft.checkpointing import advance_window
 from bftkit_pbft.messages import (
     FetchViewChange,
     NewView,
@@ -22,9 +22,8 @@ from bftkit_pbft.messages import (
     ViewEntered,
     proposal_digest,
 )
-from bftkit_pbft.normal_case import accept, consider_proposal, deliver, on_commit, on_prepare
-from bftkit_pbft.request_timers import RETRANSMIT, VIEW_CHANGE, WATCH, restart_timers
-from bftkit_pbft.state import PendingNewView, State
+from bftkit_pbft.normal_case import accept, consider_proposal, on_commit, on_prepare, propose
+from bftkit_pbft.state import RETRANSMIT, PendingNewView, State
 
 
 def starting_point(votes: Sequence[ViewChange]) -> tuple[CheckpointCertificate, tuple[Reproposal, ...]]:
@@ -100,7 +99,7 @@ def consider_new_view(
     known = state.candidates.get(sender)
     if known is None or known.new_view.view < new_view.view:
         state.candidates[sender] = candidate = PendingNewView(new_view, state.now)
-        state.seen_view[signer] = max(state.seen_view[signer], new_view.view)
+        state.note_reached(signer, new_view.view)
         try_enter(state, sender, out)
         is_new = all(rival.statement() != new_view.statement() for rival in rivals)
         if is_new and sender in state.candidates and sender != state.own:
@@ -185,12 +184,11 @@ def enter_view(
 ) -> None:
     """Enter a view, treating each proposal in its NEW-VIEW like a PRE-PREPARE (PBFT §4.4)."""
     out.append(Persist(ViewEntered(new_view, checkpoint)))
-    for timer in (VIEW_CHANGE, WATCH, RETRANSMIT):
-        cancel_timer(state, out, timer)
+    cancel_timer(state, out, RETRANSMIT)
     begin_view(state, new_view, votes)
     if state.primary == state.own:
         out.append(Broadcast(new_view))
-    freed = state.leave_proposals()
+    state.leave_proposals()
     if checkpoint.position > state.low:
         advance_window(state, checkpoint)
     if checkpoint.position > state.committed and checkpoint.certificate is not None:
@@ -202,10 +200,7 @@ def enter_view(
         if proposal.position > state.low:
             slot = state.slot(proposal.position)
             accept(state, slot, proposal.refs, proposal_digest(proposal.refs), out)
-    take_back(state, freed)
-    state.progress_at = state.now
-    restart_timers(state)
-    deliver(state, out)
+    propose(state, out)
     replay_early(state, out)
 
 
@@ -213,7 +208,6 @@ def begin_view(state: State, new_view: NewView, votes: dict[ReplicaIndex, ViewCh
     """Reset the per-view state for a new view."""
     state.view = new_view.view
     state.active = True
-    state.committed_in_view = False
     state.entered_at = state.now
     state.own_view_change = None
     state.new_view = new_view

@@ -28,64 +28,47 @@ from bftkit_pbft.messages import (
     PreparedProof,
     PrePrepare,
     PrePrepareCopy,
-    Suspect,
     proposal_digest,
 )
-from bftkit_pbft.request_timers import note_committed, note_progress, note_proposed, track_request
 from bftkit_pbft.state import MAX_SILENCE_MS, Slot, State
 
 Vote = PrePrepare | Prepare | CommitVote
 
 
-# --- Batch bodies -----------------------------------------------------------------------------------------------------
-
-
-def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:
-    """Handle newly stored batch bodies.
-
-    The replica casts any votes that were waiting for these bodies, and queues new batches for ordering.
-    """
-    out: list[EngineOutput] = []
-    for ref in event.refs:
-        complete = state.body_arrived(ref)
-        position = state.ordered.get(ref.digest)
-        if event.decided:
-            state.pending.discard(ref.digest)
-            note_committed(state, ref)
-            if position is None:
-                del state.held[ref.digest]  # no proposal needs it
-        elif position is None:
-            state.pending.add(ref)
-            track_request(state, ref)
-        elif position > state.committed:
-            track_request(state, ref)
-        for slot in complete:
-            vote(state, slot, out)
-    deliver(state, out)
-    return out
-
-
 # --- PRE-PREPARE ------------------------------------------------------------------------------------------------------
 
 
+def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:
+    """Queue or withdraw the host's offers, and cast the votes that have waited for these batches."""
+    out: list[EngineOutput] = []
+    for ref in event.refs:
+        if event.decided:
+            state.offers.pop(ref.digest, None)
+        elif not has_proposed(state, ref):
+            state.offers[ref.digest] = ref
+    for slot in state.slots.values():
+        # Compare whole references: a Byzantine primary may pair a valid digest with other fields.
+        if not slot.is_available and slot.refs and slot.refs[0] in event.refs:
+            slot.is_available = True
+            vote(state, slot, out)
+    propose(state, out)
+    return out
+
+
+def has_proposed(state: State, ref: BatchRef) -> bool:
+    """Return whether this replica has proposed a batch at an open position of this view, perhaps before a restart."""
+    slots = map(state.slots.get, range(state.committed + 1, state.next_position))
+    return state.leads and any(slot and slot.pre_prepare and slot.refs == (ref,) for slot in slots)
+
+
 def propose(state: State, out: list[EngineOutput]) -> None:
-    """Propose pending batches at the next positions, as far as the pipeline and the window allow (PBFT §4.2)."""
-    if not state.leads or not len(state.pending):
-        return
-    in_flight = state.batches_in_flight()
-    while (
-        state.pending.should_propose(
-            len(in_flight), sum(ref.size for ref in in_flight), state.options.batches_per_proposal
-        )
-        and state.next_position <= max(state.committed, state.low) + state.options.in_flight
-        and state.next_position <= state.vote_limit
-    ):
-        refs = tuple(state.pending.take(state.options.batches_per_proposal))
+    """Propose each offer at the next position, in the order of the offers, as far as the window allows (PBFT §4.2)."""
+    while state.offers and state.leads and state.next_position <= state.vote_limit:
+        refs = (state.offers.pop(next(iter(state.offers))),)
         slot = state.slot(state.next_position)
-        slot.pre_prepare = PrePrepare(state.view, slot.position, refs)
-        accept(state, slot, refs, proposal_digest(refs), out)
         state.next_position += 1
-        in_flight += refs
+        slot.pre_prepare, slot.is_available = PrePrepare(state.view, slot.position, refs), True
+        accept(state, slot, refs, proposal_digest(refs), out)
 
 
 def on_pre_prepare(state: State, event: Received) -> list[EngineOutput]:
@@ -115,8 +98,6 @@ def consider_proposal(
     if evidence is not None:
         report_double_vote(slot, evidence, out)
     if slot.refs is None:
-        if repeats_a_batch(state, message):
-            return out + suspect_costly_primary(state)
         slot.pre_prepare = message
         accept(state, slot, message.refs, statement.content, out)
     elif slot.digest != statement.content:
@@ -127,7 +108,7 @@ def consider_proposal(
             if sender != state.own:
                 repeat_votes(state, slot, sender, out)  # the primary retransmits only while it lacks votes
         # Any member can turn the primary's PREPARE for a NEW-VIEW proposal into a PRE-PREPARE. Storing that message
-        # would make the proposal count as new, and subject its batches to the host's limits.
+        # would make the proposal count as new, so that the host could refuse a batch that may already be decided.
         elif not reproposed(state, slot.position):
             slot.pre_prepare = message  # our own message, now signed, or a retransmission after a restart
         vote(state, slot, out)
@@ -135,51 +116,34 @@ def consider_proposal(
 
 
 def reproposed(state: State, position: int) -> bool:
-    """Return whether the NEW-VIEW of the current view contains a proposal for a position."""
-    proposals = state.new_view.proposals if state.new_view is not None and state.new_view.view == state.view else ()
+    """Return whether the NEW-VIEW of the followed view contains a proposal for a position."""
+    new_view = state.new_view
+    proposals = new_view.proposals if new_view is not None and new_view.view == state.followed_view else ()
     return bool(proposals) and proposals[0].position <= position <= proposals[-1].position
 
 
-def repeats_a_batch(state: State, message: PrePrepare) -> bool:
-    """Return whether a proposal repeats a batch that is already ordered at another position in the window.
-
-    A repeated batch does not prove that the primary is faulty. After a state transfer, the primary may be unaware of a
-    batch below its checkpoint. This replica accepts the retransmitted proposal once it has the same stable checkpoint.
-    """
-    position = message.position
-    return position > state.committed and any(
-        state.ordered.get(ref.digest, position) != position for ref in message.refs
-    )
-
-
-def suspect_costly_primary(state: State) -> list[EngineOutput]:
-    """Broadcast `Suspect`, at most once per retransmission delay, without leaving the view."""
-    view, heard = state.suspected[state.own]
-    is_repeated = view == state.view and state.now - heard < state.options.retransmit_delay_ms
-    return [] if is_repeated else [Broadcast(Suspect(state.view))]
-
-
 def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, out: list[EngineOutput]) -> None:
-    """Accept a proposal, fetch its missing bodies, and vote once all bodies are available."""
+    """Accept a proposal, and vote for it or request its batch from the host."""
     state.place(slot, refs, digest)
-    for ref in refs:
-        note_proposed(state, ref)
-    if slot.missing:
-        out.append(request_bodies(state, slot))
+    request_batch(state, slot, out)
     vote(state, slot, out)
     decide(state, slot, out)
 
 
-def request_bodies(state: State, slot: Slot) -> FetchBatches:
-    """Return a request for a slot's missing bodies.
+def request_batch(state: State, slot: Slot, out: list[EngineOutput]) -> None:
+    """Request a proposal's batch from the host, if this replica needs the batch in order to vote.
 
-    A request for a new proposal names the proposer, so that the host can limit it.
+    A request for a new proposal names the proposer, so that the host validates the batch. A proposal from a NEW-VIEW
+    has a prepared certificate and may already be decided, so the host must not refuse it.
     """
-    # Only a quorum's certificate lifts the limits. That the position is committed says nothing about this proposal.
-    is_new = slot.pre_prepare is not None and slot.decision is None
-    # Ask the primary first, since it must have the batches that it proposes.
-    refs, sources = tuple(slot.missing.values()), (state.primary, *state.others)
-    return FetchBatches(refs, sources, state.primary) if is_new else FetchBatches(refs, sources, None, slot.position)
+    if slot.is_available or not slot.refs or not state.active:
+        return
+    # Ask the primary first, since it must have the batch that it proposes.
+    sources = tuple(dict.fromkeys((state.primary, *state.others)))
+    if slot.pre_prepare is None:
+        out.append(FetchBatches(slot.refs, sources, None, slot.position))
+    else:
+        out.append(FetchBatches(slot.refs, sources, state.primary))
 
 
 # --- PREPARE and COMMIT -----------------------------------------------------------------------------------------------
@@ -193,10 +157,10 @@ def may_vote(state: State, position: int) -> bool:
 def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
     """Persist and broadcast the PREPARE and COMMIT for a slot as soon as each is allowed.
 
-    A vote attests that the batch bodies are stored, so the replica does not vote while any are missing. A proposal is
-    prepared once it has a quorum of matching PREPAREs, counting the PRE-PREPARE as one.
+    A vote attests that the host has accepted and stored the batch. A proposal is prepared once it has a quorum of
+    matching PREPAREs, counting the PRE-PREPARE as one.
     """
-    if slot.refs is None or slot.missing or not may_vote(state, slot.position):
+    if slot.refs is None or not slot.is_available or not may_vote(state, slot.position):
         return
     # PBFT §4.2: a backup that accepts the PRE-PREPARE enters the prepare phase.
     if not slot.voted:
@@ -252,7 +216,6 @@ def on_commit(state: State, event: Received) -> list[EngineOutput]:
     """
     out: list[EngineOutput] = []
     message: CommitVote = event.message
-    state.last_commit_votes[event.sender] = message.position
     slot = admit(state, event.sender, message, out)
     if slot is None:
         return out
@@ -282,8 +245,6 @@ def is_redundant_vote(state: State, sender: ReplicaIndex, message: Prepare | Com
 
 def notice_proposal(state: State, slot: Slot) -> None:
     """Record that a correct member voted for a missing proposal, so that the retransmission timer fetches it."""
-    if state.top <= state.committed:
-        state.progress_at = state.now
     state.top = max(state.top, slot.position)
 
 
@@ -306,31 +267,17 @@ def decide(state: State, slot: Slot, out: list[EngineOutput]) -> None:
     certificate = slot.commits.certificate(slot.digest)
     if certificate is not None:
         slot.decision = Commit(slot.position, slot.refs, CommitProof(certificate))
-        state.unheard_since = None
         deliver(state, out)
 
 
 def deliver(state: State, out: list[EngineOutput]) -> None:
-    """Emit consecutive decided positions whose batch bodies are available (PBFT §4.2).
+    """Emit consecutive decided positions (PBFT §4.2), without waiting for their batches.
 
-    Also try to propose: every commit frees a slot in the primary's pipeline.
+    A quorum stores a decided batch, and the host fetches it from there.
     """
-    progressed = False
-    while True:
-        slot = state.slots.get(state.committed + 1)
-        if slot is None or slot.decision is None or slot.missing:
-            break
-        progressed = True
+    while (slot := state.slots.get(state.committed + 1)) is not None and slot.decision is not None:
         state.committed += 1
         out.append(slot.decision)
-        for ref in slot.decision.refs:
-            state.pending.discard(ref.digest)
-            state.ordered.setdefault(ref.digest, slot.position)
-            note_committed(state, ref)
-    if progressed:
-        state.committed_in_view = state.committed_in_view or state.active
-        note_progress(state, out)
-    propose(state, out)
 
 
 # --- Messages of other views and positions ----------------------------------------------------------------------------
@@ -338,7 +285,7 @@ def deliver(state: State, out: list[EngineOutput]) -> None:
 
 def admit(state: State, sender: ReplicaIndex, message: Vote, out: list[EngineOutput]) -> Slot | None:
     """Return the slot for a message, or None if the message is for another view or outside the window."""
-    if message.view != state.view or not state.active:
+    if message.view != state.followed_view:
         if message.view < state.view:
             send_newer_view(state, sender, message.view, out)
         else:
@@ -356,7 +303,7 @@ def admit(state: State, sender: ReplicaIndex, message: Vote, out: list[EngineOut
 def buffer_early(state: State, sender: ReplicaIndex, message: Vote, out: list[EngineOutput]) -> None:
     """Buffer a message for a view that this replica has not entered, and fetch the NEW-VIEW of a later view."""
     state.early[sender].append((sender, message))
-    state.seen_view[sender] = max(state.seen_view[sender], message.view)
+    state.note_reached(sender, message.view)
     if message.view > state.view:
         fetch_new_view(state, sender, message.view, out)
 
@@ -365,7 +312,7 @@ def fetch_new_view(state: State, peer: ReplicaIndex, view: int, out: list[Engine
     """Request the NEW-VIEW from a member that is in a later view, subject to a rate limit."""
     # If the primary's NEW-VIEW has come, the VIEW-CHANGEs that it names may still arrive. After the delay, ask others:
     # a Byzantine primary may have sent them another NEW-VIEW.
-    recently = state.now - state.options.retransmit_delay_ms
+    recently = state.now - state.options.retransmit_ms
     candidate = state.candidates.get(state.context.leaders.leader(view))
     if candidate is not None and candidate.new_view.view == view and candidate.arrived > recently:
         return
@@ -382,7 +329,7 @@ def send_newer_view(state: State, peer: ReplicaIndex, view: int, out: list[Engin
 
 def just_entered(state: State) -> bool:
     """Return whether the view started so recently that its NEW-VIEW may still be in flight to other members."""
-    return state.active and state.now - state.entered_at < state.options.retransmit_delay_ms
+    return state.active and state.now - state.entered_at < state.options.retransmit_ms
 
 
 def may_resend(state: State, peer: ReplicaIndex, signer: ReplicaIndex | None = None) -> bool:
@@ -391,7 +338,7 @@ def may_resend(state: State, peer: ReplicaIndex, signer: ReplicaIndex | None = N
     A small request can trigger a large reply, so each message is resent at most once per retransmission delay.
     """
     told = state.resent_at[peer]
-    if peer == state.own or state.now - told.get(signer, -MAX_SILENCE_MS) < state.options.retransmit_delay_ms:
+    if peer == state.own or state.now - told.get(signer, -MAX_SILENCE_MS) < state.options.retransmit_ms:
         return False
     told[signer] = state.now
     return True
@@ -420,7 +367,7 @@ def note_ahead(state: State, sender: ReplicaIndex, position: int, out: list[Engi
         state.behind_reported = target
         sources = tuple(index for index, place in enumerate(state.ahead) if place >= target)
         # A member votes for a position only with a stable checkpoint at most L below it.
-        reachable = target - (state.vote_limit - state.low)
+        reachable = target - state.window
         out.append(StartCatchUp(max(reachable, state.committed + 1), sources))
 
 

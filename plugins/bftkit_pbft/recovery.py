@@ -1,13 +1,14 @@
 """Rebuilding a replica's state from its records after a restart.
 
 The records restore this replica's votes, its prepared certificates, the view, and whether the view is active. Other
-members' votes, batch bodies and timers are not restored. The retransmission timer resends the replica's votes after
+members' votes, suspicions and offers are not restored. The retransmission timer resends the replica's votes after
 `CaughtUp` has reported which positions are committed.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.outputs import Broadcast, EngineOutput
@@ -22,11 +23,11 @@ from bftkit_pbft.messages import (
     PrePrepare,
     ViewEntered,
     ViewLeft,
+    proposal_digest,
 )
 from bftkit_pbft.new_view import begin_view
-from bftkit_pbft.normal_case import reproposed, request_bodies
-from bftkit_pbft.state import State, initial_state, place_again
-from bftkit_pbft.window import window_length
+from bftkit_pbft.normal_case import reproposed, request_batch
+from bftkit_pbft.state import Slot, State, initial_state
 
 
 def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: Sequence[PbftRecord]) -> State:
@@ -35,34 +36,39 @@ def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: 
     for record in records:
         _REPLAYS[type(record)](state, record)
     state.committed = checkpoint.position
-    state.pending = type(state.pending)(state.quorum.members)
     highest = [proposal.position for proposal in slots_with_proposals(state)]
     state.top = max([state.committed, *highest])
     state.next_position = max([state.next_position, state.low + 1, state.committed + 1, *(top + 1 for top in highest)])
     return state
 
 
-def slots_with_proposals(state: State) -> list[Any]:
+def slots_with_proposals(state: State) -> list[Slot]:
     """List the slots with an accepted proposal, by position."""
     return [state.slots[place] for place in sorted(state.slots) if state.slots[place].refs is not None]
 
 
 def start_again(state: State) -> list[EngineOutput]:
-    """Send the restored VIEW-CHANGE, if any, and fetch missing bodies."""
+    """Send the restored VIEW-CHANGE, if any, and request the batches that this replica has not voted for."""
     out: list[EngineOutput] = []
     if not state.active and state.own_view_change is not None:
         out.append(Broadcast(state.own_view_change))
     for slot in slots_with_proposals(state):
-        if slot.missing:
-            out.append(request_bodies(state, slot))
-    state.entered_at = state.progress_at = state.now
+        request_batch(state, slot, out)
+    state.entered_at = state.view_change_sent_at = state.now
     return out
+
+
+def _place_again(state: State, position: int, refs: tuple[BatchRef, ...]) -> Slot:
+    slot = state.slot(position)
+    if slot.refs is None:
+        state.place(slot, refs, proposal_digest(refs))
+    return slot
 
 
 def _replay_accepted(state: State, record: Accepted) -> None:
     if record.view == state.view and state.active and record.position > state.low:
-        place_again(state, record.position, record.refs, voted=True)
-        slot = state.slots[record.position]
+        slot = _place_again(state, record.position, record.refs)
+        slot.voted = slot.is_available = True  # the batch was durable before the vote
         if (
             state.primary == state.own
             and slot.pre_prepare is None
@@ -73,7 +79,7 @@ def _replay_accepted(state: State, record: Accepted) -> None:
 
 
 def _replay_proof(state: State, proof: PreparedProof) -> None:
-    if not state.low < proof.position <= state.low + window_length(state.context):
+    if not state.low < proof.position <= state.vote_limit:
         return
     slot = state.slot(proof.position)
     if slot.prepared is None or slot.prepared.view <= proof.view:
@@ -101,7 +107,8 @@ def _begin_again(state: State, new_view: NewView) -> None:
 
 def _place_new_view(state: State, new_view: NewView) -> None:
     for proposal in new_view.proposals:
-        place_again(state, proposal.position, proposal.refs, voted=False)
+        if proposal.position > state.low:
+            _place_again(state, proposal.position, proposal.refs)
 
 
 def _replay_snapshot(state: State, record: CompactedState) -> None:

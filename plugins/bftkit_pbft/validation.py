@@ -45,8 +45,7 @@ def check(context: EngineContext, sender: ReplicaIndex, message: PbftMessage) ->
 
 
 def _refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str | None:
-    most: int = context.options.batches_per_proposal
-    return refs_problem("a proposal", refs, most, len(context.membership), context.limits.max_batch_bytes)
+    return refs_problem("a proposal", refs, 1, len(context.membership), context.limits.max_batch_bytes)
 
 
 def _check_pre_prepare(context: EngineContext, sender: ReplicaIndex, message: PrePrepare) -> str | None:

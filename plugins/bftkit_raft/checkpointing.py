@@ -16,7 +16,6 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
         return []
     if position > state.commit:
         skip_to(state, position, 0)
-    state.discard_through(position)
     state.low = position
     # Keep one window of entries below the checkpoint in memory for followers that lag slightly. If they needed a state
     # transfer instead, frequent checkpoints could leave them behind again after every transfer.
@@ -54,7 +53,7 @@ def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
         if state.role is Role.FOLLOWER:
             acknowledge(state, out)
     for ref in event.refs:
-        state.discard(ref.digest)
+        state.pending.pop(ref.digest, None)
     return out
 
 
@@ -76,8 +75,7 @@ def skip_to(state: State, position: int, term: int) -> None:
             # Another leader has committed this entry, so this member must not lead with its own log.
             become_follower(state, None)
         if position < log.last and term:
-            state.truncate(position + 1)
-        state.discard_through(position)
+            log.cut(position + 1)
         log.compact_through(position, term)
     state.commit = position
     if position > state.matched:

@@ -1,4 +1,4 @@
-"""The commit rule (Raft §3.5, §3.6.2), and commit notifications to followers."""
+"""The commit rule (Raft §3.5, §3.6.2)."""
 
 from bftkit.core.outputs import Commit, EngineOutput
 from bftkit_raft.state import State
@@ -14,9 +14,6 @@ def commit_through(state: State, position: int, out: list[EngineOutput]) -> None
         out.append(Commit(state.commit, entry.refs, proof_of_term(entry.term)))
         if state.leads:
             state.uncommitted_bytes -= sum(ref.size for ref in entry.refs)
-            # Every member waits for each decision, so followers are notified before the next heartbeat.
-            for progress in state.progress:
-                progress.commit_due = state.commit
 
 
 def commit_by_counting(state: State, out: list[EngineOutput]) -> None:

@@ -26,21 +26,22 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         ValueError: A value is out of range.
     """
 
-    election_timeout_ms: int = 600
-    """Election timeout T. A member starts an election after T to 2 T without a message from the leader."""
-    heartbeat_ms: int = 50
+    election_timeout_ms: int = 1_000
+    """Election timeout T. A member starts an election after T to 2 T without a message from the leader.
+
+    T must exceed a round trip plus the time between the members' starts of an epoch.
+    """
+    heartbeat_ms: int = 100
     """Interval between heartbeats; at most a tenth of the election timeout."""
-    in_flight: int = 16
-    """Maximum number of uncommitted entries in the leader's log."""
+    in_flight: int = 64
+    """Number of uncommitted entries at which the leader stops appending.
+
+    Entries of earlier terms count too, so the value should be more than twice the depth of the chain.
+    """
     batches_per_entry: int = 16
     """Maximum number of batches per log entry."""
     uncommitted_bytes: int = 67_108_864
     """Total size of uncommitted batches at which the leader stops appending."""
-    relay_delay_ms: int | None = None
-    """Delay before a pending batch is forwarded to the leader. Defaults to a quarter of the election timeout.
-
-    The effective delay is at least one heartbeat interval.
-    """
     window_factor: int = 4
     """How far the log may grow past the stable checkpoint, in checkpoint intervals."""
 
@@ -51,18 +52,11 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "in_flight": (self.in_flight, 1, 1_024),
             "batches_per_entry": (self.batches_per_entry, 1, 64),
             "uncommitted_bytes": (self.uncommitted_bytes, 1, 1 << 34),
-            "relay_delay_ms": (self.relay_delay_ms or 0, 0, MAX_TIMEOUT_MS),
             "window_factor": (self.window_factor, 2, MAX_WINDOW_CHECKPOINTS),
         }
         for name, (value, lowest, highest) in ranges.items():
             if not lowest <= value <= highest:
                 raise ValueError(f"{name} must be between {lowest} and {highest}, got {value}")
-
-    @property
-    def relay_after_ms(self) -> int:
-        """Return the delay before a pending batch is forwarded to the leader, in milliseconds."""
-        delay = self.election_timeout_ms // 4 if self.relay_delay_ms is None else self.relay_delay_ms
-        return max(delay, self.heartbeat_ms)
 
     @property
     def entries_per_message(self) -> int:

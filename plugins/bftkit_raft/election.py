@@ -3,18 +3,20 @@
 Before starting an election, a member asks whether it could win. This pre-vote changes no state on other members.
 Members that have a live leader refuse to vote. Conversely, a leader steps down when it loses contact with a quorum
 (check-quorum, §6.2).
+
+The first term of an epoch needs no election: see `lead_first_term`.
 """
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received, SuspectLeader, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
-from bftkit_raft.messages import HardState, LogEntry, RequestVote, RequestVoteReply
+from bftkit_raft.messages import AppendAccepted, HardState, LogEntry, RequestVote, RequestVoteReply
 from bftkit_raft.progress import Progress
 from bftkit_raft.replication import record
-from bftkit_raft.state import Role, State
+from bftkit_raft.state import Role, State, Suspicion
 
-SUSPICION_TIMEOUTS = 4
-"""How long a suspected leader is ignored, in election timeouts. An election begins within three of them."""
+SUSPICION_TIMEOUTS = 2
+"""How long a leader is ignored after the host's last suspicion, in election timeouts."""
 
 # --- Candidates -------------------------------------------------------------------------------------------------------
 
@@ -27,13 +29,22 @@ def on_election_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
-    """Stop following a leader that sends heartbeats but makes no progress.
+    """Stop following a leader that makes no progress or, as that leader, step down.
 
     The thesis has no such rule. To the protocol, the leader's messages are lost, which is always safe. The leader is
-    replaced only if a majority ignores it.
+    replaced only if it steps down, or if the members that still follow it are not a quorum.
     """
-    if event.member == state.leader and not state.leads:
-        state.ignored_until[event.member] = state.now + SUSPICION_TIMEOUTS * state.options.election_timeout_ms
+    if event.member not in (state.leader, state.suspect):
+        return []
+    if state.leads:
+        become_follower(state, None)
+        return []
+    until = state.now + SUSPICION_TIMEOUTS * state.options.election_timeout_ms
+    state.suspicion = Suspicion(state.term, event.member, until)
+    # Only one member skips its election timeout, so that the votes are not split. The others' timers keep running.
+    if state.scheduled_leader(state.term + 1) == state.own:
+        return start_pre_vote(state)
+    if state.leader is not None:
         become_follower(state, None)
     return []
 
@@ -43,7 +54,7 @@ def election_delay_ms(state: State) -> int:
     # The paper gives all members the same chance. To elect in proportion to power, the members with the power of the
     # scheduled leader compete first, and the others wait one timeout longer. With equal powers, no member waits.
     powers = state.quorum.powers
-    timeouts = 1 if powers[state.own] == powers[state.context.leaders.leader(state.term)] else 2
+    timeouts = 1 if powers[state.own] == powers[state.scheduled_leader(state.term + 1)] else 2
     return state.quiet_since + timeouts * state.options.election_timeout_ms - state.now
 
 
@@ -83,11 +94,10 @@ def on_request_vote(state: State, event: Received) -> list[EngineOutput]:
     # Raft §4.2.3: a member with a live leader refuses, and neither its term nor a timer changes. If the leader itself
     # requests a vote, it has restarted and lost its role, so it may be elected again.
     if event.sender not in (state.own, state.leader) and has_live_leader(state):
-        return [Send(event.sender, RequestVoteReply(state.term, message.term, granted=False, pre=message.pre))]
+        return [vote_reply(state, event, granted=False)]
     # Raft §9.6: granting a pre-vote changes nothing here, so several candidates may get one.
     if message.pre:
-        granted = message.term > state.term and may_vote(state, message)
-        return [Send(event.sender, RequestVoteReply(state.term, message.term, granted, pre=True))]
+        return [vote_reply(state, event, granted=message.term > state.term and may_vote(state, message))]
     # Raft §3.3: adopt a later term. One record is enough for the term and the vote.
     is_later = message.term > state.term
     if is_later:
@@ -99,9 +109,14 @@ def on_request_vote(state: State, event: Received) -> list[EngineOutput]:
         out.append(Persist(HardState(state.term, state.vote)))
     elif is_later:
         out.append(Persist(HardState(state.term, None)))
-    granted = message.term == state.term and state.vote == event.sender
-    out.append(Send(event.sender, RequestVoteReply(state.term, message.term, granted)))
+    out.append(vote_reply(state, event, granted=message.term == state.term and state.vote == event.sender))
     return out
+
+
+def vote_reply(state: State, event: Received, *, granted: bool) -> Send:
+    """Build the reply to a `RequestVote`, which reports the end of this member's log."""
+    request, log = event.message, state.log
+    return Send(event.sender, RequestVoteReply(state.term, request.term, granted, log.last, log.last_term, request.pre))
 
 
 def may_vote(state: State, message: RequestVote) -> bool:
@@ -120,8 +135,9 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
     asked = state.term + 1 if message.pre else state.term
     if not message.granted or state.role is not awaited or message.asked != asked:
         return []
-    state.votes |= 1 << event.sender
-    if not state.quorum.is_quorum(member for member in range(state.quorum.members) if state.votes >> member & 1):
+    # Terms never decrease along a log, so the voter lacks every entry of a term above its last term.
+    state.votes[event.sender] = min(message.last_position, state.log.last_up_to_term(message.last_term))
+    if not state.quorum.is_quorum(state.votes):
         return []
     return start_election(state) if message.pre else become_leader(state)
 
@@ -129,27 +145,69 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
 # --- Role changes -----------------------------------------------------------------------------------------------------
 
 
+def lead_first_term(state: State) -> list[EngineOutput]:
+    """Lead the first term of the epoch, for which every member begins with its vote given to this member.
+
+    The log is empty, so the term needs no no-op entry. A member that led the term again after a restart could send
+    other entries for the same positions. So the term is recorded, and no message leaves before the record is durable.
+    """
+    begin_leading(state)
+    return [Persist(HardState(state.term, state.own)), Send(state.own, AppendAccepted(state.term, state.log.last))]
+
+
 def become_leader(state: State) -> list[EngineOutput]:
-    """Become the leader, and append a no-op entry for the new term.
+    """Become the leader after an election, and append a no-op entry for the new term.
 
     Committing this entry commits all earlier entries (Raft §3.6.2, §6.4). It has no batches and may lie past the end of
-    the window; otherwise a new leader could never commit a full window.
+    the window; otherwise a new leader could never commit a full window. Its record also replaces the discarded entries.
     """
     out: list[EngineOutput] = []
-    log = state.log
-    state.role, state.leader = Role.LEADER, state.own
-    state.votes = 0
-    state.progress = [Progress(log.last + 1, state.now) for _ in range(state.quorum.members)]
-    # This member's log was durable before it voted for itself.
-    state.progress[state.own].accepted(log.last)
-    state.uncommitted_bytes = sum(
-        ref.size for entry in log.entries_after(state.commit, len(log.entries)) for ref in entry.refs
-    )
+    discard_uncommitted(state)
+    begin_leading(state)
     entry = LogEntry(state.term, ())
     state.append(entry)
-    record(state, log.last, (entry,), out)
-    state.round = 1
+    record(state, state.log.last, (entry,), out)
     return out
+
+
+def discard_uncommitted(state: State) -> None:
+    """Delete the entries at the end of the winner's log that, by the votes, no quorum can have acknowledged.
+
+    Raft's leader keeps its whole log. But a follower appends an entry only if its host accepts the batches, and the
+    host may refuse them permanently. If a member is down and every quorum needs the only member that holds such an
+    entry, then only that member can be elected, and it can never commit. The rule here is the negative acknowledgement
+    of Protocol-Aware Recovery (Alagappan et al., FAST 2018).
+
+    Safety. Suppose that a quorum acknowledges an entry in an earlier term, before or after this election. By induction
+    on the terms, every leader in between holds the entry (Leader Completeness), so no member of that quorum deletes it.
+    A voter acknowledges nothing in an earlier term after its vote. So each member of that quorum either has not voted
+    here, or held the entry when it voted and is counted below with at least the entry's position. The position that a
+    quorum may have reached is therefore not below the entry, and this leader holds the entry too.
+
+    Progress. With total power W and quorum q, the voters that are not known to lack a kept entry have a power of at
+    least 2q - W. That is more than f with Byzantine thresholds, and at least one member with a majority. It is enough
+    for their hosts to vouch for the batches, so that the other hosts accept them. If a voter's log is a prefix of this
+    log, that voter really holds the entry. A voter with entries of another branch may be counted although it lacks the
+    entry, and the term may stall. But that voter deletes its branch when this leader's entries arrive, so the count is
+    exact in the next election, which the host's suspicion starts.
+    """
+    log = state.log
+    may_hold = [state.votes.get(member, log.last) for member in range(state.quorum.members)]
+    log.cut(max(state.commit, state.quorum.reached_by_quorum(may_hold)) + 1)
+
+
+def begin_leading(state: State) -> None:
+    """Take the leader's role, assuming that each follower has the whole log until it rejects an entry."""
+    log = state.log
+    state.role, state.leader = Role.LEADER, state.own
+    state.votes = {}
+    state.progress = [Progress(log.last + 1, state.now) for _ in range(state.quorum.members)]
+    for progress in state.progress:
+        progress.commit_sent = state.commit  # the first entry or heartbeat carries it
+    state.round = 0
+    state.is_term_durable = False
+    uncommitted = log.entries_after(state.commit, log.last - state.commit)
+    state.uncommitted_bytes = sum(ref.size for entry in uncommitted for ref in entry.refs)
 
 
 def adopt_term(state: State, term: int, out: list[EngineOutput]) -> None:
@@ -166,13 +224,11 @@ def become_follower(state: State, leader: ReplicaIndex | None) -> None:
     """
     if state.leads:
         state.quiet_since = state.now
-        for ref in state.pending:
-            state.forward_at[ref.digest] = state.now + state.options.relay_after_ms
     state.role, state.leader = Role.FOLLOWER, leader
-    state.votes = 0
+    state.votes = {}
     state.matched = state.commit
     state.leader_commit = state.leader_round = 0
-    state.deferred = []
+    state.deferred, state.fetched = [], {}
     state.progress = []
 
 

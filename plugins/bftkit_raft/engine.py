@@ -22,7 +22,7 @@ from bftkit.core.timers import Handler, dispatch_timer
 from bftkit_raft.checkpointing import on_stable, on_synced
 from bftkit_raft.config import RaftOptions
 from bftkit_raft.election import adopt_term, on_election_timeout, on_request_vote, on_suspect_leader, on_vote
-from bftkit_raft.follower import on_append_entries, on_available, on_snapshot_needed
+from bftkit_raft.follower import deferred_batches, on_append_entries, on_available, on_snapshot_needed
 from bftkit_raft.messages import (
     AppendAccepted,
     AppendEntries,
@@ -33,10 +33,10 @@ from bftkit_raft.messages import (
     RequestVoteReply,
     SnapshotNeeded,
 )
-from bftkit_raft.recovery import restore, start_again
+from bftkit_raft.recovery import restore, start_member
 from bftkit_raft.replication import on_append_accepted, on_append_rejected, propose, send_appends
 from bftkit_raft.state import Role, State
-from bftkit_raft.timers import ELECTION, HEARTBEAT, RELAY, arm_timers, on_heartbeat_timeout, on_relay_timeout
+from bftkit_raft.timers import ELECTION, HEARTBEAT, arm_timers, on_heartbeat_timeout
 from bftkit_raft.validation import check, claims, commit_problem, references, routing_key, window_length
 
 MESSAGE_HANDLERS: dict[type, Handler] = {
@@ -48,21 +48,19 @@ MESSAGE_HANDLERS: dict[type, Handler] = {
     SnapshotNeeded: on_snapshot_needed,
 }
 
-_CLAIMS_TO_LEAD = frozenset((RequestVote, AppendEntries, SnapshotNeeded))
-"""The messages that are dropped while their sender is suspected."""
+_LEADER_MESSAGES = frozenset((AppendEntries, SnapshotNeeded))
 
 TIMER_HANDLERS: dict[str, Handler] = {
     ELECTION: on_election_timeout,
     HEARTBEAT: on_heartbeat_timeout,
-    RELAY: on_relay_timeout,
 }
 
 
 def on_received(state: State, event: Received) -> list[EngineOutput]:
     """Dispatch a message to its handler, first adopting the sender's term if that term is later (Raft §3.3)."""
     message = event.message
-    ignored = state.ignored_until
-    if event.sender in ignored and state.now < ignored[event.sender] and type(message) in _CLAIMS_TO_LEAD:
+    # A suspected leader's requests for votes still count, because its log may be the only one that can win.
+    if event.sender == state.suspect and message.term == state.term and type(message) in _LEADER_MESSAGES:
         return []
     # A RequestVote may be a pre-vote, or one to ignore because a leader is alive (§4.2.3, §9.6): its handler decides.
     if message.term > state.term and type(message) is not RequestVote:
@@ -95,7 +93,7 @@ class RaftEngine:
         The replica calls this method once, before the first step.
         """
         self.state.now = now
-        out = start_again(self.state)
+        out = start_member(self.state)
         arm_timers(self.state, out)
         return out
 
@@ -135,7 +133,7 @@ def protocol_name(options: RaftOptions) -> str:
 SPEC = EngineSpec(
     name="raft",
     protocol=protocol_name,
-    version="1",
+    version="2",
     fault_model=FaultModel.CRASH,
     messages=RaftMessage,
     records=RaftRecord,
@@ -149,7 +147,6 @@ SPEC = EngineSpec(
     commit_problem=commit_problem,
     signing={},
     window=window_length,
-    suspects_leaders=True,
 )
 """The specification that a host uses to run the Raft engine."""
 
@@ -157,8 +154,9 @@ SPEC = EngineSpec(
 def status(state: State) -> EngineStatus:
     """Return the term, the leader, and what this member is waiting for."""
     waiting_for, waiting_on = what_is_missing(state)
-    mode = state.role.value
-    return EngineStatus(state.term, state.leader, state.commit, mode, waiting_for, waiting_on, _has_voted(state))
+    # A suspected leader is still reported, so that the host repeats its suspicion until the term ends.
+    leader = state.suspect if state.leader is None else state.leader
+    return EngineStatus(state.term, leader, state.commit, state.role.value, waiting_for, waiting_on, _has_voted(state))
 
 
 def _has_voted(state: State) -> bool:
@@ -173,11 +171,9 @@ def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
         return missing_for_leader(state)
     if state.role is Role.FOLLOWER and state.leader is not None:
         return missing_for_follower(state, state.leader)
-    if not (len(state.pending) or state.log.last > state.commit):
-        return "", ()
     if state.role is Role.FOLLOWER:
         return "a leader", state.others
-    silent = tuple(member for member in range(state.quorum.members) if not state.votes >> member & 1)
+    silent = tuple(state.quorum.others(state.votes))
     return f"votes for term {state.term + (state.role is Role.PRE_CANDIDATE)}", silent
 
 
@@ -187,7 +183,7 @@ def missing_for_leader(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
         position = state.commit + 1
         behind = (member for member, one in enumerate(state.progress) if one.match < position)
         return f"acknowledgements of position {position}", tuple(behind)
-    if len(state.pending):
+    if state.pending:
         return f"a stable checkpoint above {state.low}: the window is full", ()
     return "", ()
 
@@ -195,10 +191,8 @@ def missing_for_leader(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
 def missing_for_follower(state: State, leader: ReplicaIndex) -> tuple[str, tuple[ReplicaIndex, ...]]:
     """Describe what a follower is waiting to receive from its leader."""
     if state.deferred:
-        missing = {ref.digest for entry in state.deferred for ref in entry.refs if ref.digest not in state.held}
+        missing = {ref.digest for ref in deferred_batches(state) if not state.has_body(ref)}
         return f"bodies of {len(missing)} batches after position {state.matched}", (leader,)
     if state.log.last > state.commit:
         return f"the commit of position {state.commit + 1}", (leader,)
-    if len(state.pending):
-        return f"entries for {len(state.pending)} waiting batches", (leader,)
     return "", ()

@@ -1,9 +1,13 @@
 """The follower's side of log replication (Raft §3.5).
 
 An acknowledgement covers batch bodies as well as entries, so a follower appends an entry only after its bodies are
-durable. Until then, the entry and all later entries wait in `deferred`.
+durable. Until then, the entry and all later entries wait in `deferred`. The host may forget a request for bodies,
+so the follower repeats the request with each message of the leader, which includes the heartbeats.
 """
 
+from itertools import islice, takewhile
+
+from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import EngineOutput, FetchBatches, Persist, Reject, Send, StartCatchUp
@@ -32,6 +36,9 @@ MAX_EMPTY_ENTRIES = 65_536
 
 Correct leaders append one for each election that is won before anything commits.
 """
+
+MAX_REQUESTED = 32
+"""Maximum number of missing bodies that a follower requests at a time, since the host keeps only 64 requests."""
 
 
 def accept_leader(state: State, sender: ReplicaIndex, term: int, out: list[EngineOutput]) -> bool:
@@ -62,8 +69,7 @@ def on_append_entries(state: State, event: Received) -> list[EngineOutput]:
         # makes the stale leader step down (Raft §3.3)
         out.append(Send(event.sender, AppendRejected(state.term, 0, 0, 0)))
         return out
-    # An acknowledgement is due for entries and for a new round, not for a mere update of the commit index.
-    is_due = bool(message.entries) or message.round > state.leader_round
+    is_new_round = message.round > state.leader_round
     state.leader_round = max(state.leader_round, message.round)
     if not matches_before(state, message):
         if message.previous_position > state.window_end:
@@ -75,7 +81,8 @@ def on_append_entries(state: State, event: Received) -> list[EngineOutput]:
         return out
     append_from_leader(state, message, out)
     state.leader_commit = max(state.leader_commit, message.commit)
-    if is_due:
+    # Entries that wait for bodies are acknowledged when the bodies arrive. A new commit index needs no reply.
+    if is_new_round or (message.entries and state.matched > message.previous_position):
         acknowledge(state, out)
     else:
         learn_commit(state, out)
@@ -139,25 +146,22 @@ def append_from_leader(state: State, message: AppendEntries, out: list[EngineOut
             break
         known += 1
     reached = previous + known
-    term = entries[known - 1].term if known else message.previous_term
-    if state.matched < reached <= log.last and log_reaches(state, reached, term):
-        drop_deferred_through(state, reached)
+    if state.matched < reached <= log.last:
+        state.matched = reached
     defer_entries(state, reached, entries[known:])
+    if state.deferred and state.matched < log.last:
+        # The conflicting entries are deleted now, although their replacements may never get their bodies. The log is
+        # then a prefix of the leader's, which the next election relies on: see `discard_uncommitted`.
+        log.cut(state.matched + 1)
+        out.append(Persist(Appended(state.matched + 1, log.term_at(state.matched), ())))
     append_complete(state, out)
-
-
-def log_reaches(state: State, position: int, term: int) -> bool:
-    """Return whether the leader's entry at `position` is in the log rather than merely deferred (Raft §3.5).
-
-    The log may still hold a previous leader's entries at the deferred positions.
-    """
-    return position <= state.commit or state.log.term_at(position) == term
 
 
 def drop_deferred_through(state: State, position: int) -> None:
     """Advance `matched` to `position` and drop the deferred entries up to that position."""
     state.deferred = state.deferred[position - state.matched :]
     state.matched = position
+    state.fetched = {ref.digest: ref for ref in deferred_batches(state) if state.fetched.get(ref.digest) == ref}
 
 
 def defer_entries(state: State, reached: int, entries: tuple[LogEntry, ...]) -> None:
@@ -176,33 +180,22 @@ def defer_entries(state: State, reached: int, entries: tuple[LogEntry, ...]) -> 
 
 
 def append_complete(state: State, out: list[EngineOutput]) -> None:
-    """Append deferred entries until one lacks a batch body, and fetch the missing bodies.
-
-    Conflicting entries are deleted only here, when others replace them.
-    """
-    held, deferred = state.held, state.deferred
-    complete = 0
-    for entry in deferred:
-        if not all(held.get(ref.digest) == ref for ref in entry.refs):
-            break
-        complete += 1
-    if complete:
-        first = state.matched + 1
-        if first <= state.log.last:
-            state.truncate(first)
-        previous_term = state.log.term_at(first - 1)
-        taken = tuple(deferred[:complete])
+    """Append deferred entries until one lacks a batch body, and request the missing bodies."""
+    taken = tuple(takewhile(lambda entry: all(map(state.has_body, entry.refs)), state.deferred))
+    if taken:
+        out.append(Persist(Appended(state.matched + 1, state.log.term_at(state.matched), taken)))
         for entry in taken:
             state.append(entry)
-        del deferred[:complete]
-        state.matched = first + complete - 1
-        out.append(Persist(Appended(first, previous_term, taken)))
-    if not deferred:
-        return
-    missing = {ref.digest: ref for entry in deferred for ref in entry.refs if held.get(ref.digest) != ref}
+        drop_deferred_through(state, state.log.last)
+    missing = {ref.digest: ref for ref in deferred_batches(state) if not state.has_body(ref)}
     if missing and state.leader is not None:
         others = (index for index in state.others if index != state.leader)
-        out.append(FetchBatches(tuple(missing.values()), (state.leader, *others), state.leader))
+        out.append(FetchBatches(tuple(islice(missing.values(), MAX_REQUESTED)), (state.leader, *others), state.leader))
+
+
+def deferred_batches(state: State) -> list[BatchRef]:
+    """Return the batches in the deferred entries, in log order."""
+    return [ref for entry in state.deferred for ref in entry.refs]
 
 
 def acknowledge(state: State, out: list[EngineOutput]) -> None:
@@ -219,7 +212,6 @@ def on_snapshot_needed(state: State, event: Received) -> list[EngineOutput]:
     if not accept_leader(state, event.sender, message.term, out):
         return out
     state.leader_round = max(state.leader_round, message.round)
-    state.decided_to = max(state.decided_to, message.position)
     if message.position > state.commit:
         out.append(StartCatchUp(message.position, (event.sender,)))
     acknowledge(state, out)
@@ -230,22 +222,19 @@ def on_snapshot_needed(state: State, event: Received) -> list[EngineOutput]:
 
 
 def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:
-    """Handle newly stored batch bodies.
-
-    New batches are queued for ordering. A follower also appends the deferred entries that were waiting for the bodies.
-    """
+    """Queue or withdraw the host's offers, and append the deferred entries that were waiting for these bodies."""
     out: list[EngineOutput] = []
+    awaited = set(deferred_batches(state))
     for ref in event.refs:
-        state.held[ref.digest] = ref
-        if not event.decided and ref.digest not in state.ordered:
-            state.queue(ref)
-    if state.deferred:
+        if event.decided:
+            state.pending.pop(ref.digest, None)
+        else:
+            state.pending[ref.digest] = ref
+        if ref in awaited:
+            state.fetched[ref.digest] = ref
+    if not awaited.isdisjoint(event.refs):
         before = state.matched
         append_complete(state, out)
         if state.matched > before:
             acknowledge(state, out)
-    if event.decided:
-        for ref in event.refs:
-            if ref.digest not in state.ordered and not any(ref in entry.refs for entry in state.deferred):
-                state.discard(ref.digest)
     return out

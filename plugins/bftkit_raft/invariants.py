@@ -8,7 +8,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import Statement
 from bftkit_raft.state import Role, State
-from bftkit_raft.timers import ELECTION, HEARTBEAT, RELAY
+from bftkit_raft.timers import ELECTION, HEARTBEAT
 from bftkit_raft.validation import window_length
 
 COMPARED = 16
@@ -79,6 +79,8 @@ class RaftInvariants:
             )
         if len(state.deferred) > state.window_end - state.low + len(log.entries) + COMPARED:
             return "the member defers more entries than the window holds"
+        if state.deferred and state.matched != log.last:
+            return "the log keeps entries in the place of deferred ones"
         return self._doubled or self._elected(member, state) or self._counted(state) or self._logged(member, state)
 
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
@@ -86,16 +88,12 @@ class RaftInvariants:
         state: State = engine.state
         if state.leads:
             return "followers" if state.others and HEARTBEAT not in running else None
-        if ELECTION not in running:
-            return "elections"
-        if state.leader is not None and len(state.pending) and RELAY not in running:
-            return "batches for the leader"
-        return None
+        return None if ELECTION in running else "elections"
 
     def _elected(self, member: ReplicaIndex, state: State) -> str | None:
         if state.role is Role.CANDIDATE:
-            for voter in range(state.quorum.members):
-                if state.votes >> voter & 1 and self._votes.setdefault((voter, state.term), member) != member:
+            for voter in state.votes:
+                if self._votes.setdefault((voter, state.term), member) != member:
                     return f"n{voter} has voted twice in term {state.term}"
         if not state.leads:
             self._led.pop(member, None)
@@ -138,6 +136,8 @@ class RaftInvariants:
         return None
 
     def _logged(self, member: ReplicaIndex, state: State) -> str | None:
+        if state.leads and not state.is_term_durable:
+            return None  # no entry of this term has left the member, so a crash may still erase the whole term
         log = state.log
         end, term = self._compared[member]
         # Entries before one that was compared need no check again: logs with the same entry match up to there.

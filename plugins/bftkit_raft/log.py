@@ -72,19 +72,14 @@ class RaftLog:
         self.entries.append(entry)
         self.highest_term = max(self.highest_term, entry.term)
 
-    def cut(self, position: int) -> list[LogEntry]:
-        """Delete and return the entries at and after `position`."""
-        start = position - self.base - 1
-        gone = self.entries[start:]
-        del self.entries[start:]
-        return gone
+    def cut(self, position: int) -> None:
+        """Delete the entries at and after `position`."""
+        del self.entries[position - self.base - 1 :]
 
-    def compact_through(self, position: int, term: int) -> list[LogEntry]:
-        """Delete and return the entries up to and including `position`."""
-        gone = self.entries[: position - self.base]
+    def compact_through(self, position: int, term: int) -> None:
+        """Delete the entries up to and including `position`, whose term is `term`."""
         del self.entries[: position - self.base]
         self.base, self.base_term = position, term
-        return gone
 
     def first_of_term(self, term: int) -> int:
         """Return the position of the first uncompacted entry from `term`, assuming that such an entry exists."""

@@ -25,7 +25,7 @@ class LogEntry(WireStruct, frozen=True):
     refs: Refs
     """The batches to execute, in order.
 
-    The tuple is empty in the no-op entry that starts a leader's term (Raft §6.4).
+    The tuple is empty in the no-op entry that starts an elected leader's term (Raft §6.4).
     """
 
 
@@ -45,7 +45,7 @@ class RequestVote(WireStruct, tag="request-vote", frozen=True):
 class RequestVoteReply(WireStruct, tag="vote", frozen=True):
     """The reply to a `RequestVote`."""
 
-    term: Number
+    term: Positive
     """The voter's current term.
 
     The candidate adopts a higher term even if the vote is refused.
@@ -53,6 +53,9 @@ class RequestVoteReply(WireStruct, tag="vote", frozen=True):
     asked: Number
     """The term of the `RequestVote` that this message answers."""
     granted: bool
+    last_position: Number
+    last_term: Number
+    """The end of the voter's log, from which the winner learns which of its entries cannot be committed."""
     pre: bool = False
 
 
@@ -128,7 +131,7 @@ class Appended(WireStruct, tag="appended", frozen=True):
     """Record of appended entries, which replace any existing entries at or after `position`."""
 
     position: int
-    """Log position of the first appended entry.
+    """Log position of the first appended entry, or of the first deleted entry if `entries` is empty.
 
     If this position leaves a gap in the log, the missing entries were committed and obtained through catch-up.
     """

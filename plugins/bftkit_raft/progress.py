@@ -4,20 +4,24 @@ from collections import deque
 from enum import Enum
 
 from bftkit.core.batch import REF_BYTES
-from bftkit_raft.config import ENTRY_BYTES
+from bftkit_raft.config import ENTRY_BYTES, HEARTBEATS_PER_TIMEOUT
 from bftkit_raft.messages import LogEntry
 
-STALLED_TICKS = 2
-"""Number of heartbeats without a new acknowledgement after which in-flight entries are considered lost."""
+STALLED_TICKS = HEARTBEATS_PER_TIMEOUT // 2
+"""Number of heartbeats without a new acknowledgement after which the leader sends in-flight entries again.
+
+This is for a follower that has dropped entries beyond its window, and so rejects no heartbeat. The heartbeats should
+outlast a round trip, or the leader sends every entry twice and stops pipelining.
+"""
 
 
 class Mode(Enum):
     """The leader's replication mode for a follower."""
 
     PROBE = "probe"
-    """The match position is unknown, so the leader sends one message at a time."""
+    """The follower has rejected or missed entries, so the leader sends one message at a time."""
     REPLICATE = "replicate"
-    """The match position is known, so the leader pipelines entries without waiting for replies."""
+    """The leader pipelines entries without waiting for replies. Every term begins in this mode."""
     SNAPSHOT = "snapshot"
     """The follower needs entries that the leader has compacted."""
 
@@ -31,7 +35,6 @@ class Progress:
     __slots__ = (
         "_bytes",
         "_in_flight",
-        "commit_due",
         "commit_sent",
         "heard_at",
         "match",
@@ -44,7 +47,7 @@ class Progress:
     )
 
     def __init__(self, next_position: int, now: int) -> None:
-        self.mode: Mode = Mode.PROBE
+        self.mode: Mode = Mode.REPLICATE
         self.match: int = 0
         """Highest position that the follower is known to have persisted from the leader's log."""
         self.next: int = next_position
@@ -54,8 +57,6 @@ class Progress:
         self.heard_at: int = now
         self.round_sent: int = 0
         self.commit_sent: int = 0
-        self.commit_due: int = 0
-        """Committed position that the follower must be notified of without waiting for the next heartbeat."""
         self.ticks: int = 0
         """Heartbeats without a new acknowledgement while entries are in flight."""
         self.match_at_tick: int = 0

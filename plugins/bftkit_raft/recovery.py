@@ -1,4 +1,4 @@
-"""Rebuilding a member's state from its records after a restart.
+"""Starting a member: at the beginning of an epoch, or from its records after a restart.
 
 The records restore the term, the vote and the log. The commit index comes from the host (`CaughtUp`) or from
 the next leader. A member always restarts as a follower.
@@ -10,9 +10,9 @@ from typing import Any
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.outputs import EngineOutput
-from bftkit_raft.election import start_election, start_pre_vote
+from bftkit_raft.election import lead_first_term, start_pre_vote
 from bftkit_raft.messages import Appended, CompactedState, HardState, RaftRecord
-from bftkit_raft.state import State, initial_state
+from bftkit_raft.state import FIRST_TERM, State, initial_state
 
 
 def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: Sequence[RaftRecord]) -> State:
@@ -26,33 +26,23 @@ def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: 
         log.compact_through(position, 0)
     state.low = position
     state.commit = state.matched = log.base
-    for place, entry in enumerate(log.entries, log.base + 1):
-        for ref in entry.refs:
-            state.held[ref.digest] = ref
-            state.ordered[ref.digest] = place
+    # The first leader writes a record before it sends anything. Without a record, it has not led the first term yet.
+    if not records and position <= context.start.position:
+        state.leader = state.scheduled_leader(FIRST_TERM)
     return state
 
 
-def start_again(state: State) -> list[EngineOutput]:
-    """Schedule an early pre-vote at startup.
-
-    A pre-vote does not disrupt an existing leader (Raft §9.6).
-    """
+def start_member(state: State) -> list[EngineOutput]:
+    """Lead or follow in the first term or, after a restart, schedule an early pre-vote."""
+    if state.leader == state.own:
+        return lead_first_term(state)
+    if state.leader is not None:
+        state.heard_at = state.quiet_since = state.now
+        return []
+    # A pre-vote does not disrupt an existing leader (Raft §9.6).
     options = state.options
     state.quiet_since = state.now + 2 * options.heartbeat_ms - options.election_timeout_ms
-    if state.quorum.members == 1:
-        return start_pre_vote(state)
-    if _is_first_leader(state):
-        return start_election(state)  # a candidate of term 1 can depose no leader
-    return []
-
-
-def _is_first_leader(state: State) -> bool:
-    """Return whether this member is the designated first leader after an epoch change.
-
-    All members are already running at that point, so it needs neither an election timeout nor a pre-vote.
-    """
-    return state.context.follows and state.term == 0 and state.context.leaders.leader(0) == state.context.own
+    return [] if state.others else start_pre_vote(state)
 
 
 def _replay_hard_state(state: State, record: HardState) -> None:

@@ -3,8 +3,11 @@
 See `commit.py` for the commit rule.
 
 Messages to followers are marked `early`, so they are sent in parallel with the leader's disk write (Raft §10.2.1). The
-leader acknowledges its own write with a message to itself, which is delivered once the write is durable.
+leader acknowledges its own write with a message to itself, which is delivered once the write is durable. Until
+the first of these acknowledgements in a term, no message is early.
 """
+
+from itertools import islice
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
@@ -31,23 +34,17 @@ MAX_INFLIGHT_BYTES = 1_048_576
 
 def propose(state: State, out: list[EngineOutput]) -> None:
     """Append pending batches to the log, as far as the pipeline, the window and `uncommitted_bytes` allow."""
-    if not len(state.pending):
-        return
     log, options = state.log, state.options
     first, entries = log.last + 1, []
-    in_flight = sum(len(entry.refs) for entry in log.entries_after(state.commit, log.last - state.commit))
     while (
-        state.pending.should_propose(in_flight, state.uncommitted_bytes, options.batches_per_entry)
+        state.pending
         and log.last < min(state.commit + options.in_flight, state.window_end)
         and state.uncommitted_bytes < options.uncommitted_bytes
     ):
-        entry = LogEntry(state.term, tuple(state.pending.take(options.batches_per_entry)))
-        for ref in entry.refs:
-            state.forward_at.pop(ref.digest, None)
-            state.uncommitted_bytes += ref.size
+        entry = LogEntry(state.term, tuple(islice(state.pending.values(), options.batches_per_entry)))
+        state.uncommitted_bytes += sum(ref.size for ref in entry.refs)
         state.append(entry)
         entries.append(entry)
-        in_flight += len(entry.refs)
     if entries:
         record(state, first, tuple(entries), out)
 
@@ -67,8 +64,8 @@ def send_appends(state: State, out: list[EngineOutput]) -> None:
         progress = state.progress[peer]
         message = message_for(state, progress)
         if message is not None:
-            progress.round_sent = state.round
-            out.append(Send(peer, message, early=True))
+            progress.round_sent, progress.commit_sent = state.round, state.commit
+            out.append(Send(peer, message, early=state.is_term_durable))
 
 
 def message_for(state: State, progress: Progress) -> AppendEntries | SnapshotNeeded | None:
@@ -84,17 +81,19 @@ def message_for(state: State, progress: Progress) -> AppendEntries | SnapshotNee
             return None
         entries = log.entries_after(progress.next - 1, options.entries_per_message)
         progress.probe_sent = True
-        return entries_for(state, progress, progress.next - 1, entries)
-    last = log.last
-    if progress.next <= last and not progress.is_full(MAX_INFLIGHT_MESSAGES, MAX_INFLIGHT_BYTES):
+        return entries_for(state, progress.next - 1, entries)
+    if progress.next <= log.last and not progress.is_full(MAX_INFLIGHT_MESSAGES, MAX_INFLIGHT_BYTES):
         previous = progress.next - 1
         entries = log.entries_after(previous, options.entries_per_message)
         progress.sent(previous + len(entries), size_of(entries))
-        return entries_for(state, progress, previous, entries)
-    if is_due(state, progress) or (progress.match == last and progress.commit_sent < progress.commit_due):
-        # A heartbeat refers to the acknowledged position. If it referred to a later position, it could overtake entries
-        # in flight and be rejected.
-        return entries_for(state, progress, progress.match, ())
+        return entries_for(state, previous, entries)
+    if is_due(state, progress):
+        # A heartbeat refers to the last entry that was sent, so a follower that has missed the entry rejects it.
+        return entries_for(state, progress.next - 1, ())
+    if progress.commit_sent < state.commit:
+        # Every member waits for each decision, so a new commit index does not wait for the next heartbeat. The message
+        # refers to the acknowledged position, so that even a follower with a full window accepts it.
+        return entries_for(state, progress.match, ())
     return None
 
 
@@ -103,11 +102,9 @@ def is_due(state: State, progress: Progress) -> bool:
     return progress.round_sent < state.round
 
 
-def entries_for(state: State, progress: Progress, previous: int, entries: tuple[LogEntry, ...]) -> AppendEntries:
+def entries_for(state: State, previous: int, entries: tuple[LogEntry, ...]) -> AppendEntries:
     """Build an AppendEntries message for the entries that follow position `previous`."""
-    if not entries or is_due(state, progress) or progress.commit_sent < progress.commit_due:
-        progress.commit_sent = state.commit
-    return AppendEntries(state.term, previous, state.log.term_at(previous), entries, progress.commit_sent, state.round)
+    return AppendEntries(state.term, previous, state.log.term_at(previous), entries, state.commit, state.round)
 
 
 # --- Replies ----------------------------------------------------------------------------------------------------------
@@ -136,6 +133,8 @@ def on_append_accepted(state: State, event: Received) -> list[EngineOutput]:
     if message.position > state.log.last:
         out.append(Reject(event.sender, "the follower acknowledges entries that were not sent"))
         return out
+    if event.sender == state.own:
+        state.is_term_durable = True
     if progress.accepted(message.position) and message.position > state.commit:
         commit_by_counting(state, out)
     return out

@@ -1,21 +1,21 @@
 """The state of a Raft member, and the invariants that every handler maintains.
 
 * `term` never decreases, and `vote` names at most one member in each term. Both are persisted before any message
-  reveals them.
+  reveals them. Every member begins in `FIRST_TERM`, with its vote given to the epoch's first leader.
 * log.base <= `commit` <= log.last. Entries up to `commit` are committed, and the log holds no others there.
 * A leader only appends to its log (Raft Fig. 3.2, Leader Append-Only).
 * Entries and their batch bodies are durable before the acknowledgement for them is sent.
 * `matched` is the last position up to which a follower's log is known to equal that of this term's leader.
-* `deferred` holds entries of this term's leader, directly after `matched`; the first one lacks a batch body.
-* A held batch that is not committed is in `pending`, or in an entry of the log (`ordered`).
-* `held` and `ordered` ignore entries up to `low`. The log keeps some of those for followers that lag.
+* `deferred` holds entries of this term's leader, directly after `matched`; the first one lacks a batch body. While
+  entries are deferred, the log ends at `matched`.
+* A batch leaves `pending` when it enters the log or the host withdraws it. Only a new offer brings it back.
 """
 
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import NamedTuple
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.batch_queue import PendingBatches
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import Quorum
@@ -26,6 +26,9 @@ from bftkit_raft.messages import LogEntry
 from bftkit_raft.progress import Progress
 from bftkit_raft.validation import window_length
 
+FIRST_TERM = 1
+"""The term in which an epoch begins. Its leader is not elected."""
+
 
 class Role(Enum):
     """The role of a member in its term (Raft §3.3)."""
@@ -34,6 +37,15 @@ class Role(Enum):
     PRE_CANDIDATE = "pre-candidate"
     CANDIDATE = "candidate"
     LEADER = "leader"
+
+
+class Suspicion(NamedTuple):
+    """The host's suspicion of the leader of one term."""
+
+    term: int
+    leader: ReplicaIndex
+    until: int
+    """Time at which the suspicion expires, unless the host repeats it."""
 
 
 @dataclass(slots=True)
@@ -48,15 +60,10 @@ class State(TimerState):
     """Position of the newest stable checkpoint."""
     commit: int
     """The commit index, including any positions obtained through catch-up."""
-    pending: PendingBatches
-    """Batches waiting to be appended.
-
-    Their bodies are stored locally.
-    """
     others: tuple[ReplicaIndex, ...]
     """The other members in circular order, starting after this member."""
 
-    term: int = 0
+    term: int = FIRST_TERM
     vote: ReplicaIndex | None = None
     role: Role = Role.FOLLOWER
     leader: ReplicaIndex | None = None
@@ -64,31 +71,28 @@ class State(TimerState):
     """Time at which the last message from the current leader arrived."""
     quiet_since: int = 0
     """When the election timer was last reset by a leader's message, a granted vote or a new election."""
-    ignored_until: dict[ReplicaIndex, int] = field(default_factory=dict)
-    """For each suspected leader, the time until which this member neither follows nor elects it."""
-    votes: int = 0
-    """Bit mask of the members that have granted this member's (pre-)vote."""
-    held: dict[bytes, BatchRef] = field(default_factory=dict)
-    """Batches that the engine still needs and whose bodies are durably stored, by digest."""
-    ordered: dict[bytes, int] = field(default_factory=dict)
-    """The last log position of each batch, by digest."""
-    forward_at: dict[bytes, int] = field(default_factory=dict)
-    """Time at which to forward each pending batch to the leader."""
+    suspicion: Suspicion | None = None
+    votes: dict[ReplicaIndex, int] = field(default_factory=dict)
+    """For each member that has granted its (pre-)vote, the position after which it lacks this log's entries."""
+    pending: dict[bytes, BatchRef] = field(default_factory=dict)
+    """The batches that the host has offered and that wait to be appended, by digest, in the order of the offers."""
 
     matched: int = 0
     leader_commit: int = 0
     """Newest commit index that this term's leader has sent."""
     leader_round: int = 0
     """Latest heartbeat round received from the current leader."""
-    decided_to: int = 0
-    """Highest position that a leader reported as compacted, and therefore committed."""
     deferred: list[LogEntry] = field(default_factory=list)
     """The leader's entries after `matched` that cannot be appended until missing batch bodies arrive."""
+    fetched: dict[bytes, BatchRef] = field(default_factory=dict)
+    """The batches of deferred entries whose bodies have arrived, by digest."""
 
     progress: list[Progress] = field(default_factory=list)
     """Replication progress of every member, including this one (leader only)."""
     round: int = 0
     """Latest heartbeat round in this term (leader only)."""
+    is_term_durable: bool = False
+    """Whether a record of this term is known to be durable (leader only)."""
     uncommitted_bytes: int = 0
 
     @property
@@ -106,59 +110,32 @@ class State(TimerState):
         """Return the last position at which batches may be ordered."""
         return self.low + window_length(self.context)
 
-    # --- Invariant-preserving updates ---
+    @property
+    def suspect(self) -> ReplicaIndex | None:
+        """Return the leader of the current term while this member ignores it, or else None."""
+        suspicion = self.suspicion
+        if suspicion is None or suspicion.term != self.term or self.now >= suspicion.until:
+            return None
+        return suspicion.leader
+
+    def scheduled_leader(self, term: int) -> ReplicaIndex:
+        """Return the member that the leader schedule names for a term."""
+        return self.context.leaders.leader(term - FIRST_TERM)
+
+    def has_body(self, ref: BatchRef) -> bool:
+        """Return whether the host has reported the body of a batch that is not in the log yet."""
+        return ref in (self.fetched.get(ref.digest), self.pending.get(ref.digest))
 
     def append(self, entry: LogEntry) -> None:
         """Append an entry whose batch bodies are stored locally."""
-        log = self.log
-        log.append(entry)
-        position = log.last
+        self.log.append(entry)
         for ref in entry.refs:
-            self.ordered[ref.digest] = position
-            if self.pending.discard(ref.digest) is not None:
-                self.forward_at.pop(ref.digest, None)
-
-    def truncate(self, position: int) -> None:
-        """Delete the entries at and after `position`, and requeue their batches."""
-        dropped = self.log.cut(position)
-        for place, entry in enumerate(dropped, position):
-            for ref in entry.refs:
-                if self.ordered.get(ref.digest) == place:
-                    del self.ordered[ref.digest]
-                    self.queue(ref)
-
-    def queue(self, ref: BatchRef) -> None:
-        """Add a batch to the pending queue if its body is stored locally."""
-        if self.held.get(ref.digest) == ref and self.pending.add(ref):
-            self.forward_at[ref.digest] = self.now + self.options.relay_after_ms
-
-    def discard(self, digest: bytes) -> None:
-        """Drop an already committed batch from the pending queue.
-
-        The batch stays in `held` if a log entry still refers to the batch.
-        """
-        if self.pending.discard(digest) is not None:
-            self.forward_at.pop(digest, None)
-        if digest not in self.ordered:
-            self.held.pop(digest, None)
-
-    def discard_through(self, position: int) -> None:
-        """Release the batches in all entries up to `position`, requeuing the batches from uncommitted entries."""
-        log = self.log
-        for place in range(max(log.base, self.low) + 1, min(position, log.last) + 1):
-            for ref in log.entry(place).refs:
-                if self.ordered.get(ref.digest) == place:
-                    del self.ordered[ref.digest]
-                    if place > self.commit:
-                        self.queue(ref)
-                    else:
-                        self.held.pop(ref.digest, None)
+            self.pending.pop(ref.digest, None)
 
 
 def initial_state(context: EngineContext, position: int) -> State:
     """Create the initial engine state at a stable checkpoint, before any records are replayed."""
     options: RaftOptions = context.options
-    members = len(context.membership)
     return State(
         context=context,
         options=options,
@@ -166,7 +143,7 @@ def initial_state(context: EngineContext, position: int) -> State:
         log=RaftLog(position),
         low=position,
         commit=position,
-        pending=PendingBatches(members),
-        others=tuple((context.own + step) % members for step in range(1, members)),
+        others=context.others,
+        vote=context.leaders.leader(0),
         matched=position,
     )

@@ -53,12 +53,7 @@ def _check_request_vote(context: EngineContext, message: RequestVote) -> str | N
 def _check_vote(context: EngineContext, message: RequestVoteReply) -> str | None:
     if message.granted and message.term > message.asked:
         return "a vote is granted for an earlier term than the voter's"
-    # A member is in term 0 until its first election, and only its refusals and pre-votes can show that.
-    return (
-        "a vote was granted in term 0, but terms begin at 1"
-        if message.granted and not message.pre and not message.term
-        else None
-    )
+    return None
 
 
 def _check_append_entries(context: EngineContext, message: AppendEntries) -> str | None:

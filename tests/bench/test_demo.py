@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from bftkit.bench.application import TallyChain
 from bftkit.bench.demo import TRANSACTION_BYTES, Audit
 from bftkit.bench.real.messages import Final
-from bftkit.chain import Block, Certificate, Evidence, Genesis, Header
-from bftkit.chain.protocol.block import body_hashes, signed_bytes
+from bftkit.chain import Block, BlockResult, Certificate, Evidence, Genesis, Header
+from bftkit.chain.protocol.block import body_hashes, vote_bytes
 from bftkit.signatures import SigningKey
 
 KEY, OTHER = SigningKey(bytes(32)), SigningKey(b"1" * 32)
@@ -17,22 +17,27 @@ GENESIS = Genesis("demo", {KEY.public_key: 1})
 NOW_MS = 10**14
 
 
+def result_of(height, block_hash):
+    return BlockResult(GENESIS.hash, height, block_hash, GENESIS.validator_set.hash, bytes(32), b"")
+
+
 def final(*calls, parent=None, evidence=(), signer=KEY):
     """Return a certified block with some calls."""
     payload = b"".join(pack("!II", *call).ljust(TRANSACTION_BYTES, b"\0") for call in calls)
-    height, parent_hash = (parent.block.height + 1, parent.block.hash) if parent else (1, GENESIS.hash)
-    votes = Certificate(height - 1, parent_hash, ())
+    last = parent.certificate if parent else Certificate(result_of(0, GENESIS.hash), ())
+    height = last.height + 1
     header = Header(
-        "demo", height, NOW_MS + height, KEY.public_key, parent_hash, *body_hashes(payload, votes, evidence, ()),
-        b"", GENESIS.validator_set.hash, bytes(32), GENESIS.engine_choice, "1",
+        "demo", height, NOW_MS + height, KEY.public_key, last.block_hash, *body_hashes(payload, last, evidence, ()),
+        0, GENESIS.validator_set.hash, GENESIS.engine_choice, "1", False,
     )  # fmt: skip
-    vote = KEY.public_key, signer.sign(signed_bytes("vote", "demo", height, header.hash))
-    return Final(Block(header, payload, votes, evidence), Certificate(height, header.hash, (vote,)))
+    result = result_of(height, header.hash)
+    vote = KEY.public_key, signer.sign(result.signed_bytes())
+    return Final(Block(header, payload, last, evidence), Certificate(result, (vote,)))
 
 
 def evidence_against(key, signer):
-    first, second = ((each, signer.sign(signed_bytes("proposal", "demo", 1, each))) for each in (bytes(32), b"1" * 32))
-    return (Evidence(key.public_key, 1, "proposal", first, second),)
+    first, second = ((each, signer.sign(vote_bytes(GENESIS.hash, 1, each))) for each in (bytes(32), b"1" * 32))
+    return (Evidence(key.public_key, 1, first, second),)
 
 
 def test_lost_and_repeated_transactions_are_counted_and_each_block_only_once():
@@ -71,4 +76,16 @@ def test_only_evidence_with_the_offenders_signatures_convicts(is_forged):
 @pytest.mark.parametrize("stakes", [None, {KEY.public_key: 1, OTHER.public_key: 1}])
 def test_only_the_demos_application_takes_away_an_offenders_power(stakes):
     tally, convicting = TallyChain(TRANSACTION_BYTES, print, stakes), final(evidence=evidence_against(OTHER, OTHER))
-    assert tally.finalize(convicting.block, convicting.certificate).validators == (stakes and {KEY.public_key: 1})
+    assert tally.execute(convicting.block).validators == (stakes and {KEY.public_key: 1})
+
+
+def test_a_call_counts_from_its_proposal_but_is_answered_only_after_its_commit():
+    replies, first, second = [], final((0, 0)), final((0, 1))
+    tally = TallyChain(TRANSACTION_BYTES, replies.extend)
+    assert [tally.validate(each.block, [first.block]) for each in (first, second)] == [False, True]
+    tally.execute(first.block)
+    assert [tally.validate(each.block, []) for each in (first, second)] == [False, True]
+    tally.add(0, 0)
+    assert not replies
+    tally.commit(first.block, first.certificate)
+    assert replies == [(0, 0)]

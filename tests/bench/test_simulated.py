@@ -6,7 +6,6 @@ import shlex
 import pytest
 from msgspec.structs import replace
 
-from bftkit.bench.application import TallyChain
 from bftkit.bench.experiment.faults import parse_fault
 from bftkit.bench.experiment.network import FIVE_REGIONS, even_network
 from bftkit.bench.plan import SimulatedPlan
@@ -14,14 +13,13 @@ from bftkit.bench.results import Caveat
 from bftkit.bench.simulated import members, run as simulated
 from bftkit.bench.simulated.model import CpuCosts, Hardware
 from bftkit.bench.simulated.run import SimulatedRun
-from bftkit.chain import Finalized
 from bftkit.chain.protocol.messages import EngineMessage, has_type
 from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
 
 MACHINE = Hardware(CpuCosts(20.0, 50.0, 60.0, 0.5, 3.0))
 FREE = CpuCosts()
-DELAYS = {"raft": 7, "pbft": 7, "hotstuff": 9}
-"""The most message delays from a call to an idle chain until its reply; see docs/start/choose-an-engine.md."""
+DELAYS = {"raft": 6, "pbft": 6, "hotstuff": 8}
+"""The message delays from a call to an idle chain until its first reply; see docs/start/choose-an-engine.md."""
 LIGHT = SimulatedPlan(
     engine="pbft", validators=4, payload_bytes=128, envelope=1, outstanding=None, rate=10.0, seconds=1.0,
     network=even_network(1, 5),
@@ -81,8 +79,8 @@ def test_bandwidth_limits_throughput():
 @pytest.mark.parametrize(
     ("engine", "faults", "kinds"),
     [
-        ("raft", ["kill:leader@1", "restart:leader@3"], ["kill", "restart"]),
-        ("pbft", ["kill:leader@1"], ["kill"]),
+        ("raft", ["kill:leader+follower@1", "restart:leader@2"], ["kill", "restart"]),
+        ("pbft", ["stop:leader@1"], ["stop"]),
         ("pbft", ["stop:leader@1-3"], ["stop", "resume"]),
         ("hotstuff", ["partition:n0+n1@1-2"], ["partition", "heal"]),
         ("raft", ["slow:n0+n1+n2:700@1-2"], ["slow", "heal"]),
@@ -98,6 +96,13 @@ def test_a_fault_shows_as_a_pause_and_loses_nothing(engine, faults, kinds):
     assert throughputs[2] < min(throughputs[0], throughputs[-1])
 
 
+@pytest.mark.parametrize("engine", DELAYS)
+@pytest.mark.quick("pbft")
+def test_a_leader_whose_connections_close_is_replaced_without_a_timeout(engine):
+    found = with_faults("kill:leader@1", engine=engine, seconds=2.0)
+    assert found.events[0].commit_gap_ms < found.leader_timeout_ms / 2
+
+
 def test_latency_follows_a_change_of_the_engine():
     found = with_faults("engine:hotstuff@1", "engine:raft@3", engine="raft", seconds=5.0, rate=16.0)
     assert [event.target for event in found.events] == ["hotstuff (Jolteon)", "raft"]
@@ -106,12 +111,12 @@ def test_latency_follows_a_change_of_the_engine():
 
 def engine_messages(engine, n, found):
     """Return the formula for a lone caller's block; see docs/explanation/what-limits-throughput.md."""
-    heartbeats = 20 * found.payloads_per_block / found.throughput_tx_s
+    heartbeats = 10 * found.payloads_per_block / found.throughput_tx_s
     return (n - 1) * {"raft": 2 + 2 * heartbeats + 1, "pbft": 2 * n, "hotstuff": 5}[engine]
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("validators", [7, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("validators", [7, 17, pytest.param(100, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("engine", DELAYS)
 @pytest.mark.quick("pbft-7")
 def test_the_messages_of_a_block_match_the_formula(engine, validators, monkeypatch):
@@ -120,7 +125,8 @@ def test_the_messages_of_a_block_match_the_formula(engine, validators, monkeypat
     found = simulate_run(plan)
     assert found.is_safe
     expected = engine_messages(engine, validators, found)
-    assert found.messages_per_decision.ordering == pytest.approx(expected + validators * (validators - 1), rel=0.07)
+    votes = (validators if validators <= 16 else 2) * (validators - 1)
+    assert found.messages_per_decision.ordering == pytest.approx(expected + votes, rel=0.07)
     if validators < 100:  # the votes for finality would hide a wrong count of the engine's messages
         monkeypatch.setattr(members, "purpose_of", lambda data: 0 if has_type(data, EngineMessage) else 2)
         assert simulate_run(plan).messages_per_decision.ordering == pytest.approx(expected, rel=0.05)
@@ -180,13 +186,26 @@ def test_the_limits_apply():
     assert slow.payloads_per_block == pytest.approx(3, abs=0.5)
 
 
+def test_blocks_overlap_up_to_the_depth():
+    plan = replace(FULL, engine="pbft", validators=4, outstanding=1_600, block_size=12_800, seconds=0.3)
+    alone, overlapping = (simulate_run(replace(plan, limits={"depth": depth})) for depth in (1, 4))
+    assert overlapping.is_safe
+    assert overlapping.throughput_tx_s > 3 * alone.throughput_tx_s
+
+
+@pytest.mark.parametrize("majority", [0, 1])
+def test_three_raft_validators_outlast_a_crash_only_by_majority(majority):
+    found = with_faults("kill:leader@0", engine="raft", validators=3, seconds=2.0, limits={"majority": majority})
+    assert (found.timeline[-1].throughput_tx_s > 0) == majority
+
+
 @pytest.mark.parametrize(("power", "is_halted"), [(None, False), ("5:1:1:1", True)])
 def test_the_loss_of_a_third_of_the_power_halts_a_chain(power, is_halted):
     found = with_faults("kill:n0@0", power=power, seconds=3.0)
     assert (found.timeline[-1].throughput_tx_s == 0) == is_halted
 
 
-@pytest.mark.parametrize("engine", ["raft", "pbft"])
+@pytest.mark.parametrize("engine", DELAYS)
 @pytest.mark.quick("raft")
 def test_the_leader_is_placed_in_its_region(engine):
     plan = {"engine": engine, "network": FIVE_REGIONS, "seconds": 2.0}
@@ -202,11 +221,11 @@ def test_a_distant_leader_raises_the_latency():
 
 
 @pytest.mark.parametrize(
-    "fault", ["kill:leader@0.5-2", "stop:leader@0.5-2", "partition:leader@0.5-2", "slow:leader:300@0.5-2"]
+    "fault", ["kill:n0+n1@0.5-2", "stop:leader@0.5-2", "partition:n0+n1@0.5-2", "slow:leader:300@0.5-2"]
 )
-@pytest.mark.quick("kill:leader@0.5-2")
+@pytest.mark.quick("kill:n0+n1@0.5-2")
 def test_a_fault_delays_a_chain_and_loses_nothing(fault):
-    found = with_faults(fault)
+    found = with_faults(fault, seconds=5.0)
     assert len(found.events) == 2
     assert found.latency_ms.max > 300 > found.timeline[-1].max_ms
 
@@ -231,12 +250,12 @@ def test_the_verdict_finds_calls_that_a_chain_has_not_counted_once(times, wrong,
     assert (getattr(found, wrong), found.is_safe) == (1, False)
 
 
-def test_the_verdict_finds_a_different_state(monkeypatch):
+def test_the_verdict_finds_a_different_state():
     chain = SimulatedRun(LIGHT, MACHINE)
     chain.warm_up()
-    tally = chain.world.members[2].tally
-    monkeypatch.setattr(tally, "tip", lambda: Finalized(TallyChain.tip(tally).height, b"foreign"))
-    assert chain.measure().equal_state is False
+    assert chain.measure().equal_state is True
+    chain.world.members[2].tally.app_hash = b"foreign"
+    assert chain._state()[1] is False
 
 
 def test_a_result_holds_the_command_that_repeats_it_exactly(capsys):

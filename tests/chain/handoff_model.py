@@ -1,57 +1,69 @@
 """A model of the handoff between the epochs of a chain, and an exhaustive search of its states.
 
-A change that the application returns at height H is named in block H + 1, and applies from block H + 2. The search
-tries every order of four steps of the correct nodes: vote, store a certified block, finalize a block, and crash.
+Validators sign the result of a block, and a change in the result of height H applies from block H + 1. The search
+tries every order of five steps of the correct nodes: execute a block and vote, accept a further block above it, store
+a certified block, commit a block, and crash.
 
 The adversary needs no steps of its own:
 
-* A faulty engine decides any block for any validator, so a validator may vote for every block that it accepts.
-* The Byzantine key proposes and signs every block, so its vote is available for every certificate.
+* A faulty engine orders any block for any validator, so a validator may execute every block that it accepts.
+* The Byzantine key proposes every block and signs every result, so its vote is available for every certificate.
 * A vote that was sent can arrive at any time or never, so the network is the set of all votes that were sent.
 
 `Driver._turn` syncs the disk before it performs the outputs of a turn. A crash before the sync therefore equals a
 crash before the step, and the model writes to the disk within the step.
 
 The model verifies the protocol rather than the implementation, and each step names the corresponding functions. It
-omits the engines' own messages, proposers' turns, time, evidence and swap requests. Hashes and signatures are assumed
-to be unbreakable. Two payloads are valid at each height, and they represent everything in which valid blocks differ.
+omits the engines' own messages, leaders, time, vouchers, evidence, swap requests, and votes for a result that is
+already certified. Hashes and signatures are assumed to be unbreakable. Two payloads are valid at each height, and they
+represent everything in which valid blocks differ.
 """
 
+import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import cache, lru_cache
+from fractions import Fraction
+from functools import cache, cached_property, lru_cache
 from itertools import combinations, product
 from typing import NamedTuple
 
 BYZANTINE = "z"
-PAYLOADS = "xy!"
 INVALID = "!"
 """The payload that the application refuses."""
+HALF, TWO_THIRDS = Fraction(1, 2), Fraction(2, 3)
 
 
 class Flaw(Enum):
     """Switches that each break one rule."""
 
     VOTES_TWICE = auto()
+    VOTES_TWICE_FOR_ONE_BLOCK = auto()
     VOTE_NOT_DURABLE = auto()
+    VOTE_WITHOUT_VALIDATE = auto()
+    VOTE_OMITS_CHANGE = auto()
+    REPEATED_CHANGE_COUNTS = auto()
     MAJORITY_CERTIFIES = auto()
+    HALF_IS_A_MAJORITY = auto()
+    MAJORITY_ENTERS = auto()
+    MAJORITY_LEAVES = auto()
     POWERS_IGNORED = auto()
     OLD_SET_CERTIFIES = auto()
-    VOTE_WITHOUT_VALIDATE = auto()
-    APP_HASH_UNCHECKED = auto()
-    CHANGE_UNCHECKED = auto()
     CATCH_UP_UNCHECKED = auto()
     HANDOFF_BY_CERTIFICATE = auto()
-    TIP_FORGETS_CHANGE = auto()
-    REPEATED_CHANGE_COUNTS = auto()
+    DEPTH_IGNORED = auto()
+    VOID_BLOCK_COUNTS = auto()
+    BLOCKS_OUTLIVE_A_CHANGE = auto()
+    BLOCKS_OUTLIVE_A_TERM = auto()
+    COMMIT_WITHOUT_CERTIFICATE = auto()
+    COMMIT_OF_ANOTHER_RESULT = auto()
     BLOCK_NOT_DURABLE = auto()
     TIP_IGNORED = auto()
     LEAVER_STOPS_SERVING = auto()
 
 
-# --- Blocks and states -----------------------------------------------------------------------------------------------
+# --- Blocks, results and states --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, eq=False)
@@ -60,12 +72,10 @@ class Config:
 
     powers: Mapping[str, int]
     engine: str
+    majority: bool = False
 
-    def power(self, keys: Iterable[str]) -> int:
-        return sum(self.powers.get(key, 0) for key in keys)
-
-    def is_supermajority(self, keys: Iterable[str]) -> bool:
-        return 3 * self.power(keys) > 2 * self.power(self.powers)
+    def share(self, keys: Iterable[str]) -> Fraction:
+        return Fraction(sum(self.powers.get(key, 0) for key in keys), sum(self.powers.values()))
 
 
 @dataclass(frozen=True)
@@ -73,66 +83,85 @@ class Scenario:
     """A chain's first configuration, and what its application returns."""
 
     genesis: Config
-    returned: Mapping[int, Config]
-    """The configuration in the application's result, by height."""
+    returned: Mapping[str, Config]
+    """The configuration that the application returns, by a regular expression for the payloads so far."""
     last_height: int
+    depth: int = 1
+    end_of_term: int | None = None
+    """The height whose blocks end their leader's term."""
+    app_hashes: int = 1
+    """How many app hashes the execution of one block can yield. A deterministic application has one."""
 
-    def config_at(self, height: int) -> Config:
-        """Return the configuration that must certify a height. The properties use this method, and the steps do not."""
-        earlier = [each for each in self.returned if each + 2 <= height]
-        return self.returned[max(earlier)] if earlier else self.genesis
+    def config_after(self, payloads: str) -> Config | None:
+        return next((config for pattern, config in self.returned.items() if re.fullmatch(pattern, payloads)), None)
 
 
-@dataclass(frozen=True, eq=False)
-class Block:
-    """A block. `Model._proposals` creates each block once, so the object's identity serves as its hash."""
-
-    ancestors: tuple["Block", ...]
-    """The earlier blocks by height, from the genesis."""
+class Block(NamedTuple):
     payloads: str
     """One letter for each block up to this one."""
-    app_hash: str
-    """The app hash after the parent, according to the proposer."""
-    change: Config | None
+    epoch: int
+    """The epoch in which the block was built and ordered."""
 
     @property
     def height(self) -> int:
+        return len(self.payloads)
+
+
+@dataclass(frozen=True, eq=False)
+class Result:
+    """What validators sign. `Model.__init__` caches the constructor, so the object's identity serves as its hash."""
+
+    ancestors: tuple["Result", ...]
+    """The earlier results by height, from the genesis. They stand for the hash of the consensus state."""
+    block: Block
+    app_hash: int
+    change: Config | None
+
+    @cached_property
+    def height(self) -> int:
         return len(self.ancestors)
 
-    @property
-    def chain(self) -> tuple["Block", ...]:
+    @cached_property
+    def chain(self) -> tuple["Result", ...]:
         return (*self.ancestors, self)
+
+    @cached_property
+    def config(self) -> Config:
+        """The configuration of the next block."""
+        return self.change or self.ancestors[-1].config
+
+    def is_certified_by(self, keys: Iterable[str]) -> bool:
+        """Apply the specified rule for certificates. The properties use this method, and the steps do not."""
+        before = self.ancestors[-1].config
+        return before.share(keys) > (HALF if before.majority and self.config.majority else TWO_THIRDS)
 
 
 class Epoch(NamedTuple):
     number: int
-    handoff: Block | tuple[Block, str]
+    handoff: Result | tuple[Result, str]
     config: Config
-
-
-class Result(NamedTuple):
-    """What `Application.finalize` or `Application.tip` has returned."""
-
-    height: int
-    app_hash: str
-    config: Config | None
 
 
 class Node(NamedTuple):
     key: str
     # In memory.
-    last: Block
+    last: Result
     epoch: Epoch
-    vote: Block | None
-    result: Result
+    vote: Result | None
+    height: int
+    """The last committed block, as far as the node knows."""
+    executed: Result | None
+    """The application's open transaction."""
+    ahead: tuple[Block, ...]
+    """The blocks that are accepted and ordered, but not executed."""
     # On the disk.
-    stored: tuple[Block, Epoch]
-    logged_vote: Block | None
-    database: str
-    """The payloads that the application has applied. The string is also its app hash."""
+    stored: tuple[Result, Epoch]
+    logged_vote: Result | None
+    database: Result
+    """The application's own result for the last block that it has committed."""
 
 
-Votes = frozenset[tuple[str, Block]]
+Votes = frozenset[tuple[str, Result]]
 
 
 class State(NamedTuple):
@@ -152,52 +181,40 @@ class Step(NamedTuple):
         return f"{self.node.key}: {self.action} {self.block.payloads or 'the genesis'}"
 
 
-def signers(block: Block, votes: Votes) -> str:
-    """Return the keys whose vote for a block exists."""
-    return "".join(sorted(key for key, each in votes if each is block)) + BYZANTINE
+def signers(result: Result, votes: Votes) -> str:
+    """Return the keys whose vote for a result exists."""
+    return "".join(sorted(key for key, each in votes if each is result)) + BYZANTINE
 
 
 # --- The protocol ----------------------------------------------------------------------------------------------------
 
 
 class Model:
-    """The steps of the correct nodes in a scenario, with at most one rule broken."""
+    """The steps of the correct nodes in a scenario, with at most one rule broken.
 
-    def __init__(self, scenario: Scenario, flaw: Flaw | None = None) -> None:
-        self.scenario, self.flaw = scenario, flaw
+    A correct engine orders one block for each height, so a model with a single valid payload has a correct engine.
+    """
+
+    def __init__(self, scenario: Scenario, flaw: Flaw | None = None, valid_payloads: str = "xy") -> None:
+        self.scenario, self.flaw, self._valid_payloads = scenario, flaw, valid_payloads
         self.configs = tuple(dict.fromkeys([scenario.genesis, *scenario.returned.values()]))
+        self._result = cache(Result)
         # Many states share a node or a set of votes, so each of these results is computed once.
-        self.proposals = cache(self._proposals)
         self.steps = cache(self._steps)
         self.certified = cache(self._certified)
-        genesis = Block((), "", "", None)
+        genesis = Result((), Block("", 0), 0, scenario.genesis)
         epoch = Epoch(0, genesis, scenario.genesis)
         keys = sorted({key for config in self.configs for key in config.powers} - {BYZANTINE})
-        nodes = (Node(key, genesis, epoch, None, self._result(""), (genesis, epoch), None, "") for key in keys)
+        nodes = (Node(key, genesis, epoch, None, 0, None, (), (genesis, epoch), None, genesis) for key in keys)
         self.initial = State(tuple(nodes), frozenset())
 
-    def _proposals(self, parent: Block) -> list[Block]:
-        """List the blocks that a proposer can build on a parent, including those with a false app hash or change."""
-        if parent.height == self.scenario.last_height:
-            return []
-        contents = product(PAYLOADS, (parent.payloads, "false"), (None, *self.configs))
-        return [Block(parent.chain, parent.payloads + payload, *header) for payload, *header in contents]
-
-    def _result(self, database: str) -> Result:
-        return Result(len(database), database, self.scenario.returned.get(len(database)))
-
-    def _certified(self, votes: Votes) -> frozenset[Block]:
-        """Return the blocks for which a true certificate can be assembled, even if no correct node has seen it."""
-        config_at = self.scenario.config_at
-        return frozenset(block for _, block in votes if config_at(block.height).is_supermajority(signers(block, votes)))
+    def _certified(self, votes: Votes) -> frozenset[Result]:
+        """Return the results for which a true certificate can be assembled, even if no correct node has seen it."""
+        return frozenset(result for _, result in votes if result.is_certified_by(signers(result, votes)))
 
     def _steps(self, node: Node, votes: Votes) -> list[Step]:
-        return [
-            *self._vote(node, votes),
-            *self._store(node, votes),
-            *self._finalize(node, votes),
-            *self._crash(node, votes),
-        ]
+        kinds = self._execute, self._accept_ahead, self._store, self._commit, self._crash
+        return [step for kind in kinds for step in kind(node, votes)]
 
     def _certifiers(self, node: Node) -> list[Config]:
         """List the configurations whose votes count for a node's next block: only `ChainState.validators`."""
@@ -205,96 +222,129 @@ class Model:
             return [node.epoch.config, self.scenario.genesis]
         return [node.epoch.config]
 
-    def _confirms(self, block: Block, node: Node) -> bool:
-        """Return whether a block agrees with the result for its parent: `result_problem`."""
-        change = node.result.config
-        named = [each.change for each in block.ancestors if each.change]
-        if change is [self.scenario.genesis, *named][-1] and self.flaw is not Flaw.REPEATED_CHANGE_COUNTS:
-            change = None
-        return (block.app_hash == node.result.app_hash or self.flaw is Flaw.APP_HASH_UNCHECKED) and (
-            block.change is change or self.flaw is Flaw.CHANGE_UNCHECKED
-        )
+    def _children(self, parent: Block, node: Node) -> list[Block]:
+        """List the blocks that count after a parent, and that a node accepts.
 
-    def accepts(self, block: Block, node: Node) -> bool:
-        """Return whether a node accepts a proposal: `Machine._block_problem`, then `Application.validate`."""
-        return (
-            block.ancestors[-1] is node.last
-            and node.result.height == node.last.height
-            and self._confirms(block, node)
-            and (not block.payloads.endswith(INVALID) or self.flaw is Flaw.VOTE_WITHOUT_VALIDATE)
-        )
-
-    def _vote(self, node: Node, votes: Votes) -> Iterator[Step]:
-        """Log and send the one vote of a height: `Height._due`, `Height._cast_vote`."""
+        `follow` and `block_problem` check the parent and the epoch, and `Application.validate` checks the payload.
+        """
         is_validator = any(node.key in config.powers for config in self._certifiers(node))
-        if is_validator and (node.vote is None or self.flaw is Flaw.VOTES_TWICE):
-            for block in self.proposals(node.last):
-                if self.accepts(block, node):
-                    logged = None if self.flaw is Flaw.VOTE_NOT_DURABLE else block
-                    yield Step(
-                        "vote", block, node._replace(vote=block, logged_vote=logged), votes | {(node.key, block)}
-                    )
+        is_too_deep = parent.height >= node.height + self.scenario.depth and self.flaw is not Flaw.DEPTH_IGNORED
+        if not is_validator or is_too_deep or parent.height == self.scenario.last_height:
+            return []
+        parents = [parent.payloads]
+        if self.flaw is Flaw.VOID_BLOCK_COUNTS:
+            parents = list(map("".join, product(self._valid_payloads, repeat=parent.height)))
+        payloads = self._valid_payloads + (INVALID if self.flaw is Flaw.VOTE_WITHOUT_VALIDATE else "")
+        return [Block(each + payload, node.epoch.number) for each in parents for payload in payloads]
 
-    def _is_certificate(self, keys: str, config: Config) -> bool:
-        """Return whether the votes of some keys make a block final: `certificate_problem`."""
-        if self.flaw is Flaw.MAJORITY_CERTIFIES:
-            return 2 * config.power(keys) > config.power(config.powers)
+    def _results(self, block: Block, node: Node) -> list[Result]:
+        """List what can follow from a node's execution of a block: `Application.execute`, `ChainState.result_of`."""
+        change = self.scenario.config_after(block.payloads)
+        if change is node.database.config and self.flaw is not Flaw.REPEATED_CHANGE_COUNTS:
+            change = None
+        return [self._result(node.database.chain, block, each, change) for each in range(self.scenario.app_hashes)]
+
+    def _execute(self, node: Node, votes: Votes) -> Iterator[Step]:
+        """Execute the next ordered block, and log and send one vote: `Proposals.next_ordered`, `Votes.cast`."""
+        if node.executed is not None or node.height != node.last.height:
+            return
+        for block in node.ahead[:1] or self._children(node.last.block, node):
+            for result in self._results(block, node):
+                after = node._replace(executed=result, ahead=node.ahead[1:])
+                if (
+                    node.vote is None
+                    or self.flaw is Flaw.VOTES_TWICE
+                    or (self.flaw is Flaw.VOTES_TWICE_FOR_ONE_BLOCK and node.vote.block == block)
+                ):
+                    logged = None if self.flaw is Flaw.VOTE_NOT_DURABLE else result
+                    after = after._replace(vote=result, logged_vote=logged)
+                yield Step("execute", block, after, votes | {(node.key, after.vote or result)})
+
+    def _accept_ahead(self, node: Node, votes: Votes) -> Iterator[Step]:
+        """Let the engine order a block whose parent is not final yet: `Proposals.unjudged`.
+
+        This step has no effect on other nodes, so it can wait until the first open block has been executed.
+        """
+        if node.executed is not None and node.executed.height > node.last.height:
+            for block in self._children((node.executed.block, *node.ahead)[-1], node):
+                yield Step("accept", block, node._replace(ahead=(*node.ahead, block)), votes)
+
+    def _is_quorum(self, keys: str, config: Config, following: Config) -> bool:
+        """Return whether the votes of some keys make a certificate: `ValidatorSet.is_quorum`."""
+        share = config.share(keys)
         if self.flaw is Flaw.POWERS_IGNORED:
-            return 3 * sum(key in config.powers for key in keys) > 2 * len(config.powers)
-        return config.is_supermajority(keys)
+            share = Fraction(sum(key in config.powers for key in keys), len(config.powers))
+        if self.flaw is Flaw.MAJORITY_CERTIFIES or (
+            (config.majority or self.flaw is Flaw.MAJORITY_ENTERS)
+            and (following.majority or self.flaw is Flaw.MAJORITY_LEAVES)
+        ):
+            return share >= HALF if self.flaw is Flaw.HALF_IS_A_MAJORITY else share > HALF
+        return share > TWO_THIRDS
 
-    def _certificates(self, block: Block, node: Node, votes: Votes) -> Iterator[str]:
-        """Yield the signers of each certificate that a node would accept for a block."""
-        available = signers(block, votes)
-        for size in range(1, len(available) + 1):
-            for keys in map("".join, combinations(available, size)):
-                if any(self._is_certificate(keys, config) for config in self._certifiers(node)):
-                    yield keys
-        if self.flaw is Flaw.CATCH_UP_UNCHECKED:
-            yield BYZANTINE
+    def _certificates(self, node: Node, votes: Votes) -> Iterator[tuple[Result, str]]:
+        """Yield the result and the signers of each certificate that a node would accept: `certificate_problem`."""
+        # The Byzantine key alone cannot certify a result.
+        for result in {result for _, result in votes if result.ancestors[-1] is node.last}:
+            available = signers(result, votes)
+            for keys in ("".join(each) for size in range(len(available)) for each in combinations(available, size + 1)):
+                if self.flaw is Flaw.CATCH_UP_UNCHECKED or any(
+                    self._is_quorum(keys, config, result.change or config) for config in self._certifiers(node)
+                ):
+                    yield result, keys
+                    if self.flaw is Flaw.VOTE_OMITS_CHANGE:
+                        yield self._result(result.ancestors, result.block, result.app_hash, None), keys
 
     def _store(self, node: Node, votes: Votes) -> Iterator[Step]:
-        """Store a certified block, and enter the epoch that it names: `Machine._extend`, `ChainState.after`.
+        """Store a certified block, and enter the epoch after it: `Machine._extend`, `ChainState.after`.
 
-        The certificate comes from the votes (`Height.final`) or from catch-up (`Machine._on_blocks`). In both cases,
-        the node has not necessarily validated the block, and its application may be several blocks behind.
+        The certificate comes from the votes (`Votes._count`) or from catch-up (`Machine._on_blocks`). In both cases,
+        the node has not necessarily validated or executed the block, and its application may be several blocks behind.
         """
-        voted = {block for _, block in votes}
-        for block in self.proposals(node.last):
-            if block not in voted and self.flaw is not Flaw.CATCH_UP_UNCHECKED:
-                continue  # the Byzantine key alone cannot certify a block
-            epochs = []
-            for keys in self._certificates(block, node, votes):
-                handoff = (block, keys) if self.flaw is Flaw.HANDOFF_BY_CERTIFICATE else block
-                epochs.append(Epoch(block.height, handoff, block.change) if block.change else node.epoch)
-            for epoch in dict.fromkeys(epochs):
-                after = node._replace(last=block, epoch=epoch, vote=None)
-                if self.flaw is not Flaw.BLOCK_NOT_DURABLE:
-                    after = after._replace(stored=(block, epoch), logged_vote=None)  # `ChainStore.flush`
-                yield Step("store", block, after, votes)
+        steps = set()
+        for result, keys in self._certificates(node, votes):
+            block, epoch = result.block, node.epoch
+            ahead = [each for each in node.ahead if each.height > block.height]
+            ahead = [each for each in ahead if each.payloads.startswith(block.payloads)]
+            if result.change or block.height == self.scenario.end_of_term:  # `ends_epoch`
+                handoff = (result, keys) if self.flaw is Flaw.HANDOFF_BY_CERTIFICATE else result
+                epoch = Epoch(block.height, handoff, result.change or epoch.config)
+                if self.flaw is not (Flaw.BLOCKS_OUTLIVE_A_CHANGE if result.change else Flaw.BLOCKS_OUTLIVE_A_TERM):
+                    ahead = []  # `Machine._enter_epoch`
+            after = node._replace(last=result, epoch=epoch, vote=None, ahead=tuple(ahead))
+            if self.flaw is not Flaw.BLOCK_NOT_DURABLE:
+                after = after._replace(stored=(result, epoch), logged_vote=None)  # `ChainStore.flush`
+            steps.add(Step("store", block, after, votes))
+        yield from steps
 
-    def _finalize(self, node: Node, votes: Votes) -> Iterator[Step]:
-        """Apply the block after the last result, unless the node has diverged: `Machine._call_application`."""
-        if node.result.height < node.last.height:
-            block = node.last.chain[node.result.height + 1]
-            if self._confirms(block, node):
-                database = node.database + block.payloads[-1]
-                yield Step("finalize", block, node._replace(database=database, result=self._result(database)), votes)
+    def _commit(self, node: Node, votes: Votes) -> Iterator[Step]:
+        """Commit a stored block, executing it if needed, unless the node has diverged: `Execution.next_call`."""
+        results = [node.executed] if node.executed else []
+        if node.height < node.last.height:
+            final = node.last.chain[node.height + 1]
+            results = results or self._results(final.block, node)
+            if self.flaw is not Flaw.COMMIT_OF_ANOTHER_RESULT:  # `divergence`
+                outcome = final.block, final.app_hash, final.change
+                results = [each for each in results if (each.block, each.app_hash, each.change) == outcome]
+        elif self.flaw is not Flaw.COMMIT_WITHOUT_CERTIFICATE:
+            return
+        for result in results:
+            after = node._replace(height=node.height + 1, executed=None, database=result)
+            yield Step("commit", result.block, after, votes)
 
     def _crash(self, node: Node, votes: Votes) -> Iterator[Step]:
-        """Restart from the disk and from `Application.tip`: `Machine.__init__`, `Height.restore`.
+        """Restart from the disk and from `Application.tip`: `Machine.__init__`, `Execution.__init__`.
 
-        The application may lose any number of its last results.
+        The application may lose any number of its last commits, and the engine may order other blocks than before.
         """
         last, epoch = node.stored
-        for kept in range(len(node.database) + 1):
-            database = node.database[:kept]
-            tip = self._result("" if self.flaw is Flaw.TIP_IGNORED else database)
-            if self.flaw is Flaw.TIP_FORGETS_CHANGE:
-                tip = tip._replace(config=None)
-            after = node._replace(last=last, epoch=epoch, vote=node.logged_vote, result=tip, database=database)
+        for database in node.database.chain:
+            height = 0 if self.flaw is Flaw.TIP_IGNORED else database.height
+            after = Node(
+                node.key, last, epoch, node.logged_vote, height, None, (), node.stored, node.logged_vote, database
+            )
             if after != node:
-                yield Step(f"crash, and restart with the application at height {kept} and block", last, after, votes)
+                action = f"crash, and restart with the application at height {database.height} and block"
+                yield Step(action, last.block, after, votes)
 
     def successors(self, state: State) -> Iterator[tuple[Step, State]]:
         nodes = state.nodes
@@ -305,47 +355,48 @@ class Model:
 
     def is_dependable(self, step: Step, state: State) -> bool:
         """Return whether a step needs no crash, no help from the Byzantine key, and no message sent in the past."""
-        node, block = step.node, step.block
-        if step.action == "vote":
-            # A correct engine decides if enough validators run it in the same domain, and have accepted the block.
-            running = [each.key for each in state.nodes if each.epoch == node.epoch and self.accepts(block, each)]
-            return node.epoch.config.is_supermajority(running)
+        node, last = step.node, step.node.last
+        if step.action == "execute":
+            # A correct engine decides if enough validators run it in the same domain, and can validate the block.
+            running = [each.key for each in state.nodes if each.epoch == node.epoch and each.database is last]
+            return node.epoch.config.share(running) > (HALF if node.epoch.config.majority else TWO_THIRDS)
         if step.action == "store":
-            # `Height.repair` repeats a vote to the validators until the block is final. Then `ChainStore.read` serves
-            # the block, also on a node that has left the validators.
-            config = self.scenario.config_at(block.height)
-            repeating = [each.key for each in state.nodes if each.vote is block]
-            sources = [each for each in state.nodes if block in each.last.chain]
+            # `Votes.repeat` sends a vote to the validators until the block is final. Then `ChainStore.read` serves the
+            # block, also on a node that has left the validators.
+            repeating = [each.key for each in state.nodes if each.vote is last]
+            sources = [each for each in state.nodes if last in each.last.chain]
             if self.flaw is Flaw.LEAVER_STOPS_SERVING:
                 sources = [each for each in sources if each.key in each.epoch.config.powers]
-            return bool(sources) or (node.key in config.powers and config.is_supermajority(repeating))
-        return step.action == "finalize"
+            return bool(sources) or (node.key in last.ancestors[-1].config.powers and last.is_certified_by(repeating))
+        return step.action == "commit"
 
 
 # --- Safety properties -----------------------------------------------------------------------------------------------
 
 
 @lru_cache(maxsize=1)  # several properties ask about the same state
-def _final_blocks(model: Model, state: State) -> frozenset[Block]:
-    """Return the blocks that have a true certificate, and the last block that each node has taken as final."""
+def _final_results(model: Model, state: State) -> frozenset[Result]:
+    """Return the results that have a true certificate, and the last result that each node has taken as final."""
     return model.certified(state.votes).union(node.last for node in state.nodes if node.last.ancestors)
 
 
-def one_block(model: Model, state: State) -> bool:
-    """At most one block is final at each height."""
-    blocks = _final_blocks(model, state)
-    return len({block.height for block in blocks}) == len(blocks)
+def one_result(model: Model, state: State) -> bool:
+    """At most one result, and so one block, is final at each height."""
+    results = _final_results(model, state)
+    return len({result.height for result in results}) == len(results)
 
 
 def valid_blocks(model: Model, state: State) -> bool:
-    """Every final block has a valid payload and the true app hash."""
-    blocks = _final_blocks(model, state)
-    return all(INVALID not in block.payloads and block.app_hash == block.payloads[:-1] for block in blocks)
+    """Every final block has a valid payload, and is a child of the final block before it."""
+    return all(
+        INVALID not in each.block.payloads and each.block.payloads[:-1] == each.ancestors[-1].block.payloads
+        for each in _final_results(model, state)
+    )
 
 
 def certified(model: Model, state: State) -> bool:
-    """A node takes a block as final only if more than two thirds of the power at its height have voted for it."""
-    return _final_blocks(model, state) == model.certified(state.votes)
+    """A node takes a result as final only if a quorum of the validators at its height have voted for it."""
+    return _final_results(model, state) == model.certified(state.votes)
 
 
 def same_handoff(model: Model, state: State) -> bool:
@@ -354,23 +405,44 @@ def same_handoff(model: Model, state: State) -> bool:
     return len({epoch.number for epoch in epochs}) == len(epochs)
 
 
-def changes_once(model: Model, state: State) -> bool:
-    """A change from height H is named in block H + 1 and in no other block, and every node applies it from H + 2."""
-    config_at = model.scenario.config_at
-    for block in _final_blocks(model, state):
-        current, following = config_at(block.height), config_at(block.height + 1)
-        if block.change is not (None if following is current else following):
+def changes_at_once(model: Model, state: State) -> bool:
+    """A change from height H is named in the result of H and in no other, and every node applies it from H + 1."""
+    for result in _final_results(model, state):
+        returned = model.scenario.config_after(result.block.payloads)
+        if result.change is not (None if returned is result.ancestors[-1].config else returned):
             return False
-    return all(node.epoch.config is config_at(node.last.height + 1) for node in state.nodes)
+    return all(node.epoch.config is node.last.config for node in state.nodes)
 
 
-def finalized_once(model: Model, state: State) -> bool:
-    """Each application has applied durable blocks only, in order, and each of them once."""
-    return all(node.stored[0].payloads.startswith(node.database) for node in state.nodes)
+def in_epoch(model: Model, state: State) -> bool:
+    """No node executes a block that was ordered after the last block of its epoch."""
+    return all(
+        node.executed.block.epoch == node.epoch.number
+        for node in state.nodes
+        if node.executed and node.executed.height > node.last.height
+    )
+
+
+def within_depth(model: Model, state: State) -> bool:
+    """No application has accepted a block that is more than the depth above its last commit."""
+    return all(node.ahead[-1].height <= node.height + model.scenario.depth for node in state.nodes if node.ahead)
+
+
+def committed_once(model: Model, state: State) -> bool:
+    """Each application has committed only durable blocks with the certified result, in order, and each of them once."""
+    return all(node.database in node.stored[0].chain for node in state.nodes)
+
+
+def one_exit(model: Model, state: State) -> bool:
+    """At most one branch leaves its majority epoch. This is the property that remains if that epoch has forked."""
+    results = _final_results(model, state)
+    return len([each for each in results if each.ancestors[-1].config.majority and not each.config.majority]) <= 1
 
 
 Property = Callable[[Model, State], bool]
-SAFETY = (one_block, valid_blocks, certified, same_handoff, changes_once, finalized_once)
+ON_EACH_BRANCH = (valid_blocks, certified, changes_at_once, in_epoch, within_depth, committed_once)
+"""The properties that hold even if a majority epoch has a Byzantine validator."""
+SAFETY = (one_result, same_handoff, one_exit, *ON_EACH_BRANCH)
 
 
 # --- The search ------------------------------------------------------------------------------------------------------
@@ -403,23 +475,21 @@ def check_safety(model: Model, properties: Sequence[Property] = SAFETY) -> int:
     return len(origins)
 
 
-def check_progress(model: Model) -> int:
+def check_progress(scenario: Scenario, flaw: Flaw | None = None) -> int:
     """Search with a correct engine, and return the number of states, or raise Violation.
 
-    From every reachable state, dependable steps alone must lead to a state in which all nodes have finalized the last
+    From every reachable state, dependable steps alone must lead to a state in which all nodes have committed the last
     height. A faulty engine can split the votes and halt the chain, so this property needs a correct one.
     """
+    model = Model(scenario, flaw, valid_payloads="x")
     origins: dict[State, tuple[Step, State] | None] = {model.initial: None}
     queue = deque(origins)
     while queue:
         state = queue.popleft()
-        decided = {block.height: block for _, block in state.votes}
-        can_continue = all(node.result.height == model.scenario.last_height for node in state.nodes)
+        can_continue = all(node.height == scenario.last_height for node in state.nodes)
         for step, after in model.successors(state):
-            if step.action == "vote" and decided.get(step.block.height, step.block) is not step.block:
-                continue  # a correct engine decides one block for each height
-            # Each dependable step adds a vote, a block or a result, so these steps cannot form a cycle. It is therefore
-            # enough that every state before the last has one.
+            # Each dependable step executes, stores or commits a block, so these steps cannot form a cycle. It is
+            # therefore enough that every state before the last has one.
             can_continue = can_continue or model.is_dependable(step, state)
             if after not in origins:
                 origins[after] = step, state

@@ -21,7 +21,7 @@ import psutil
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from bftkit import SigningKey
-from bftkit.chain import Finalized, Genesis, Validator, ValidatorConfig, read_config, write_genesis
+from bftkit.chain import Executed, Genesis, Validator, ValidatorConfig, read_config, write_genesis
 
 KEYS = [SigningKey(bytes([number]) * 32) for number in range(5)]
 SNAPSHOT_HEIGHT = 10
@@ -34,18 +34,23 @@ class Store:
         self.file, self.digest, self.served, self.height = file, digest, served or file, 0
 
     def tip(self):
-        retained = SNAPSHOT_HEIGHT - 1 if self.height > SNAPSHOT_HEIGHT else 0
-        return Finalized(self.height, sha256(self.digest + b"%d" % self.height).digest(), retain_height=retained)
+        return self.height
+
+    def result(self, height):
+        retained = SNAPSHOT_HEIGHT - 1 if height > SNAPSHOT_HEIGHT else 0
+        return Executed(height, sha256(self.digest + b"%d" % height).digest(), retain_height=retained)
 
     def propose(self, context):
         return b"tick"
 
-    def validate(self, block):
+    def validate(self, block, pending):
         return True
 
-    def finalize(self, block, certificate):
+    def execute(self, block):
+        return self.result(block.height)
+
+    def commit(self, block, certificate):
         self.height = block.height
-        return self.tip()
 
     def export(self, highest):
         return (SNAPSHOT_HEIGHT, self.served.open("rb")) if highest >= SNAPSHOT_HEIGHT else None
@@ -55,7 +60,7 @@ class Store:
             shutil.copyfileobj(file, state)
             state.seek(0)
             self.digest, self.height = file_digest(state, "sha256").digest(), height
-        return self.tip()
+        return self.result(height)
 
 
 async def newcomer(directory: Path) -> None:

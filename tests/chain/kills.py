@@ -18,8 +18,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import reduce
 from hashlib import sha256
 from pathlib import Path
 
@@ -30,7 +31,7 @@ from bftkit import SigningKey
 from bftkit.chain import (
     Block,
     Certificate,
-    Finalized,
+    Executed,
     Genesis,
     ProposalContext,
     Validator,
@@ -48,7 +49,8 @@ GUEST = 4
 POWERS = range(10, 15)
 """Among any four of these powers, each is less than a third of the total."""
 
-GENESIS = Genesis("kills", {KEYS[number].public_key: POWERS[number] for number in range(GUEST)}, block_interval_ms=40)
+STAKES = {KEYS[number].public_key: POWERS[number] for number in range(GUEST)}
+GENESIS = Genesis("kills", STAKES, depth=2, block_interval_ms=40)
 """The interval leaves a file's request the time to succeed between two swaps of the application, on any machine."""
 
 STAKE_BLOCKS, GUEST_BLOCKS, SWAP_BLOCKS = 4, 12, 70
@@ -58,12 +60,15 @@ EDIT_BLOCKS = 10
 """Number of blocks that an engine orders before the driver asks for another engine."""
 
 KILLS_PER_CHECK = 5
-"""Number of kills after which every node must finalize a new block."""
+"""Number of kills after which every node must commit a new block."""
 
 LIMIT_S = 120
 """How long the driver waits for a condition."""
 
 FORBIDDEN_EVENTS = {"equivocation", "invalid-message", "peer-malformed", "refused-block", "refused-own-block"}
+FORBIDDEN_EVENTS |= {"result-changed", "split-votes"}
+LATE_LEADER = "its leader's term is over"
+"""The one reason to refuse a correct validator's block: a leader that was down or slow has misjudged the time."""
 
 
 # --- A node ----------------------------------------------------------------------------------------------------------
@@ -77,8 +82,8 @@ class Result(Struct, frozen=True):
     validators: dict[bytes, int] | None = None
     engine: str | None = None
 
-    def finalized(self) -> Finalized:
-        return Finalized(self.height, self.app_hash, validators=self.validators, engine=self.engine)
+    def executed(self) -> Executed:
+        return Executed(self.height, self.app_hash, validators=self.validators, engine=self.engine)
 
 
 class Record(Struct, frozen=True):
@@ -88,8 +93,8 @@ class Record(Struct, frozen=True):
     block: Block
     certificate: Certificate
     result: Result
-    finalized_at: float
-    """When this node's application received the block, in Unix seconds."""
+    committed_at: float
+    """When this node's application committed the block, in Unix seconds."""
 
 
 def connect(home: Path) -> sqlite3.Connection:
@@ -109,32 +114,41 @@ class Ledger:
         self._database = connect(home)
         row = self._database.execute("SELECT record FROM blocks ORDER BY height DESC LIMIT 1").fetchone()
         self._result = msgpack.decode(row[0], type=Record).result if row else Result()
+        """The result of the last executed block."""
+        self._committed = self._result.height
 
-    def tip(self) -> Finalized:
-        return self._result.finalized()
+    def tip(self) -> int:
+        return self._committed
+
+    def _app_hash_after(self, blocks: Sequence[Block]) -> bytes:
+        return reduce(lambda before, block: sha256(before + block.payload).digest(), blocks, self._result.app_hash)
 
     def propose(self, context: ProposalContext) -> bytes:
-        # The time makes each proposal unique, so a node that forgets a proposal equivocates.
-        return self._result.app_hash + sha256(b"%d" % context.time_ms).digest() * 32
+        # The time makes each proposal unique, so a node that forgets its vote can equivocate.
+        return self._app_hash_after(context.pending) + sha256(b"%d" % context.time_ms).digest() * 32
 
-    def validate(self, block: Block) -> bool:
-        return block.payload.startswith(self._result.app_hash)
+    def validate(self, block: Block, pending: Sequence[Block]) -> bool:
+        return block.payload.startswith(self._app_hash_after(pending))
 
-    def finalize(self, block: Block, certificate: Certificate) -> Finalized:
+    def execute(self, block: Block) -> Executed:
         height, validators, engine = block.height, None, None
-        assert height == self._result.height + 1, f"finalize got height {height} after {self._result.height}"
-        app_hash = sha256(self._result.app_hash + block.payload).digest()
+        assert height - 1 == self._result.height == self._committed, f"execute got {height} after {self._result.height}"
         if height % STAKE_BLOCKS == 0:
             keys = KEYS if height // GUEST_BLOCKS % 2 else KEYS[:GUEST]
             powers = random.Random(height).sample(POWERS, len(keys))
             validators = {key.public_key: power for key, power in zip(keys, powers, strict=True)}
         if height % SWAP_BLOCKS == STAKE_BLOCKS:  # every second swap coincides with a change of stake
-            engine = ENGINES[ENGINES.index((block.header.next_engine or block.header.engine).name) - 1]
-        self._result = Result(height, app_hash, validators, engine)
+            engine = ENGINES[ENGINES.index(block.header.engine.name) - 1]
+        self._result = Result(height, self._app_hash_after([block]), validators, engine)
+        return self._result.executed()
+
+    def commit(self, block: Block, certificate: Certificate) -> None:
+        assert block.height == self._result.height == self._committed + 1, f"commit got height {block.height}"
+        assert certificate.result.app_hash == self._result.app_hash, f"block {block.height} has another result"
         record = Record(block.hash, block, certificate, self._result, time.time())
         with self._database:
-            self._database.execute("INSERT INTO blocks VALUES (?, ?)", (height, msgpack.encode(record)))
-        return self._result.finalized()
+            self._database.execute("INSERT INTO blocks VALUES (?, ?)", (block.height, msgpack.encode(record)))
+        self._committed = block.height
 
 
 def serve(directory: str, number: int, parent: int) -> None:
@@ -190,8 +204,9 @@ class Node:
             return int(database.execute("SELECT coalesce(max(height), 0) FROM blocks").fetchone()[0])
 
     def events(self) -> list[str]:
-        """Return the logged events of all runs."""
-        return re.findall(r" event=(\S+) ", self.log.read_text())
+        """Return the logged events of all runs, except for the refusals of a late leader."""
+        logged = re.findall(r" event=(\S+) (.*)", self.log.read_text())
+        return [event for event, text in logged if LATE_LEADER not in text]
 
 
 class Cluster:
@@ -205,7 +220,7 @@ class Cluster:
         self.nodes = [
             Node(directory, genesis, number, port, ports[(number + 1) % GUEST]) for number, port in enumerate(ports)
         ]
-        self.blocks: list[Block] = []
+        self.records: list[Record] = []
         self._configured, self._edited_at = genesis.engine, 0
 
     def kill(self, nodes: list[Node]) -> None:
@@ -249,12 +264,13 @@ class Cluster:
     def request_swap(self) -> None:
         """Read the new blocks, and name another engine in all files if a swap has ended the previous request."""
         for node in self.nodes:
-            self.blocks += [record.block for record in read_records(node.home, after=len(self.blocks))]
-        swap = next((block.header for block in reversed(self.blocks) if block.header.next_engine), None)
-        if swap is not None and self._edited_at < swap.height <= len(self.blocks) - EDIT_BLOCKS:
+            self.records += read_records(node.home, after=len(self.records))
+        results = [record.certificate.result for record in self.records]
+        swap = next((result for result in reversed(results) if result.next_engine), None)
+        if swap is not None and self._edited_at < swap.height <= len(results) - EDIT_BLOCKS:
             choices = [engine for engine in ENGINES if engine not in (self._configured, swap.next_engine.name)]
-            self._configured = min(choices, key=[block.header.engine.name for block in self.blocks].count)
-            self._edited_at = len(self.blocks)
+            self._configured = min(choices, key=[record.block.header.engine.name for record in self.records].count)
+            self._edited_at = len(results)
             for node in self.nodes:
                 node.configure(self._configured)
 
@@ -303,7 +319,7 @@ def finish(cluster: Cluster) -> int:
 
     def is_covered() -> bool:
         cluster.request_swap()
-        return not missing_cases(cluster.blocks)
+        return not missing_cases(cluster.records)
 
     cluster.wait_for_growth()
     cluster.wait_until(is_covered, "every engine, both kinds of swap, and the guest's arrival, vote and departure")
@@ -315,20 +331,21 @@ def finish(cluster: Cluster) -> int:
 # --- The checks ------------------------------------------------------------------------------------------------------
 
 
-def missing_cases(blocks: list[Block]) -> list[str]:
-    """Return the cases that a campaign must cover, but that these blocks do not show."""
+def missing_cases(records: list[Record]) -> list[str]:
+    """Return the cases that a campaign must cover, but that these records do not show."""
     guest = KEYS[GUEST].public_key
-    has_power = [guest in block.header.next_validators for block in blocks if block.header.next_validators]
+    blocks, results = [record.block for record in records], [record.certificate.result for record in records]
+    has_power = [guest in result.next_validators for result in results if result.next_validators]
     cases = {
         "a swap by file": any(block.swap_requests for block in blocks),
-        "a swap by the application": any(block.header.next_engine and not block.swap_requests for block in blocks),
-        "a vote of the guest": any(guest in block.parent_certificate.signers for block in blocks),
+        "a swap by the application": any(each.result.engine and not each.block.swap_requests for each in records),
+        "a vote of the guest": any(guest in block.last_certificate.signers for block in blocks),
         "the guest's departure": True in has_power and False in has_power[has_power.index(True) :],
     } | {engine: any(block.header.engine.name == engine for block in blocks) for engine in ENGINES}
     return [case for case, has_happened in cases.items() if not has_happened]
 
 
-def check(cluster: Cluster, height: int) -> list[Block]:
+def check(cluster: Cluster, height: int) -> list[Record]:
     """Check the ledgers and logs of the stopped nodes, which must all have reached a height. Return the chain."""
     ledgers = [read_records(node.home) for node in cluster.nodes]
     longest = max(ledgers, key=len)
@@ -344,25 +361,25 @@ def check(cluster: Cluster, height: int) -> list[Block]:
         assert trusted.header.hash == records[-1].hash, f"{name} has stored another hash than the certified one"
         faults = FORBIDDEN_EVENTS.intersection(node.events())
         assert not faults, f"{name} has logged {sorted(faults)}"
-    blocks = [record.block for record in longest[:height]]
-    assert not missing_cases(blocks), f"the chain lacks {missing_cases(blocks)}"
-    return blocks
+    chain = longest[:height]
+    assert not missing_cases(chain), f"the chain lacks {missing_cases(chain)}"
+    return chain
 
 
 def campaign(kills: int, seed: int) -> str:
     """Run and check a campaign, and return its summary."""
     began = time.monotonic()
     with new_cluster() as cluster:
-        blocks = check(cluster, run_kills(cluster, kills, seed))
-    return summary(kills, blocks, time.monotonic() - began)
+        records = check(cluster, run_kills(cluster, kills, seed))
+    return summary(kills, records, time.monotonic() - began)
 
 
-def summary(kills: int, blocks: list[Block], seconds: float) -> str:
-    swaps = sum(block.header.next_engine is not None for block in blocks)
-    by_file = sum(bool(block.swap_requests) for block in blocks)
-    changes = sum(block.header.next_validators is not None for block in blocks)
+def summary(kills: int, records: list[Record], seconds: float) -> str:
+    swaps = sum(record.certificate.result.next_engine is not None for record in records)
+    by_file = sum(bool(record.block.swap_requests) for record in records)
+    changes = sum(record.certificate.result.next_validators is not None for record in records)
     return (
-        f"{kills} kills, {len(blocks)} blocks, {swaps} swaps ({by_file} by file), {changes} changes of stake, "
+        f"{kills} kills, {len(records)} blocks, {swaps} swaps ({by_file} by file), {changes} changes of stake, "
         f"{seconds:.0f} seconds"
     )
 

@@ -7,13 +7,22 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bftkit.chain import Block, Certificate, EngineChoice, Evidence, Genesis, Header
-from bftkit.chain.protocol import events
-from bftkit.chain.protocol.block import FinalBlock, SwapRequest, body_hashes, request_bytes, signed_bytes
+from bftkit.chain import Block, BlockParameters, Certificate, EngineChoice, Evidence, Executed, Genesis, Header
+from bftkit.chain.protocol import block as formats, events
+from bftkit.chain.protocol.block import BlockResult, FinalBlock, SwapRequest, body_hashes
+from bftkit.chain.protocol.consensus.ordering import reference
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.machine import Machine
-from bftkit.chain.protocol.messages import CODEC, Blocks, EngineMessage, Proposal, Status, Vote
-from bftkit.chain.protocol.ordering import reference
+from bftkit.chain.protocol.messages import (
+    CODEC,
+    Blocks,
+    EngineMessage,
+    FetchHeight,
+    Proposal,
+    SignedHeight,
+    Status,
+    Vote,
+)
 from bftkit.chain.storage.store import ChainStore
 from bftkit.core import EngineSpec, EngineStatus, FaultModel, Refs, SigningRule, inputs, outputs, statement_bytes
 from bftkit.core.bounds import Digest, Signature
@@ -26,9 +35,15 @@ from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.simulator.ledger import Ledger
 from bftkit.testing.simulator.signing import SignatureRegistry
 
-TIMEOUT = 500
+TIMEOUT = 1_000
+TICK = TIMEOUT // 4
 LARGE_PAYLOAD_BYTES = 64
 WALL = 10**12
+OTHER = b"\7" * 32
+"""A hash of nothing in the chain."""
+
+MAJORITY: dict[str, Any] = {"engine": "trusting", "majority_engines": ["trusting"]}
+"""The rules of a chain that starts with a crash-tolerant puppet, and certifies by majority under it."""
 
 
 class Claim(SignedMessage, frozen=True, tag=1):
@@ -47,11 +62,14 @@ class NoOptions(Struct, frozen=True, forbid_unknown_fields=True):
 class Puppet:
     """An engine that records its inputs, and returns the outputs that a test has queued."""
 
-    view = 0
-
-    def __init__(self, context, genesis, checkpoint, records) -> None:
+    def __init__(self, lone: "Lone", *arguments) -> None:
+        self._lone = lone
         self.inputs: list[Any] = []
         self.queued: list[Any] = []
+
+    @property
+    def view(self) -> int:
+        return self._lone.view
 
     def start(self, now):
         return []
@@ -62,48 +80,64 @@ class Puppet:
         return queued
 
     def status(self):
-        return EngineStatus(0, 1, 0, "normal")
+        return EngineStatus(self.view, self._lone.leader, 0, "normal")
 
 
-PUPPET = EngineSpec(
-    name="puppet",
-    version="1",
-    fault_model=FaultModel.BYZANTINE,
-    messages=Claim,
-    records=int,
-    options_type=NoOptions,
-    build=Puppet,
-    check=lambda context, sender, message: None,
-    claims=lambda sender, message: [MemberSignature(sender, message.statement(), message.signature)],
-    commit_problem=lambda context, entry: "no proof" if entry.proof.links != b"proof" else None,
-    signing={"claim": SigningRule()},
-    suspects_leaders=True,
-)
+def puppet_spec(lone: "Lone", name: str, fault_model: FaultModel) -> EngineSpec:
+    return EngineSpec(
+        name=name,
+        version=lone.version,
+        fault_model=fault_model,
+        messages=Claim,
+        records=int,
+        options_type=NoOptions,
+        build=partial(Puppet, lone),
+        check=lambda context, sender, message: None,
+        claims=lambda sender, message: [MemberSignature(sender, message.statement(), message.signature)],
+        commit_problem=lambda context, entry: "no proof" if entry.proof.links != b"proof" else None,
+        signing={"claim": SigningRule()},
+    )
 
 
 class Lone:
-    """Validator 0 of a chain. The node with index `len(powers)` is a stranger."""
+    """Validator 0 of a chain whose term does not end. The node with index `len(powers)` is a stranger.
 
-    def __init__(self, powers=(1, 1, 1, 1), mempool=None, **rules) -> None:
-        self.mempool = mempool
-        self.signatures = SignatureRegistry()
+    The engine "puppet" is Byzantine fault-tolerant, and "trusting" is crash-tolerant.
+    """
+
+    def __init__(self, powers=(1, 1, 1, 1), mempool=None, leader: int | None = 1, signatures=None, **rules) -> None:
+        self.mempool, self.leader, self.view, self.version = mempool, leader, 0, "1"
+        self.signatures = SignatureRegistry() if signatures is None else signatures
         self.keys = sorted(self.signatures.public_key(f"v{number}") for number in range(len(powers) + 1))
-        self.genesis = Genesis("lone", dict(zip(self.keys, powers, strict=False)), engine="puppet", **rules)
+        rules = {"engine": "puppet", "term_ms": 10**7} | rules
+        self.genesis = Genesis("lone", dict(zip(self.keys, powers, strict=False)), **rules)
         self.changes: dict[int, Any] = {}
-        self.ledger = Ledger(self.genesis.initial_height, lambda height: self.changes.get(height, (None, None)), {})
+        """The validators and the engine that the application returns, by height."""
+        self.parameters: dict[int, BlockParameters] = {}
+        self.ledger = self._new_ledger()
         self.disk = SimulatedDisk(Random(0))
         self.now = 0
         self.outputs: list[Any] = []
-        self.error: Exception | None = None
+        self.slow: type | None = None
+        """A kind of call that does not return until `release`."""
         self.start()
 
+    def _new_ledger(self) -> Ledger:
+        ledger = Ledger(self.genesis.initial_height, lambda height: self.changes.get(height, (None, None)), {})
+        ledger.parameters = lambda height: self.parameters.get(height)  # tests replace the table
+        return ledger
+
     def start(self, engine=None) -> None:
+        models = {"puppet": FaultModel.BYZANTINE, "trusting": FaultModel.CRASH}
+        puppets = {name: puppet_spec(self, name, model) for name, model in models.items()}
+
         def find(name):
-            return PUPPET if name == "puppet" else spec_of(name)
+            return puppets.get(name) or spec_of(name)
 
         sign, verify = partial(self.signatures.sign, self.keys[0]), self.signatures.verify
         context = Context(self.genesis, self.keys[0], sign, verify, find, TIMEOUT, TIMEOUT, self.now, WALL + self.now)
         context.mempool = self.mempool
+        self.error: Exception | None = None
         self.store = ChainStore(self.disk, self.genesis, self.keys[0], 4_096, LARGE_PAYLOAD_BYTES)
         self.machine = Machine(context, self.store.state, self.store.live, self.ledger.tip(), self.store.first_block)
         self.step(events.Configured(engine))
@@ -114,7 +148,8 @@ class Lone:
         self.start(engine)
 
     def step(self, event) -> None:
-        self.perform_outputs(self.machine.step(event, self.now, WALL + self.now))
+        if self.error is None:
+            self.perform_outputs(self.machine.step(event, self.now, WALL + self.now))
 
     def perform_outputs(self, produced) -> None:
         others = self.store.stage(produced)
@@ -122,10 +157,10 @@ class Lone:
             self.store.flush()
         self.outputs += others
         for output in others:
-            if isinstance(output, events.Call):
+            if isinstance(output, events.Call) and type(output) is not self.slow:
                 self.step(self._answer(output))
             elif isinstance(output, events.Load):
-                self.step(events.Loaded(self.store.read(output.first)))
+                self.step(self.store.load(output.first))
             elif isinstance(output, events.Halt):
                 self.error = output.error
 
@@ -134,6 +169,11 @@ class Lone:
             return events.Answered(getattr(self.ledger, call.__struct_config__.tag)(*self.store.arguments_of(call)))
         except ApplicationError as error:
             return events.Answered(None, error)
+
+    def release(self) -> None:
+        """Let the slow call return."""
+        self.slow = None
+        self.step(self._answer(self.machine.call))
 
     def wait(self, duration_ms: int) -> None:
         """Let time pass while the other validators report that they are as far as this one."""
@@ -145,9 +185,30 @@ class Lone:
     def hear(self, peer: int, message) -> None:
         self.step(events.Received(self.keys[peer], canonical(message)))
 
+    def report_heights(self, heights: dict[int, int] | None = None, nonce: bytes | None = None) -> None:
+        """Answer a barrier's question, by default the last one with this validator's height in the name of all."""
+        nonce = nonce or self.sent(FetchHeight)[-1].nonce
+        for peer, height in (heights or dict.fromkeys(range(1, len(self.keys) - 1), self.state.height)).items():
+            self.hear(peer, SignedHeight(nonce, height))
+
+    # --- What the validator has done ---
+
+    def of_kind(self, kind) -> list[Any]:
+        return [output for output in self.outputs if isinstance(output, kind)]
+
     def sent(self, kind: type) -> list[Any]:
-        messages = (CODEC.decode(output.data) for output in self.outputs if isinstance(output, events.Send))
+        """List the distinct messages of a kind, in the order in which they were first sent."""
+        messages = (CODEC.decode(output.data) for output in self.of_kind(events.Send))
         return list(dict.fromkeys(message for message in messages if isinstance(message, kind)))
+
+    def receivers(self, message) -> list[int]:
+        """List the peers to which a message was addressed, in order and with repetitions."""
+        data = canonical(message)
+        return [self.keys.index(key) for each in self.of_kind(events.Send) if each.data == data for key in each.peers]
+
+    def called(self, kind) -> list[Block]:
+        """List the blocks that the application has got in one kind of call."""
+        return [call.block for call in self.of_kind(kind)]
 
     @property
     def state(self):
@@ -155,11 +216,16 @@ class Lone:
 
     @property
     def height(self) -> int:
-        return self.ledger.tip().height
+        """The last committed block."""
+        return self.ledger.height
 
     @property
     def reports(self) -> list[str]:
-        return [output.text for output in self.outputs if isinstance(output, events.Report)]
+        return [report.text for report in self.of_kind(events.Report)]
+
+    @property
+    def codes(self) -> list[str]:
+        return [report.code for report in self.of_kind(events.Report)]
 
     # --- The engine ---
 
@@ -173,16 +239,29 @@ class Lone:
         self.machine.ordering._inbox.append(inputs.TimerFired(self.now, "test"))
         self.step(events.Tick())
 
-    def decide(self, *blocks: Block) -> None:
-        refs = tuple(reference(block.height, block.hash) for block in blocks)
-        self.perform(outputs.Commit(self.machine.ordering.progress[0] + 1, refs, CommitProof()))
+    def change_view(self, leader: int | None) -> None:
+        self.view, self.leader = self.view + 1, leader
+        self.perform()
 
-    def name(self, block: Block, leader: int | None) -> None:
-        self.perform(outputs.FetchBatches((reference(block.height, block.hash),), (1,), leader))
+    def decide(self, *blocks: Block) -> None:
+        """Let the engine order blocks at its next position, after the final ones that its log lacks."""
+        assert self.machine.ordering is not None, self.machine.engine_error
+        tip = self.machine.ordering._tip
+        missed = [final.block for final in self.store.read(tip.height + 1)]
+        refs = tuple(reference(block.header) for block in (*missed, *blocks))
+        self.perform(outputs.Commit(tip.position + 1, refs, CommitProof()))
+
+    def name(self, *blocks: Block, proposer: int | None = 1) -> None:
+        """Let the engine ask whether it may vote for blocks. Without a proposer, a quorum has certified them."""
+        self.perform(outputs.FetchBatches(tuple(reference(block.header) for block in blocks), (1,), proposer))
+
+    def offers(self, block: Block) -> list[bool]:
+        """List how the engine was told of a block: True for an offer to order it, and False for leave to vote."""
+        told = [event for event in self.engine.inputs if isinstance(event, inputs.BatchesAvailable)]
+        return [not event.decided for event in told if reference(block.header) in event.refs]
 
     def is_available(self, block: Block) -> bool:
-        events = [event for event in self.engine.inputs if isinstance(event, inputs.BatchesAvailable)]
-        return any(reference(block.height, block.hash) in event.refs for event in events)
+        return bool(self.offers(block))
 
     @property
     def suspected(self) -> list[int]:
@@ -197,50 +276,62 @@ class Lone:
     def sign(self, signer: int, data: bytes) -> bytes:
         return self.signatures.sign(self.keys[signer], data)
 
-    def proposer(self, rank: int = 0) -> int:
-        """Return the index of another validator, by the order of the turns."""
-        return [self.keys.index(key) for key in self.machine.height.turns.proposers if key != self.keys[0]][rank]
-
-    def block(self, payload=b"good", *, by=None, parent=None, evidence=(), requests=(), **fields) -> Block:
-        """Return a valid next block, unless the arguments say otherwise."""
-        state, body = self.state, (payload, parent or self.state.certificate, tuple(evidence), tuple(requests))
-        validators, engine = state.changes(self.ledger.tip())
+    def block(self, payload=b"good", *, by=1, parent=None, last=None, evidence=(), requests=(), **fields) -> Block:
+        """Return a valid child of `parent` or of the last final block, unless the arguments say otherwise."""
+        state, body = self.state, (payload, last or self.state.certificate, tuple(evidence), tuple(requests))
         header = Header(
             "lone",
-            state.height + 1,
-            max(WALL + self.now, state.earliest_time_ms(self.genesis)),
-            self.keys[self.proposer() if by is None else by],
-            state.certificate.block_hash,
+            (parent or state).height + 1,
+            max(WALL + self.now, state.earliest_time_ms([parent] if parent else [])),
+            self.keys[by],
+            parent.hash if parent else state.certificate.block_hash,
             *body_hashes(*body),
-            self.ledger.tip().app_hash,
+            state.epoch.number,
             state.validators.hash,
-            state.hash(),
             state.epoch.engine,
             "1",
-            validators,
-            requests[0].engine if requests else engine,
+            bool(requests),
         )
         return Block(replace(header, **fields), *body)
 
+    def branch(self, length: int, name: bytes = b"good") -> list[Block]:
+        """Return blocks that continue the chain, and each other."""
+        blocks: list[Block] = []
+        for number in range(length):
+            blocks.append(self.block(b"%b %d" % (name, number), parent=blocks[-1] if blocks else None))
+        return blocks
+
     def proposal(self, block: Block, signer: int | None = None) -> Proposal:
         signer = self.keys.index(block.proposer) if signer is None else signer
-        return Proposal(block, self.sign(signer, signed_bytes("proposal", "lone", block.height, block.hash)))
+        return Proposal(block, self.sign(signer, formats.proposal_bytes(self.genesis.hash, block.height, block.hash)))
 
     def propose(self, block: Block) -> Block:
         self.hear(self.keys.index(block.proposer) or 1, self.proposal(block))
         return block
 
-    def vote(self, signer: int, block: Block) -> Vote:
-        return Vote(block.height, block.hash, self.sign(signer, signed_bytes("vote", "lone", block.height, block.hash)))
+    def result(self, block: Block, **fields) -> BlockResult:
+        """Return the result of a next block on a correct validator, unless keywords replace its fields."""
+        ledger = self._new_ledger()
+        ledger.results = [Executed(self.state.height, self.state.app_hash or bytes(32))]
+        return replace(self.state.result_of(block, ledger.execute(block), self.genesis), **fields)
 
-    def certificate(self, block: Block, signers=(1, 2, 3)) -> Certificate:
-        votes = tuple((self.keys[signer], self.vote(signer, block).signature) for signer in signers)
-        return Certificate(block.height, block.hash, votes)
+    def vote(self, signer: int, subject: Block | BlockResult) -> Vote:
+        result = self.result(subject) if isinstance(subject, Block) else subject
+        return Vote(result, self.sign(signer, result.signed_bytes()))
+
+    def cast(self, subject: Block | BlockResult, *signers: int) -> None:
+        """Let other validators send their votes."""
+        for signer, vote in [(signer, self.vote(signer, subject)) for signer in signers]:
+            self.hear(signer, vote)
+
+    def certificate(self, subject: Block | BlockResult, signers=(1, 2, 3)) -> Certificate:
+        result = self.result(subject) if isinstance(subject, Block) else subject
+        return Certificate(result, tuple((self.keys[each], self.vote(each, result).signature) for each in signers))
 
     def serve(self, block: Block, certificate: Certificate | None = None) -> None:
         """Claim to be ahead, and answer the request for blocks."""
         self.machine.peers._retry_at = 0
-        self.hear(1, Status(block.height + 5))
+        self.hear(1, Status(block.height + 50))
         self.hear(1, Blocks((FinalBlock(block, certificate or self.certificate(block)),)))
 
     def grow(self, count: int = 1, signers=(1, 2, 3), **fields) -> None:
@@ -249,16 +340,27 @@ class Lone:
             self.serve(block, self.certificate(block, signers))
             assert self.state.height == block.height
 
-    def evidence(self, offender: int, height: int, hashes=(bytes(32), b"\1" * 32)) -> Evidence:
-        signed = [(each, self.sign(offender, signed_bytes("vote", "lone", height, each))) for each in hashes]
-        return Evidence(self.keys[offender], height, "vote", *signed)
+    def evidence(self, offender: int, height: int, hashes=(bytes(32), b"\1" * 32), genesis_hash=None) -> Evidence:
+        data = partial(formats.vote_bytes, genesis_hash or self.genesis.hash, height)
+        return Evidence(self.keys[offender], height, *((each, self.sign(offender, data(each))) for each in hashes))
 
-    def request(self, signer: int, engine="pbft", height=None, version="1") -> SwapRequest:
+    def request(self, signer: int, engine="trusting", height=None, version="1", genesis_hash=None) -> SwapRequest:
         fields = self.state.height if height is None else height, EngineChoice(engine), version
-        return SwapRequest(self.keys[signer], *fields, self.sign(signer, request_bytes("lone", *fields)))
+        data = formats.request_bytes(genesis_hash or self.genesis.hash, *fields)
+        return SwapRequest(self.keys[signer], *fields, self.sign(signer, data))
+
+    def requests(self, signers=(1, 2, 3), **fields) -> list[SwapRequest]:
+        return [self.request(signer, **fields) for signer in signers]
+
+    def allows(self, block: Block) -> bool:
+        """Return whether this validator lets its engine vote for a block that the leader proposes."""
+        self.name(self.propose(block))
+        return self.is_available(block)
 
     def accepts(self, block: Block) -> bool:
-        """Return whether this validator votes for a block that its engine decides."""
-        self.propose(block)
-        self.decide(block)
-        return any(vote.block_hash == block.hash for vote in self.sent(Vote))
+        """Return whether this validator votes for the result of a block that its engine decides."""
+        self.decide(self.propose(block))
+        return self.has_voted_for(block)
+
+    def has_voted_for(self, block: Block) -> bool:
+        return any(vote.result.block_hash == block.hash for vote in self.sent(Vote))

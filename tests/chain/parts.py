@@ -5,18 +5,20 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from bftkit.chain.protocol.application import Executed
 from bftkit.chain.protocol.block import (
     Block,
+    BlockParameters,
+    BlockResult,
     Certificate,
     EngineChoice,
     Evidence,
     FinalBlock,
     Header,
-    Kind,
     SwapRequest,
     body_hashes,
     request_bytes,
-    signed_bytes,
+    vote_bytes,
 )
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.state import ChainState
@@ -44,11 +46,10 @@ def validator_set(powers: Mapping[int, int]) -> ValidatorSet:
     return ValidatorSet.of({public_key(number): power for number, power in powers.items()})
 
 
-def certify(header: Header, signers: Iterable[int], chain_id: str | None = None) -> Certificate:
-    """Return the votes of any keys, sorted. By default, they sign for the chain that the header names."""
-    data = signed_bytes("vote", chain_id or header.chain_id, header.height, header.hash)
-    votes = sorted((public_key(number), signing_key(number).sign(data)) for number in signers)
-    return Certificate(header.height, header.hash, tuple(votes))
+def certify(result: BlockResult, signers: Iterable[int]) -> Certificate:
+    """Return the votes of any keys, sorted."""
+    data = result.signed_bytes()
+    return Certificate(result, tuple(sorted((public_key(each), signing_key(each).sign(data)) for each in signers)))
 
 
 class SignedChain:
@@ -79,25 +80,42 @@ class SignedChain:
             public_key(min(self.powers)),
             state.certificate.block_hash,
             *body_hashes(payload, state.certificate, evidence, swap_requests),
-            b"",
+            state.epoch.number,
             state.validators.hash,
-            state.hash(),
             state.epoch.engine,
             "1",
+            bool(swap_requests),
         )
         return Block(replace(header, **fields), payload, state.certificate, evidence, swap_requests)
+
+    def result(
+        self,
+        block: Block,
+        app_hash: bytes = b"",
+        next_powers: Mapping[int, int] | None = None,
+        next_engine: str | None = None,
+        next_parameters: BlockParameters | None = None,
+    ) -> BlockResult:
+        """Return the result of a next block, given what the application returns for it."""
+        validators = validator_set(next_powers).powers if next_powers else None
+        executed = Executed(1, app_hash, validators=validators, engine=next_engine, parameters=next_parameters)
+        return self.state.result_of(block, executed, self.genesis)
 
     def append(
         self,
         payload: bytes = b"",
         *,
         signers: Iterable[int] | None = None,
+        app_hash: bytes = b"",
         next_powers: Mapping[int, int] | None = None,
+        next_engine: str | None = None,
+        next_parameters: BlockParameters | None = None,
         **fields,
     ) -> FinalBlock:
         """Append a block, for which by default all validators vote. Further keywords go to `draft`."""
-        block = self.draft(payload, next_validators=validator_set(next_powers) if next_powers else None, **fields)
-        final = FinalBlock(block, certify(block.header, self.powers if signers is None else signers))
+        block = self.draft(payload, **fields)
+        result = self.result(block, app_hash, next_powers, next_engine, next_parameters)
+        final = FinalBlock(block, certify(result, self.powers if signers is None else signers))
         self.finals[block.height] = final
         self.state = self.state.after(final, self.genesis)
         self.powers = dict(next_powers or self.powers)
@@ -107,18 +125,18 @@ class SignedChain:
         """Return the input of `verify_headers` for some heights or, by default, for all."""
         return [(self.finals[each].block.header, self.finals[each].certificate) for each in heights or self.finals]
 
-    def evidence(self, number: int, height: int, kind: Kind = "vote") -> Evidence:
-        """Return proof that a validator has signed two block hashes at a height."""
+    def evidence(self, number: int, height: int) -> Evidence:
+        """Return proof that a validator has signed two results at a height."""
         first, second = (
-            (digest, signing_key(number).sign(signed_bytes(kind, self.genesis.chain_id, height, digest)))
+            (digest, signing_key(number).sign(vote_bytes(self.genesis.hash, height, digest)))
             for digest in (b"\xaa" * 32, b"\xbb" * 32)
         )
-        return Evidence(public_key(number), height, kind, first, second)
+        return Evidence(public_key(number), height, first, second)
 
     def swap_requests(self, engine: EngineChoice, signers: Iterable[int], version="1") -> tuple[SwapRequest, ...]:
         """Return requests for an engine, signed at the current height and sorted by key."""
         height = self.state.height
-        data = request_bytes(self.genesis.chain_id, height, engine, version)
+        data = request_bytes(self.genesis.hash, height, engine, version)
         return tuple(
             SwapRequest(public_key(number), height, engine, version, signing_key(number).sign(data))
             for number in sorted(signers, key=public_key)

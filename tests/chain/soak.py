@@ -4,7 +4,7 @@
 
 The stake changes and the engine is swapped as in `tests.chain.kills`, whose checks end the run. Node 0 is never killed.
 The others are killed in turn, each after the previous victim has caught up, so a quorum is always up. The run fails if
-node 0 finalizes no block for more than --stall-s seconds, or if memory or open files do not level off. Caches take
+node 0 commits no block for more than --stall-s seconds, or if memory or open files do not level off. Caches take
 minutes to fill, so a run of less than 30 minutes only reports growth.
 """
 
@@ -94,9 +94,9 @@ class Soak:
     def report(self, stall_s: float) -> list[str]:
         """Print the gaps between the survivor's blocks, and the samples. Return the problems."""
         gaps = [
-            (after.finalized_at - before.finalized_at, before, after)
+            (after.committed_at - before.committed_at, before, after)
             for before, after in pairwise(read_records(self.survivor.home))
-            if after.finalized_at > self.began
+            if after.committed_at > self.began
         ]
         gaps.sort(key=lambda gap: -gap[0])
         cuts = quantiles([gap[0] for gap in gaps], n=100, method="inclusive")
@@ -112,9 +112,15 @@ class Soak:
         return stalls + (grown if self.seconds >= 60 * LEVEL_MINUTES else [])
 
     def _describe(self, seconds: float, before: Record, after: Record) -> str:
-        parent, header, start, end = before.block.header, after.block.header, before.finalized_at, after.finalized_at
+        parent, header, start, end = (
+            before.certificate.result,
+            after.block.header,
+            before.committed_at,
+            after.committed_at,
+        )
         facts = [f"{seconds:.2f} s until {time.strftime('%T', time.localtime(end))}", f"block {header.height}"]
-        facts.append(header.engine.name + (f" after a swap from {parent.engine.name}" if parent.next_engine else ""))
+        swap = f" after a swap from {before.block.header.engine.name}" if parent.next_engine else ""
+        facts.append(header.engine.name + swap)
         if parent.next_validators:
             facts.append("new stake")
         facts += [
@@ -141,9 +147,9 @@ def soak(minutes: float, *, kill_s: float, stall_s: float, seed: int) -> str:
         run.run(kill_s, random.Random(seed))
         height, seconds = finish(cluster), time.time() - run.began
         problems = run.report(stall_s)
-        blocks = check(cluster, height)
+        records = check(cluster, height)
         assert not problems, "\n".join(problems)
-    return summary(len(run.outages), blocks, seconds)
+    return summary(len(run.outages), records, seconds)
 
 
 if __name__ == "__main__":

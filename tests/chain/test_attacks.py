@@ -1,36 +1,32 @@
 """Attacks on the progress and the bounds of a chain that need no fork, each as a scripted scenario."""
 
 from collections import Counter
+from functools import partial
 from hashlib import sha256
 from random import Random
-from types import SimpleNamespace
 from typing import Any, Literal
-from unittest.mock import patch
 
 import pytest
 from msgspec import defstruct, msgpack
 from msgspec.structs import replace
 
-from bftkit.chain import Block, Certificate, EngineChoice, Evidence, Genesis, Header, ValidatorSet
+from bftkit.chain import Block, Certificate, EngineChoice, Evidence, Executed, Genesis, Header
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import FinalBlock
 from bftkit.chain.protocol.context import MempoolRules
-from bftkit.chain.protocol.engines import _leaders, check_usable
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.mempool.intake import run_check
 from bftkit.chain.protocol.mempool.pool import Admission, _sequence_problem
 from bftkit.chain.protocol.messages import CODEC, Blocks, EngineMessage, FetchBlocks, Status, Transactions, has_type
 from bftkit.chain.protocol.peers import SERVING_TIMEOUTS
-from bftkit.chain.protocol.state import MAX_DEPARTED, ChainState, Epoch
-from bftkit.chain.protocol.turns import MAX_WAITS, Turns
-from bftkit.errors import ApplicationError, EngineError
+from bftkit.chain.protocol.state import MAX_DEPARTED, ChainState
+from bftkit.errors import ApplicationError
 from bftkit.testing.engine_specs import spec_of
-from bftkit.testing.simulator.byzantine import signed
+from bftkit.testing.simulator.ledger import split
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import Lone
-from tests.chain.parts import public_key
-from tests.chain.test_costs import EXACT
+from tests.chain.worlds import EXACT
 
 
 def key(name) -> bytes:
@@ -38,12 +34,12 @@ def key(name) -> bytes:
 
 
 def after(state: ChainState, genesis: Genesis, powers=None, evidence=()) -> ChainState:
-    """Return the state after a block that names new validators."""
-    validators, height = powers and ValidatorSet.of(powers), state.height + 1
-    zero = bytes(32)
-    header = Header("a", height, height, zero, zero, zero, zero, b"", zero, zero, state.epoch.engine, "1", validators)
+    """Return the state after a block that ends a term, and may name new validators."""
+    height, zero = state.height + 1, bytes(32)
+    header = Header("a", height, height, zero, zero, zero, zero, 0, zero, state.epoch.engine, "1", ends_term=True)
     block = Block(header, b"", state.certificate, evidence)
-    return state.after(FinalBlock(block, Certificate(height, block.hash, ())), genesis)
+    result = state.result_of(block, Executed(height, validators=powers), genesis)
+    return state.after(FinalBlock(block, Certificate(result, ())), genesis)
 
 
 # --- Stake that moves ---
@@ -59,9 +55,11 @@ def test_moving_stake_between_keys_gains_no_turns(has_new_keys):
 
     state = ChainState.at(genesis := Genesis("a", mine(0)))
     for height in range(1, 401):
-        turns[state.validators.keys[state.first_proposer] in honest] += 1
+        turns[state.validators.keys[state.epoch.first_leader] in honest] += 1
         options = [after(state, genesis, mine(height)) for _ in range(8)]
-        state = next((each for each in options if each.validators.keys[each.first_proposer] not in honest), options[0])
+        state = next(
+            (each for each in options if each.validators.keys[each.epoch.first_leader] not in honest), options[0]
+        )
     assert turns[False] <= 400 * 0.2 + 3
 
 
@@ -69,7 +67,7 @@ def test_turns_are_in_proportion_to_power_whether_or_not_the_stakes_change():
     state = ChainState.at(genesis := Genesis("a", stakes := {key(n): 100 * n for n in (1, 2, 7)}))
     turns = Counter()
     for height in range(200):
-        turns[stakes[state.validators.keys[state.first_proposer]]] += 1
+        turns[stakes[state.validators.keys[state.epoch.first_leader]]] += 1
         state = after(state, genesis, stakes | {key(1): 100 + height % 2} if height > 100 else None)
     assert turns == pytest.approx({100: 20, 200: 40, 700: 140}, abs=1)
 
@@ -82,23 +80,17 @@ def test_a_turnover_of_light_keys_neither_inflates_the_state_nor_hides_a_heavy_o
         state = after(state, genesis, core | {key((height, n)): 2 for n in range(255)})
     assert len(state.departed) == MAX_DEPARTED
     assert len(msgpack.encode(state)) < 100_000
-    assert state.admits_evidence(Evidence(key("heavy"), 1, "vote", (b"a", b""), (b"b", b"")), genesis)
+    assert state.admits_evidence(Evidence(key("heavy"), 1, (b"a", b""), (b"b", b"")), genesis)
 
 
 def test_a_forgotten_key_that_returns_cannot_be_reported_for_the_same_offence():
-    core, evidence = {key("core"): 10**6}, Evidence(key("light"), 1, "vote", (b"a", b""), (b"b", b""))
+    core, evidence = {key("core"): 10**6}, Evidence(key("light"), 1, (b"a", b""), (b"b", b""))
     state = ChainState.at(genesis := Genesis("a", core | {key("light"): 1}))
     state = after(state, genesis, core, (evidence,))
     for height in range(4):
         state = after(state, genesis, core | {key((height, n)): 2 for n in range(255)})
     assert key("light") not in {*state.departed, *state.offenders}
     assert not after(state, genesis, core | {key("light"): 1}).admits_evidence(evidence, genesis)
-
-
-def test_a_few_recent_voters_do_not_lead_all_first_views():
-    validators = ValidatorSet.of(dict.fromkeys(map(key, range(4)), 1))
-    leaders = _leaders(Epoch(1, bytes(32), validators, Genesis("a", validators.powers).engine_choice, (key(0),)))
-    assert len({leaders.leader(view) for view in range(4)}) == 4
 
 
 # --- Work that never ends ---
@@ -114,24 +106,15 @@ class SlowToFail(ChainNode):
 
 def test_blocks_whose_validation_is_slow_to_raise_do_not_keep_others_from_proposing():
     world = type("World", (ChainWorld,), {"node_type": SlowToFail})()
+    liar = world.corrupt(0)
+    liar.ledger.propose = lambda context: b"bomb %d" % context.time_ms
+    liar._perform = partial(ChainNode._perform, liar)
     world.start()
-    world.submit(b"first", 0, 1, 2, 3)
-    world.expect_blocks(1)
-    world.run(2_000)
-    liar = world.corrupt(3).machine
-    state, context = liar.state, liar.context
-    start = "simulated", state.height + 1, context.wall_ms, context.key, state.certificate.block_hash
-    header = Header(
-        *start, bytes(32), bytes(32), liar.result.app_hash, state.validators.hash, state.hash(), state.epoch.engine, "1"
-    )
-    one, two = (signed(liar, Block(header, payload, state.certificate)) for payload in (b"bomb 1", b"bomb 2"))
-    for node in world.nodes[:3]:
-        for message in (one, Status(state.height, two.block.hash), two):
-            node.submit(events.Received(context.key, CODEC.encode(message)))
-    world.nodes[3].crash()
     world.run(1_000)
-    world.submit(b"honest", 0, 1, 2)
+    world.submit(b"honest", 1, 2, 3)
     world.expect_blocks(1, within_ms=10_000)
+    assert world.checks.blocks[1].payload == b"honest"
+    assert any("the last item is malformed" in report.text for report in world.nodes[1].reports)
 
 
 def test_an_outage_does_not_lengthen_the_next_one():
@@ -143,7 +126,7 @@ def test_an_outage_does_not_lengthen_the_next_one():
         world.submit(name, 1, 2, 3)
         world.run(lost_ms)
         world.drops = None
-        world.expect("catch-up", lambda: world.nodes[0].height == world.checks.height, 2 * SERVING_TIMEOUTS * 500)
+        world.expect("catch-up", lambda: world.nodes[0].height == world.checks.height, 2 * SERVING_TIMEOUTS * 1_000)
 
 
 def test_a_level_validator_stops_asking_a_stranger_that_it_has_asked_before():
@@ -209,7 +192,7 @@ def test_a_backlog_is_offered_again_only_as_far_as_the_next_block_can_take_it():
 
 @pytest.mark.full
 def test_checks_that_all_have_one_shard_fit_into_its_channel():
-    lone = Lone(mempool=MempoolRules(bytes, 1 << 24, 4_096))
+    lone = Lone(mempool=MempoolRules(bytes, split, 1 << 24, 4_096))
     ingress, same_shard = Ingress(lone.machine, 64, lambda *signed: None), []
     for number in range(10**6):
         same_shard += [b"%d" % number] * (sha256(b"%d" % number).digest()[0] == 0)
@@ -237,22 +220,6 @@ def test_a_huge_sequence_number_is_refused():
     assert "has been used" in str(_sequence_problem(Admission(sender="a", sequence=-(1 << 20_000), next_sequence=0)))
 
 
-def test_many_light_keys_that_stay_silent_delay_a_block_by_a_bounded_time():
-    world, random = ChainWorld((10_000,) * 4), Random(1)
-    silent = {random.randbytes(32): 1 for _ in range(40)}
-    world.changes = lambda height: ({**world.stakes((10_000,) * 4), **silent} if height == 1 else None, None)
-    world.start()
-    world.set_busy(is_busy=True)
-    world.expect_blocks(3)
-    node = world.nodes[0].machine
-    turns, timeout = node.height.turns, node.context.timeout_ms
-    # An attacker can choose keys that come first, and keep them from being away by sending statuses.
-    turns.proposers = (*silent, *(key for key in turns.proposers if key not in silent))
-    turns._peers = SimpleNamespace(is_away=lambda _: False, status_at=lambda *_: None)
-    node.context.now += MAX_WAITS * timeout
-    assert turns.has_begun(turns.proposers[-1])
-
-
 # --- Upgrades ---
 
 
@@ -263,9 +230,9 @@ def test_another_version_of_the_running_engine_is_refused_and_loses_nothing():
     world.set_busy(is_busy=True)
     world.expect_blocks(3)
     node.crash()
-    node.plugins["pbft"] = replace(spec_of("pbft"), version="2")
+    node.plugins["pbft"] = replace(spec_of("pbft"), version="newer")
     node.start()
-    assert "runs version 1 of pbft, but version 2 is installed" in str(node.machine.engine_error)
+    assert "of pbft, but version newer is installed" in str(node.machine.engine_error)
     node.crash()
     node.plugins.clear()
     node.start()
@@ -281,12 +248,12 @@ def test_the_version_of_the_engine_outlasts_a_change_of_stakes():
     world.submit(b"first", 0, 1, 2, 3)
     world.run(3000)
     assert upgraded[0].machine.state.epoch.number == world.checks.height  # the new epoch has no records yet
-    for version in ("2", "1"):
+    for version in ("newer", spec_of("pbft").version):
         for node in upgraded:
             node.plugins["pbft"] = replace(spec_of("pbft"), version=version)
             node.crash()
             node.start()
-            assert (node.machine.engine_error is None) == (version == "1")
+            assert (node.machine.engine_error is None) == (version != "newer")
     world.set_busy(is_busy=True)
     world.expect_blocks(3)
 
@@ -295,16 +262,16 @@ def test_a_new_validator_learns_the_version_of_the_engine_from_the_blocks():
     world = ChainWorld((1, 1, 1, 1, 0))
     world.changes = lambda height: (world.stakes((9, 9, 9, 9, 1)) if height == 2 else None, None)
     node = world.nodes[4]
-    node.plugins["pbft"] = replace(spec_of("pbft"), version="2")
+    node.plugins["pbft"] = replace(spec_of("pbft"), version="newer")
     world.set_busy(is_busy=True)
     world.start()
     world.expect_blocks(5)
-    assert "runs version 1 of pbft, but version 2 is installed" in str(node.machine.engine_error)
+    assert "of pbft, but version newer is installed" in str(node.machine.engine_error)
 
 
 def test_a_swap_by_the_application_waits_until_the_versions_agree():
     world = ChainWorld()
-    world.checks.reported, newer = lambda _: None, replace(spec_of("hotstuff"), version="2")
+    world.checks.reported, newer = lambda _: None, replace(spec_of("hotstuff"), version="newer")
     world.changes = lambda height: (None, ("hotstuff", {}) if height == 3 else None)
     world.nodes[0].plugins["hotstuff"] = world.nodes[1].plugins["hotstuff"] = newer
     world.set_busy(is_busy=True)
@@ -321,7 +288,7 @@ def test_a_swap_by_the_application_waits_until_the_versions_agree():
 
 def test_a_release_may_change_the_default_of_an_option():
     world, spec = ChainWorld(), spec_of("pbft")
-    options = defstruct("Options", [("batches_per_proposal", int, 8)], bases=(spec.options_type,), frozen=True)
+    options = defstruct("Options", [("retransmit_ms", int, 200)], bases=(spec.options_type,), frozen=True)
     world.set_busy(is_busy=True)
     world.start()
     for node in world.nodes:
@@ -333,16 +300,16 @@ def test_a_release_may_change_the_default_of_an_option():
 
 
 def test_a_validator_with_another_plugin_follows_a_change_of_stakes():
-    world = ChainWorld(engine_options={"batches_per_proposal": 8})
+    world = ChainWorld(engine_options={"retransmit_ms": 200})
     world.checks.reported, node = lambda _: None, world.nodes[0]
     world.changes = lambda height: (world.stakes((10, 10, 10, 11 + height % 2)), None)
     world.set_busy(is_busy=True)
     world.start()
     world.expect_blocks(3)
     node.may_halt = True
-    fields = [("batches_per_proposal", Literal[16], 16)]
+    fields = [("retransmit_ms", Literal[250], 250)]
     narrower = defstruct("Options", fields, bases=(spec_of("pbft").options_type,), frozen=True)
-    node.plugins["pbft"] = replace(spec_of("pbft"), version="2", options_type=narrower)
+    node.plugins["pbft"] = replace(spec_of("pbft"), version="newer", options_type=narrower)
     node.engine = EngineChoice("pbft")
     node.crash()
     node.start()
@@ -350,20 +317,12 @@ def test_a_validator_with_another_plugin_follows_a_change_of_stakes():
     world.expect("further blocks", lambda: node.height >= height)
 
 
-def test_options_that_a_change_of_stakes_could_make_unusable_are_refused():
-    equal = ValidatorSet.of({public_key(number): 1 for number in range(1, 6)})
-    choice = EngineChoice.of("hotstuff", {"rules": "three_chain", "timeout_cap_factor": 1, "retransmit_ms": 1_000})
-    with pytest.raises(EngineError, match="with unequal voting powers"):
-        check_usable(spec_of("hotstuff"), choice, equal)
-
-
 class SlowRecheck(ChainNode):
-    """A correct node needs more than a turn to check its pool again."""
+    """A correct node needs more than a timeout to check its pool again."""
 
     def _perform(self, output, store) -> None:
-        if isinstance(output, events.Admit) and self.machine.intake.is_rechecking:
-            return self._later(1_500_000, self._call, output, store)
-        return super()._perform(output, store)
+        self.call_us = {"admit": 1_500_000} if self.machine.intake and self.machine.intake.is_rechecking else {}
+        super()._perform(output, store)
 
 
 class SlowWorld(ChainWorld):
@@ -376,15 +335,14 @@ def test_a_proposer_that_skips_the_recheck_of_its_pool_gains_no_turns():
 
     world = SlowWorld((1, 1, 1, 1), "pbft", EXACT)
     world.use_mempools(1 << 18)
-    liar, is_own_turn = world.corrupt(3), Turns.is_own_turn
+    liar = world.corrupt(0)
     liar.mempool, liar.ledger.propose = None, lambda context: b""
     for node in world.nodes:
         node.ledger.admit = admit
-    with patch.object(Turns, "is_own_turn", lambda turns: turns._context.key == liar.key or is_own_turn(turns)):
-        world.start()
-        for node in world.correct:  # it waits for a sequence number that never comes
-            node.submit(events.Received(liar.key, CODEC.encode(Transactions(1, (b"gap",)))))
-        world.run(3_000)
-        world.submit(b"honest \xff", 0)
-        blocks = world.checks.blocks
-        world.expect("a correct block", lambda: any(b"honest" in each.payload for each in blocks.values()), 12_000)
+    world.start()
+    for node in world.correct:  # it waits for a sequence number that never comes
+        node.submit(events.Received(liar.key, CODEC.encode(Transactions(1, (b"gap",)))))
+    world.run(3_000)
+    world.submit(b"honest \xff", 1)
+    blocks = world.checks.blocks
+    world.expect("a correct block", lambda: any(b"honest" in each.payload for each in blocks.values()), 12_000)

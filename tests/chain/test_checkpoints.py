@@ -2,13 +2,13 @@
 
 import pytest
 
-from bftkit.chain.protocol.engines import CHECKPOINT_INTERVAL
+from bftkit.chain.protocol.context import CHECKPOINT_INTERVAL
 from bftkit.chain.protocol.events import Write
 from bftkit.chain.protocol.records import Decision, Stable
 from bftkit.chain.storage.store import ChainStore
 from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.simulator.world import ChainWorld
-from tests.chain.test_costs import EXACT
+from tests.chain.worlds import EXACT
 
 pytestmark = pytest.mark.full
 
@@ -49,7 +49,7 @@ def tear_the_checkpoint(world: ChainWorld, keeps_decision: set[int]) -> None:
     ],
 )
 def test_a_chain_continues_after_a_power_failure_has_torn_the_writes_of_a_checkpoint(engine, absent, keeps_decision):
-    world = ChainWorld((1, 1, 1, 1), engine, EXACT, block_interval_ms=200)
+    world = ChainWorld((1, 1, 1, 1), engine, EXACT, block_interval_ms=200, term_ms=10**7)
     world.set_busy(is_busy=True)
     world.start()
     world.expect_blocks(2)
@@ -71,7 +71,7 @@ def test_only_the_decision_at_a_checkpoint_must_be_durable_before_the_next_messa
         barriers.update((each.record.entry.position, each.barrier) for each in writes)
         return stage(store, outputs)
 
-    world = ChainWorld((1, 1, 1, 1), "hotstuff", EXACT)
+    world = ChainWorld((1, 1, 1, 1), "hotstuff", EXACT, term_ms=10**7)
     world.set_busy(is_busy=True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ChainStore, "stage", watched)

@@ -6,7 +6,7 @@ from bftkit.chain.protocol import events
 from bftkit.chain.protocol.messages import SMALL_BYTES, FetchBlocks, Status
 from bftkit.chain.protocol.status import status_of
 from bftkit.core import outputs
-from tests.chain.lone import TIMEOUT, Claim, Lone
+from tests.chain.lone import TICK, TIMEOUT, Claim, Lone
 
 STRANGER = 4
 
@@ -17,23 +17,34 @@ def test_a_validator_whose_engine_has_failed_says_so_and_follows_the_chain():
     assert "this validator cannot vote: engine puppet failed: IndexError" in lone.reports[-1]
     assert status_of(lone.machine).waiting_for.startswith("an engine that works")
     lone.changes[1] = None, ("pbft", {})
-    lone.grow(2)
-    assert lone.height == 2 and lone.machine.ordering is not None
+    lone.grow()
+    assert lone.height == 1 and lone.machine.ordering is not None
 
 
 def test_an_exception_for_another_validators_block_is_a_refusal_for_the_moment():
-    def raising(block):
+    def raising(block, pending):
         raise ApplicationError("validate raised ValueError")
 
     lone = Lone()
     working, lone.ledger.validate = lone.ledger.validate, raising
-    block = lone.propose(lone.block())
-    lone.wait(4 * TIMEOUT)
+    lone.name(block := lone.propose(lone.block()))
+    lone.wait(TIMEOUT)
     assert lone.error is None and not lone.is_available(block)
     assert status_of(lone.machine).waiting_for.endswith("because validate raised ValueError")
     lone.ledger.validate = working
-    lone.wait(8 * TIMEOUT)  # the pauses double
+    lone.wait(TICK)
     assert lone.is_available(block)
+
+
+def test_an_exception_for_the_own_block_costs_only_that_block():
+    def raising(block, pending):
+        raise ApplicationError("validate raised ValueError")
+
+    lone = Lone()
+    lone.ledger.validate, lone.ledger.is_busy = raising, True
+    lone.change_view(leader=0)
+    assert lone.error is None and lone.machine.ordering.parent_hash == lone.machine.state.certificate.block_hash
+    assert lone.machine.proposals.refusal == "validate raised ValueError"
 
 
 def test_a_long_message_of_a_stranger_is_not_decoded():
@@ -54,5 +65,4 @@ def test_a_restarted_chain_does_not_return_to_the_engine_that_its_configuration_
     lone = Lone(parent_hash=bytes(32))
     lone.store.live.preference = lone.machine.swaps._preference = None
     lone.step(events.Configured(EngineChoice("raft")))
-    lone.wait(TIMEOUT)
-    assert not status_of(lone.machine).swap_requests
+    assert not lone.machine.swaps.is_undated and not status_of(lone.machine).swap_requests

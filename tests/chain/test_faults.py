@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.chain import EngineChoice
-from bftkit.chain.protocol.messages import Proposal, Status, Vote
+from bftkit.chain.protocol.messages import Proposal, Vote
 from bftkit.chain.protocol.status import status_of
 from bftkit.core import EngineSpec
 from bftkit.testing.faults.disk_files import CrashMode
@@ -16,7 +16,7 @@ from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.simulator.byzantine import BEHAVIOURS, mutate_engine
 from bftkit.testing.simulator.schedule import ChainSchedule
 from bftkit.testing.simulator.world import ChainWorld
-from tests.chain.test_costs import EXACT, engines, steady
+from tests.chain.worlds import EXACT, engines, running
 from tests.portions import one_in
 from tests.testing.conformance.broken_engines import BROKEN
 from tests.testing.conformance.tendermint import COUNTING_HEADS, FORKING, tendermint_spec
@@ -43,13 +43,13 @@ def test_a_crash_at_any_disk_operation_of_a_change_loses_nothing(engine, size):
         world.expect("the crashes", lambda: world.environment.counters["crashes"] == size or world.checks.height > 20)
         world.run(1_000, lambda: len(world.correct) == size)
         world.expect_blocks(4)
-        assert world.checks.blocks[4].header.next_validators.quorum.powers == (2,) * size
+        assert world.checks.results[3].next_validators.quorum.powers == (2,) * size
 
 
 @engines
 @pytest.mark.full
 def test_a_validator_that_was_away_for_many_windows_votes_again(engine):
-    world = steady(engine)
+    world = running(engine, term_ms=10**7)
     world.nodes[3].crash(CrashMode.NOTHING)
     world.expect_blocks(80)
     world.nodes[3].start()
@@ -70,16 +70,16 @@ def test_a_new_node_catches_up_through_a_full_node_alone():
 @pytest.mark.full
 @pytest.mark.parametrize("name", [name for name, behaviour in BEHAVIOURS.items() if behaviour is not mutate_engine])
 def test_a_leader_that_runs_its_engine_correctly_but_attacks_the_chain_stalls_no_engine(engine, name):
-    world = steady(engine)
+    world = running(engine)
     attacker = world.corrupt(leader_of(world), BEHAVIOURS[name])
     world.expect_blocks(12)
-    if name in ("equivocates", "floods"):
+    if name == "equivocates":
         assert attacker.key in [each.validator for block in world.checks.blocks.values() for each in block.evidence]
 
 
 @engines
 def test_a_cheating_leader_gets_no_height(engine):
-    world = steady(engine)
+    world = running(engine)
     cheater = world.corrupt(leader_of(world))
     cheater.ledger.cheats = True
     start = world.checks.height + 1
@@ -96,23 +96,10 @@ def test_a_cheating_raft_leader_with_the_most_power_does_not_keep_the_lead():
 
 
 def test_a_raft_leader_that_withholds_its_block_is_replaced():
-    world = steady("raft")
+    world = running("raft")
     leader = leader_of(world)
     world.drops = lambda sender, receiver, message: sender == leader and isinstance(message, Proposal)
     world.expect_blocks(8, within_ms=10_000)
-
-
-@pytest.mark.parametrize("engine", ["pbft", "raft"])
-def test_a_leader_that_ignores_other_blocks_does_not_get_their_turns(engine):
-    world = steady(engine)
-    greedy = leader_of(world)
-    world.drops = lambda sender, receiver, message: (
-        receiver == greedy
-        and isinstance(message, Proposal)
-        and world.nodes[greedy].machine.ordering.status().leader == greedy
-    )
-    world.expect_blocks(20)
-    assert [block.proposer for block in world.checks.blocks.values()][-20:].count(world.keys[greedy]) <= 8
 
 
 @pytest.mark.full
@@ -125,26 +112,51 @@ def test_a_raft_leader_on_slow_links_is_not_deposed():
 
 
 def test_a_validator_with_a_slow_application_is_in_the_certificates():
-    world = steady("pbft", empty_blocks=True, block_interval_ms=400)
-    world.nodes[2]._delay_us = lambda what, delay: 80_000 * (what == "apply")
+    world = running("pbft", block_interval_ms=400)
+    world.nodes[2].call_us = dict.fromkeys(("validate", "execute", "commit"), 80_000)
     world.expect_blocks(6)
-    assert [len(block.parent_certificate.votes) for block in world.checks.blocks.values()][-5:] == [4] * 5
+    assert [len(block.last_certificate.votes) for block in world.checks.blocks.values()][-5:] == [4] * 5
 
 
 @engines
 def test_a_diverging_validator_stops_and_the_others_continue(engine):
-    world = steady(engine)
+    world = running(engine)
     node = world.nodes[leader_of(world)]
     node.ledger.diverges_at, node.may_halt = world.checks.height + 2, True
     world.expect("the divergence", lambda: node.error is not None)
     world.expect_blocks(3)
-    assert f"app hash after height {node.ledger.diverges_at} " in str(node.error)
+    assert f"app hash of block {node.ledger.diverges_at} " in str(node.error)
+    assert node.height < node.ledger.diverges_at
+
+
+@engines
+def test_a_result_that_is_not_deterministic_halts_the_chain_and_no_restart_signs_another(engine):
+    world = running(engine)
+    height = world.checks.height + 2
+    for node in world.nodes[:2]:
+        node.ledger.diverges_at = height
+    for _ in range(2):
+        world.run(2_000)
+        assert all("split-votes" in [report.code for report in node.reports] for node in world.nodes)
+        for node in world.nodes:
+            node.ledger.diverges_at, node.reports = None, []
+            node.crash(CrashMode.KILL, 1_000)
+    world.run(2_000)
+    assert world.checks.height == height - 1
+
+
+@pytest.mark.parametrize(("listed", "survives"), [(["raft"], True), ([], False)])
+def test_three_raft_validators_survive_a_crash_only_if_the_genesis_allows_a_majority(listed, survives):
+    world = running("raft", (1, 1, 1), majority_engines=listed)
+    world.nodes[leader_of(world)].crash()
+    goal = world.checks.height + 5
+    assert world.run(8_000, lambda: world.checks.height >= goal) is survives
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", FOREIGN)
 def test_a_foreign_engine_runs_a_chain_and_is_swapped_out_and_in(name):
-    world = steady(name, (3, 4, 4, 4), specs=[FOREIGN[name]()])
+    world = running(name, (3, 4, 4, 4), specs=[FOREIGN[name]()])
     world.expect_blocks(20)
     for engine in ("pbft", name):
         for node in world.nodes:
@@ -181,9 +193,8 @@ def forked(sides) -> tuple[ChainWorld, list[bytes]]:
 
     def partition(sender, receiver, message) -> bool:
         if isinstance(message, Vote) and message.height == 1:
-            votes[sender] = message.block_hash
-        is_greeting = isinstance(message, Status) and world.now_ms < 300  # without these, nobody would propose
-        return sides[sender] != sides[receiver] and not is_greeting
+            votes[sender] = message.result.block_hash
+        return sides[sender] != sides[receiver]
 
     world.drops = partition
     world.submit(b"only the twin has this", 4)
@@ -197,8 +208,13 @@ def forked(sides) -> tuple[ChainWorld, list[bytes]]:
 
 def test_when_the_engine_forks_only_the_side_with_more_than_two_thirds_finalizes():
     world, (minority, majority) = forked("aabbb")
-    world.expect("the minority has caught up", lambda: world.nodes[1].height > 0)
-    assert minority != majority == world.checks.blocks[1].hash
+    node = world.nodes[1]
+    node.may_halt = True
+    world.expect("the minority has stopped", lambda: node.error is not None)
+    assert minority != majority == world.checks.blocks[1].hash and node.height == 0
+    node.is_retired = False
+    node.start()
+    world.expect("the minority has caught up", lambda: node.height > 0)
 
 
 def test_when_the_engine_forks_and_no_side_has_enough_power_the_chain_halts():

@@ -24,7 +24,7 @@ def test_chains_agree_after_a_few_kills_and_the_check_finds_a_weak_certificate()
         weak = replace(record, certificate=replace(record.certificate, votes=record.certificate.votes[:2]))
         with closing(connect(home)) as database, database:
             database.execute("REPLACE INTO blocks VALUES (?, ?)", (record.block.height, msgpack.encode(weak)))
-        with pytest.raises(InvalidHeader, match="two thirds"):
+        with pytest.raises(InvalidHeader, match="do not hold enough of the power"):
             check(cluster, height)
 
 

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 
 from benchmarks.bank import Bank, check, transfer, verifications
 from bftkit import ApplicationError, ConfigurationError, NotReady, SigningKey, TransactionRejected
-from bftkit.chain import Finalized, Mempool, StateSync, Validator, ValidatorConfig, read_config, write_genesis
+from bftkit.chain import Executed, Mempool, StateSync, Validator, ValidatorConfig, read_config, write_genesis
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.testing import LocalChain
 from tests.chain.joining import join
@@ -73,7 +73,7 @@ async def test_transactions_are_admitted_together_and_listed():
         calls.append(values)
         return [TransactionRejected("it is lower case") if value.islower() else None for value in values]
 
-    idle, mempool = Notary(), Mempool(bytes, admit_many=admit_many)
+    idle, mempool = Notary(), Mempool(bytes, split=bytes.split, admit_many=admit_many)
     idle.propose = lambda context: None
     async with alone(idle, mempool):
         first, refused, last = [await mempool.submit(each) for each in (b"B", b"a", b"C")]
@@ -82,25 +82,21 @@ async def test_transactions_are_admitted_together_and_listed():
             await refused.admitted()
         assert (calls, mempool.pending()) == ([[b"B", b"a", b"C"]], [b"B", b"C"])
     with pytest.raises(ConfigurationError, match="excludes admit"):
-        Mempool(bytes, print, admit_many=admit_many)
+        Mempool(bytes, print, split=bytes.split, admit_many=admit_many)
 
 
 class Plain(Notary):
     """A synchronous application, which uses the workers from its thread."""
 
-    def __init__(self, admit=None) -> None:
+    def __init__(self, admit=None, split=bytes.split) -> None:
         super().__init__()
-        self.mempool = Mempool(bytes.upper, admit)
+        self.mempool = Mempool(bytes.upper, admit, split=split)
 
     def propose(self, context):
         return b" ".join(context.transactions) or None
 
-    def validate(self, block):
+    def validate(self, block, pending):
         return anyio.from_thread.run(self.mempool.check, block.payload.split()) == block.payload.upper().split()
-
-    def finalize(self, block, certificate):
-        self.result = Finalized(block.height, transactions=block.payload.split())
-        return self.result
 
 
 @pytest.mark.parametrize("admit", [None, lambda checked: None])
@@ -118,10 +114,12 @@ async def test_a_fault_of_the_stateful_check_stops_the_validator(admit, message)
             await (await plain.mempool.submit(b"one")).finalized()
 
 
-async def test_forgetting_to_name_the_final_transactions_is_an_error():
-    plain = Plain()
-    plain.finalize = lambda block, certificate: Finalized(block.height)  # type: ignore[method-assign]
-    with pytest.raises(ApplicationError, match=r"must return Finalized\(..., transactions="):
+@pytest.mark.parametrize(
+    ("split", "message"), [(int, "ValueError"), (lambda payload: payload.decode().split(), "TypeError")]
+)
+async def test_a_fault_of_split_stops_the_validator(split, message):
+    plain = Plain(split=split)
+    with pytest.raises(ApplicationError, match=f"split must return .* bytes, but raised {message} at height 1"):
         async with alone(plain, plain.mempool):
             await (await plain.mempool.submit(b"one")).finalized()
 
@@ -138,7 +136,7 @@ async def test_a_verdict_depends_neither_on_the_callers_stack_nor_on_the_kind_of
     async def verdict(transaction, depth=200):
         return await (verdict(transaction, depth - 1) if depth else mempool.check([transaction]))
 
-    async with alone(Plain(), mempool := Mempool(strict)):
+    async with alone(Plain(), mempool := Mempool(strict, split=bytes.split)):
         assert await verdict(b"%d" % (sys.getrecursionlimit() - 100)) == ["deep"]
         for transaction, reason in ((b"1000000", "returned False"), (b"huge", "MemoryError")):
             with pytest.raises(TransactionRejected, match=reason):
@@ -178,7 +176,7 @@ async def test_workers_check_transactions_and_one_that_dies_loses_none():
 
 async def test_a_plain_validate_can_use_the_workers():
     class Checking(Notary):
-        def validate(self, block):
+        def validate(self, block, pending):
             results.append(anyio.from_thread.run(validator.map, len, block.payload.split()))
             return True
 
@@ -208,17 +206,19 @@ class Archive:
         self.state, self.height, self.files = state, 0, list[io.BytesIO]()
 
     def tip(self):
-        return Finalized(self.height, sha256(self.state).digest(), retain_height=min(self.height, 2))
+        return self.height
 
     def propose(self, context):
         return b"tick" if context.height < 5 else None
 
-    def validate(self, block):
+    def validate(self, block, pending):
         return True
 
-    def finalize(self, block, certificate):
+    def execute(self, block):
+        return Executed(block.height, sha256(self.state).digest(), retain_height=min(block.height, 2))
+
+    def commit(self, block, certificate):
         self.height = block.height
-        return self.tip()
 
     def export(self, highest):
         self.files.append(io.BytesIO(self.state))
@@ -227,17 +227,17 @@ class Archive:
     def restore(self, height, file):
         assert file.seek(-5, io.SEEK_END) > 0 == file.seek(0)
         self.state, self.height = file.read(), height
-        return self.tip()
+        return Executed(height, sha256(self.state).digest())
 
 
 @pytest.mark.network
 async def test_a_node_joins_a_pruned_chain_with_the_settings_in_its_file(tmp_path):
     old, new = Archive(os.urandom((2 << 20) + 5)), Archive()
-    config = ValidatorConfig(GENESIS, tmp_path / "old", listen="127.0.0.1:0", proposer_timeout_ms=50)
+    config = ValidatorConfig(GENESIS, tmp_path / "old", listen="127.0.0.1:0", leader_timeout_ms=100)
     async with Validator(config, KEY, old) as source:
         write_genesis(GENESIS, tmp_path / "genesis.toml")
         (tmp_path / "node.toml").write_text(
-            f'seeds = ["{source.address}"]\nproposer_timeout_ms = 50\n[state_sync]\ntrusted_height = 2\n'
+            f'seeds = ["{source.address}"]\nleader_timeout_ms = 100\n[state_sync]\ntrusted_height = 2\n'
             f'trusted_hash = "{(await source.block(2))[0].hash.hex()}"\ntrust_period_s = 3600\nmax_bytes = 3_000_000'
         )
         async with Validator(read_config(tmp_path / "node.toml"), ALICE, new) as validator:

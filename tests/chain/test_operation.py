@@ -24,26 +24,23 @@ from bftkit.chain import (
     verify_headers,
     write_genesis,
 )
-from bftkit.chain.protocol.block import MAX_PAYLOAD_BYTES, signed_bytes
-from bftkit.chain.protocol.events import Write
-from bftkit.chain.protocol.messages import CODEC, EngineMessage, Vote
+from bftkit.chain.protocol.block import MAX_PAYLOAD_BYTES
+from bftkit.chain.protocol.messages import CODEC, EngineMessage
 from bftkit.chain.storage.store import ChainStore, directory_of
 from bftkit.errors import BlockPruned, CorruptLog, KeyUnavailable, StorageFull
 from bftkit.testing import LocalChain
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit_raft.engine import RaftEngine
-from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, NoPeers, Notary, alone, include
+from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, NoPeers, Notary, alone, height_of, include
 
 pytestmark = pytest.mark.anyio
 
 
-async def add(validator: Validator, notary: Notary, payload: bytes) -> None:
-    """Let a lone validator finalize a payload, and the block that certifies it."""
+async def add(validator: Validator, notary, payload: bytes) -> int:
+    """Let a lone validator commit a payload, and return the block's height."""
     notary.pool.append(payload)
     validator.wake()
-    while payload in notary.pool:
-        await validator.wait_for_height(notary.result.height + 1)
-    await validator.wait_for_height(next(block.height for block, _ in notary.final if block.payload == payload) + 1)
+    return await height_of(validator, notary, payload)
 
 
 async def until(condition) -> None:
@@ -59,16 +56,40 @@ def test_a_genesis_survives_its_file(tmp_path):
         'a "chain" ü',
         {KEY.public_key: 2**60},
         engine="hotstuff",
-        engine_options={"rules": "three_chain", "view_timeout_ms": 9},
-        empty_blocks=True,
+        engine_options={"rules": "three_chain", "retransmit_ms": 9},
+        majority_engines=["raft", "solo"],
+        term_ms=0,
+        depth=4,
+        empty_block_interval_ms=0,
+        restarts=2,
         parent_hash=bytes(32),
         excluded=[b"\1" * 32],
     )
     for number, genesis in enumerate((GENESIS, full)):
         write_genesis(genesis, tmp_path / f"{number}.toml")
         assert read_genesis(tmp_path / f"{number}.toml").hash == genesis.hash
+    assert read_genesis(tmp_path / "1.toml") == full
     with pytest.raises(ConfigurationError, match="exists"):
         write_genesis(full, tmp_path / "0.toml")
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ('majority_engines = "raft"', r'majority_engines must be a list of names, such as \["raft"\]'),
+        ("majority_engines = true", "majority_engines must be a list of names"),
+        ("depth = 0", "depth must be an integer from 1 to 16, not 0"),
+        ("depth = 17", "depth must be an integer from 1 to 16, not 17"),
+        ('term_ms = "2s"', "term_ms must be an integer from 0 to 86,400,000, not '2s'"),
+        ("restarts = -1", "restarts must be an integer from 0"),
+        ("empty_block_interval_ms = false", "empty_block_interval_ms must be an integer from 0"),
+        ("empty_blocks = true", 'unknown key "empty_blocks"; did you mean "empty_block_interval_ms"'),
+    ],
+)
+def test_an_invalid_genesis_file_is_named_with_its_fault(tmp_path, line, message):
+    (tmp_path / "genesis.toml").write_text(f'chain_id = "a"\n{line}\n[validators]\n{KEY.public_key.hex()} = 1')
+    with pytest.raises(ConfigurationError, match=rf"genesis\.toml: .*{message}"):
+        read_genesis(tmp_path / "genesis.toml")
 
 
 @pytest.mark.parametrize(("name", "value"), [("listen", 1), ("advertise", 1), ("seeds", [1]), ("seeds", 1)])
@@ -79,7 +100,7 @@ def test_an_address_is_a_string(name, value):
 
 def test_a_class_is_not_an_application():
     class Empty:
-        tip = propose = validate = finalize = print
+        tip = propose = validate = execute = commit = print
 
     with pytest.raises(ConfigurationError, match="an instance of Empty, not the class"):
         Validator(ValidatorConfig(GENESIS, "data"), SigningKey.generate(), Empty)  # type: ignore[arg-type]
@@ -92,7 +113,7 @@ def test_a_class_is_not_an_application():
         ("engine = ", "line 1|end of document"),
         ('seeds = "a:1"', "seeds must be a list"),
         ("listen = 26656", "listen must be a string"),
-        ("proposer_timeout_ms = 1.5", "proposer_timeout_ms must be an integer"),
+        ("leader_timeout_ms = 1.5", "leader_timeout_ms must be an integer"),
         ('genesis = "other.toml"', r"cannot read .*other\.toml"),
         ('engine = "raft"\nengine_options = 3', "the options of raft must be a mapping"),
     ],
@@ -115,7 +136,7 @@ async def test_editing_the_file_swaps_the_engine_and_a_bad_edit_stops_nothing(tm
         file.write_text('engine = "raft"\nclock_drift_ms = 9\n[engine_options]\nin_flight = 2')
         await until(lambda: "1 validators run raft" in caplog.text and "needs a restart" in caplog.text)
         assert str(validator.status().engine) == 'raft {"in_flight":2}'
-    assert (tmp_path / "data" / directory_of("alone")).is_dir()
+    assert (tmp_path / "data" / directory_of(GENESIS)).is_dir()
 
 
 async def test_an_unedited_file_does_not_undo_a_request_of_the_program(tmp_path, monkeypatch, caplog):
@@ -136,12 +157,13 @@ async def test_blocks_can_be_read_followed_and_pruned(tmp_path):
     notary.changes[b"prune"] = {"retain_height": 3}
     async with alone(notary, tmp_path) as validator:
         await add(validator, notary, b"one")
+        await add(validator, notary, b"two")
         assert await validator.block(1) == notary.final[0]
         followed = []
         async for pair in (blocks := validator.blocks(1)):
             followed.append(pair)
             if len(followed) == 2:
-                notary.pool.append(b"prune")
+                notary.pool += [b"prune", b"four"]
                 validator.wake()
             elif len(followed) == 4:
                 break
@@ -162,9 +184,9 @@ async def test_blocks_can_be_read_followed_and_pruned(tmp_path):
 async def test_a_payload_may_have_sixteen_mebibytes(anyio_backend):
     applications = [AsyncNotary() for _ in range(3)]
     async with LocalChain(
-        applications, [1, 1, 0], max_payload_bytes=MAX_PAYLOAD_BYTES, proposer_timeout_ms=5_000
+        applications, [1, 1, 0], max_payload_bytes=MAX_PAYLOAD_BYTES, leader_timeout_ms=10_000
     ) as chain:
-        height = await include(chain, bytes(MAX_PAYLOAD_BYTES), node=1)
+        height = await include(chain, bytes(MAX_PAYLOAD_BYTES))
         assert len((await chain.validators[2].block(height))[0].payload) == MAX_PAYLOAD_BYTES
 
 
@@ -188,21 +210,22 @@ async def test_a_blocked_application_delays_no_heartbeat(monkeypatch):
         send(peers, data)
 
     class Blocked(Notary):
-        def finalize(self, block, certificate):
+        def commit(self, block, certificate):
             heartbeats.append(None)
             release.wait()
-            return super().finalize(block, certificate)
+            super().commit(block, certificate)
 
     async with LocalChain([Blocked(), Blocked()], engine="raft") as chain:
         try:
-            chain.applications[0].pool.append(b"one")
+            for application in chain.applications:
+                application.pool.append(b"one")
             chain.wake()
             await until(lambda: len(heartbeats) == 2)
             for validator in chain.validators.values():
                 outboxes = validator._driver._outboxes
                 monkeypatch.setattr(outboxes, "send", partial(record, outboxes.send))
             await until(lambda: sum(isinstance(each, EngineMessage) for each in heartbeats) >= 4)
-            assert chain.validators[0].status().waiting_for == "the application's finalize"
+            assert chain.validators[0].status().waiting_for == "the application's commit"
         finally:
             release.set()
 
@@ -258,7 +281,7 @@ async def test_a_failing_signer_stops_the_validator_and_loses_nothing(tmp_path, 
         async with alone(notary, tmp_path, key=ExternalKey(sign)) as validator:
             await add(validator, notary, b"one")
     async with alone(notary, tmp_path, key=ExternalKey(KEY.sign)) as validator:
-        await validator.wait_for_height(2)
+        await validator.wait_for_height(1)
 
 
 async def test_the_default_transport_reports_a_failing_signer_too(tmp_path):
@@ -270,10 +293,10 @@ async def test_the_default_transport_reports_a_failing_signer_too(tmp_path):
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_a_cancellation_in_the_application_is_an_error(anyio_backend, tmp_path):
     class Cancelled(Notary):
-        async def finalize(self, block, certificate):
+        async def execute(self, block):
             raise asyncio.CancelledError
 
-    with pytest.raises(ApplicationError, match=r"finalize raised .* has been cancelled"):
+    with pytest.raises(ApplicationError, match=r"execute raised .* has been cancelled"):
         async with alone(notary := Cancelled(), tmp_path) as validator:
             await add(validator, notary, b"one")
 
@@ -290,15 +313,16 @@ async def test_metrics_and_the_log_name_an_absent_validator(monkeypatch, caplog)
         sample = registry.get_sample_value
         return await anyio.to_thread.run_sync(sample, f"bftkit_chain_{name}", {"chain_id": "local", **labels})
 
-    async with LocalChain([AsyncNotary() for _ in range(4)], proposer_timeout_ms=100) as chain:
+    async with LocalChain([AsyncNotary() for _ in range(4)], leader_timeout_ms=200, term_ms=0) as chain:
         chain.validators[0].export_metrics(registry)
         await chain.stop(3)
-        for number in range(4):
+        for number in range(8):
             await include(chain, b"%d" % number)
         status, absent = chain.validators[0].status(), chain.public_keys[3]
         assert status.missed_votes[absent] > 0 < status.missed_proposals[absent]
         assert await value("missed_votes_total", validator=absent.hex()) == status.missed_votes[absent]
-        assert await value("missed_proposals_total", validator=absent.hex()) == status.missed_proposals[absent]
+        scraped = await value("missed_proposals_total", validator=absent.hex())  # it may grow meanwhile
+        assert status.missed_proposals[absent] <= scraped <= chain.validators[0].status().missed_proposals[absent]
         assert await value("missed_votes_total", validator=chain.public_keys[1].hex()) == 0
         assert (await value("height"), await value("engine", engine="pbft")) == (status.height, 1)
         await chain.stop(2)
@@ -327,38 +351,22 @@ async def swap_to_a_dead_engine(chain, monkeypatch) -> int:
     return height
 
 
-def vote_in_log(config, key: SigningKey, height: int, block_hash: bytes) -> None:
-    signature = key.sign(signed_bytes("vote", config.genesis.chain_id, height, block_hash))
-    with closing(ChainStore(config.data_dir, config.genesis, key.public_key)) as store:
-        store.stage([Write(Vote(height, block_hash, signature))])
-        store.flush()
-
-
-@pytest.mark.parametrize("cause", ["lost power", "dead engine", "split votes"])
+@pytest.mark.parametrize("cause", ["lost power", "dead engine"])
 async def test_a_halted_chain_continues_under_a_new_id(cause, monkeypatch):
     chain = LocalChain([AsyncNotary() for _ in range(4)])
     stakes = dict.fromkeys(chain.public_keys, 1)
     for application in chain.applications:
         application.changes = {payload: {"validators": stakes} for payload in (b"", b"before", b"after")}
     async with chain:
-        height = await include(chain, b"before") + 1
+        height = await include(chain, b"before")
         if cause == "dead engine":
             height = await swap_to_a_dead_engine(chain, monkeypatch)
         configs = [validator.config for validator in chain.validators.values()]
         with pytest.raises(StorageError, match="locked"):
-            restart_genesis(configs[0], chain.public_keys[0], "local-2")
-    if cause == "split votes":
-        for node, (config, key) in enumerate(zip(configs, chain._keys, strict=True)):
-            vote_in_log(config, key, height + 1, bytes([node % 2]) * 32)
-        async with chain:
-            await until(lambda: chain.validators[0].status().waiting_on == tuple(sorted(chain.public_keys[1::2])))
-            await until(lambda: chain.validators[0].status().waiting_for == f"votes for block {height + 1}")
+            restart_genesis(configs[0], chain.public_keys[0], chain_id="local-2")
     survivors = range(2 if cause == "lost power" else 4)
     arguments = {"without": chain.public_keys[2:]} if cause == "lost power" else {"engine": "hotstuff"}
-    [genesis] = {
-        (each := restart_genesis(configs[node], chain.public_keys[node], "local-2", **arguments)).hash: each
-        for node in survivors
-    }.values()
+    genesis = common_restart_genesis(chain, survivors, chain_id="local-2", **arguments)
     assert (genesis.initial_height, genesis.parent_hash) == (height + 1, chain.applications[0].final[-1][0].hash)
 
     del chain.applications[len(survivors) :]
@@ -369,27 +377,72 @@ async def test_a_halted_chain_continues_under_a_new_id(cause, monkeypatch):
         status = chain.validators[0].status()
         assert (len(status.validators), status.swap_requests) == (len(survivors), {})
     pairs = [(block.header, certificate) for block, certificate in chain.applications[1].final[height:]]
-    assert pairs[0][0].app_hash == chain.applications[1].final[height - 1][0].header.app_hash
-    assert verify_headers(genesis, pairs).header.engine.name == arguments.get("engine", "pbft")
-    if cause == "split votes":
-        with closing(ChainStore(configs[1].data_dir, configs[1].genesis, chain.public_keys[1])) as old:
-            assert old.live.vote is not None and old.live.vote.block_hash == b"\1" * 32
+    trusted = verify_headers(genesis, pairs)
+    assert (trusted.header.chain_id, trusted.header.engine.name) == ("local-2", arguments.get("engine", "pbft"))
+    assert trusted.result.app_hash == chain.applications[0].app_hash
+
+
+def common_restart_genesis(chain, nodes, **arguments) -> Genesis:
+    """Return the new genesis, which must be the same on all these nodes."""
+    made = [restart_genesis(chain._configs[node], chain.public_keys[node], **arguments) for node in nodes]
+    [genesis] = {each.hash: each for each in made}.values()
+    return genesis
+
+
+class Salted(AsyncNotary):
+    """Its result depends on a local value."""
+
+    salt = b""
+
+    async def execute(self, block):
+        result = await super().execute(block)
+        return replace(result, app_hash=result.app_hash + self.salt)
+
+
+async def test_split_votes_halt_the_chain_until_a_new_genesis_under_the_same_id(caplog):
+    def is_split() -> bool:
+        text = "a new genesis from restart_genesis, because the results for block 2 differ"
+        return all(validator.status().waiting_for == text for validator in chain.validators.values())
+
+    async with (chain := LocalChain([Salted() for _ in range(4)], leader_timeout_ms=200)):
+        assert await include(chain, b"before") == 1
+        for node, application in enumerate(chain.applications):
+            application.salt = bytes(node % 2)
+            application.pool.append(b"split")
+        chain.wake()
+        await until(lambda: is_split() and "repair the applications, and use restart_genesis" in caplog.text)
+    for application in chain.applications:
+        application.salt = b""
+    async with chain:  # the repair alone is not enough, because no key signs a second result
+        await until(lambda: is_split() and "has already signed another result for height 2" in caplog.text)
+    assert [len(application.final) for application in chain.applications] == [1] * 4
+
+    genesis, old = common_restart_genesis(chain, range(4)), chain._configs[1]
+    assert (genesis.chain_id, genesis.restarts, genesis.initial_height) == ("local", 1, 2)
+    chain._configs = [replace(config, genesis=genesis) for config in chain._configs]
+    async with chain:
+        assert await include(chain, b"split") == 2
+    block, certificate = chain.applications[1].final[1]
+    assert verify_headers(genesis, [(block.header, certificate)]).result.app_hash == chain.applications[0].app_hash
+    assert "signed two results" not in caplog.text
+    with closing(ChainStore(old.data_dir, old.genesis, chain.public_keys[1])) as store:
+        assert store.live.vote is not None and store.live.vote.result.app_hash == certificate.result.app_hash + b"\0"
 
 
 async def test_a_restart_refuses_what_cannot_work(tmp_path):
     async with alone(Notary(), tmp_path) as validator:
         config = validator.config
-    for chain_id, arguments, message in (
-        ("alone", {}, "needs another chain_id"),
-        ("next", {"without": [b"bob"]}, "must be a list of 32-byte public keys"),
-        ("next", {"without": [KEY.public_key]}, "needs 1 to 256 validators"),
-        ("next", {"engine_options": {}}, "needs an engine"),
-        ("next", {"engine": "paxos"}, "is not installed"),
+    for arguments, message in (
+        ({"chain_id": ""}, "chain_id must have"),
+        ({"without": [b"bob"]}, "must be a list of 32-byte public keys"),
+        ({"without": [KEY.public_key]}, "needs 1 to 256 validators"),
+        ({"engine_options": {}}, "needs an engine"),
+        ({"engine": "paxos"}, "is not installed"),
     ):
         with pytest.raises(ConfigurationError, match=message):
-            restart_genesis(config, KEY.public_key, chain_id, **arguments)
+            restart_genesis(config, KEY.public_key, **arguments)
     with pytest.raises(StorageError, match="no log found"):
-        restart_genesis(replace(config, data_dir=tmp_path / "empty"), KEY.public_key, "next")
+        restart_genesis(replace(config, data_dir=tmp_path / "empty"), KEY.public_key)
 
 
 @pytest.mark.network

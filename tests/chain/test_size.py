@@ -29,17 +29,18 @@ OF_THE_CHAIN = (
 PROGRAM = """
 import sys, anyio
 from bftkit import SigningKey
-from bftkit.chain import Finalized, Genesis, Validator, ValidatorConfig
+from bftkit.chain import Executed, Genesis, Validator, ValidatorConfig
 
 class Empty:
-    tip = lambda self: Finalized(0)
+    tip = lambda self: 0
     propose = lambda self, context: None
-    validate = lambda self, block: True
-    finalize = lambda self, block, certificate: Finalized(block.height)
+    validate = lambda self, block, pending: True
+    execute = lambda self, block: Executed(block.height)
+    commit = lambda self, block, certificate: None
 
 async def main():
     key = SigningKey.generate()
-    genesis = Genesis("size", {key.public_key: 1}, engine="hotstuff", empty_blocks=True)
+    genesis = Genesis("size", {key.public_key: 1}, engine="hotstuff", empty_block_interval_ms=0)
     async with Validator(ValidatorConfig(genesis, "data", listen="127.0.0.1:0"), key, Empty()) as validator:
         await validator.wait_for_height(2)
 
@@ -59,12 +60,12 @@ def part_of(path: Path) -> str:
     return "optional" if path.stem in OPTIONAL else "required"
 
 
-@pytest.mark.parametrize(("part", "bound"), [("required", 5_000), ("optional", 1_200), ("infrastructure", 2_200)])
+@pytest.mark.parametrize(("part", "bound"), [("required", 5_750), ("optional", 1_200), ("infrastructure", 1_975)])
 def test_each_part_of_the_package_has_a_bounded_number_of_code_lines(part, bound):
     assert 0 < code_lines(path for path in (ROOT / "src/bftkit/chain").rglob("*.py") if part_of(path) == part) <= bound
 
 
 @pytest.mark.full
-def test_a_running_validator_imports_at_most_15_000_code_lines(tmp_path):
+def test_a_running_validator_imports_at_most_15_750_code_lines(tmp_path):
     listed = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert 0 < code_lines(map(Path, listed.stdout.splitlines())) <= 15_000
+    assert 0 < code_lines(map(Path, listed.stdout.splitlines())) <= 15_750

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from bftkit import ApplicationError, ConfigurationError, NotReady, SigningKey, StateDiverged, StorageError
-from bftkit.chain import Finalized, Genesis, Validator, ValidatorConfig, verify_headers
+from bftkit.chain import Executed, Genesis, Validator, ValidatorConfig, verify_headers
 from bftkit.chain.network.outboxes import MAX_QUEUED_MESSAGES, SERVED_BYTES
 from bftkit.chain.protocol.messages import CODEC, FetchBlocks
 from bftkit.chain.runtime.driver import MAX_TURN_MESSAGES
@@ -28,36 +28,43 @@ def alone(application, place=None, transport=None, key=KEY, genesis=GENESIS, **s
 
 
 class Notary:
+    """Hashes payloads into its state. `changes` has further arguments of `Executed` for some payloads."""
+
     def __init__(self) -> None:
         self.pool: list[bytes] = []
         self.final = []
-        self.result = Finalized(0)
+        self.app_hash = self.executed_hash = b""
         self.changes = {}
 
     def tip(self):
-        return self.result
+        return len(self.final)
 
     def propose(self, context):
-        return self.pool[0] if self.pool else None
+        return next((each for each in self.pool if all(each != block.payload for block in context.pending)), None)
 
-    def validate(self, block):
+    def validate(self, block, pending):
         return block.payload != b"forged"
 
-    def finalize(self, block, certificate):
-        self.final.append((block, certificate))
+    def execute(self, block):
         self.pool = [each for each in self.pool if each != block.payload]
-        app_hash = sha256(self.result.app_hash + block.payload).digest() if block.payload else self.result.app_hash
-        self.result = Finalized(block.height, app_hash, **self.changes.get(block.payload, {}))
-        return self.result
+        self.executed_hash = sha256(self.app_hash + block.payload).digest() if block.payload else self.app_hash
+        return Executed(block.height, self.executed_hash, **self.changes.get(block.payload, {}))
+
+    def commit(self, block, certificate):
+        self.final.append((block, certificate))
+        self.app_hash = self.executed_hash
 
 
 class AsyncNotary(Notary):
-    async def validate(self, block):
+    async def validate(self, block, pending):
         await anyio.lowlevel.checkpoint()
-        return super().validate(block)
+        return super().validate(block, pending)
 
-    async def finalize(self, block, certificate):
-        return super().finalize(block, certificate)
+    async def execute(self, block):
+        return super().execute(block)
+
+    async def commit(self, block, certificate):
+        super().commit(block, certificate)
 
 
 class NoPeers:
@@ -71,15 +78,23 @@ class NoPeers:
         await anyio.sleep_forever()
 
 
-async def include(chain, payload: bytes, node: int = 0) -> int:
-    """Submit a payload to one node, and wait for the block after the one that has it."""
-    application, validator = chain.applications[node], chain.validators[node]
-    application.pool.append(payload)
-    validator.wake()
-    while not (heights := [block.height for block, _ in application.final if block.payload == payload]):
+async def height_of(validator: Validator, notary, payload: bytes) -> int:
+    """Wait until a node has committed a payload, and return the block's height."""
+    while not (heights := [block.height for block, _ in notary.final if block.payload == payload]):
         await validator.wait_for_height(validator.status().height + 1)
-    await chain.wait_for_height(heights[0] + 1)
+    await validator.wait_for_height(heights[0])
     return heights[0]
+
+
+async def include(chain, payload: bytes) -> int:
+    """Give a payload to all nodes, and wait until the running ones have committed it."""
+    for application in chain.applications:
+        application.pool.append(payload)
+    chain.wake()
+    node = min(chain.validators)
+    height = await height_of(chain.validators[node], chain.applications[node], payload)
+    await chain.wait_for_height(height)
+    return height
 
 
 async def until_engine(chain, engine: str) -> None:
@@ -101,23 +116,23 @@ async def test_a_chain_with_stake_is_swapped_through_all_engines_and_verifies_of
         for engine in ("raft", "hotstuff"):
             chain.configure(engine)
             await until_engine(chain, engine)
-            height = await include(chain, engine.encode(), node=4)
+            height = await include(chain, engine.encode())
         await chain.start(1)
-        await chain.wait_for_height(height + 1)
+        await chain.wait_for_height(height)
     final = chain.applications[1].final
     assert [block.hash for block, _ in final] == [block.hash for block, _ in chain.applications[3].final]
     trusted = verify_headers(chain.genesis, [(block.header, certificate) for block, certificate in final])
-    assert (trusted.header.engine.name, trusted.header.app_hash) == ("hotstuff", chain.applications[0].result.app_hash)
+    assert (trusted.header.engine.name, trusted.result.app_hash) == ("hotstuff", chain.applications[0].app_hash)
 
 
 async def test_the_status_shows_the_requests_and_the_tolerated_faults():
     async with LocalChain([Notary() for _ in range(5)], engine="raft") as chain:
         validator = chain.validators[1]
-        validator.config = replace(validator.config, engine="pbft", engine_options={"in_flight": 2})
+        validator.config = replace(validator.config, engine="pbft", engine_options={"window_factor": 2})
         while not (status := chain.validators[0].status()).swap_requests:
             await anyio.sleep(0.01)
         assert {key: str(request.engine) for key, request in status.swap_requests.items()} == {
-            validator.public_key: 'pbft {"in_flight":2}'
+            validator.public_key: 'pbft {"window_factor":2}'
         }
         assert (status.engine.name, status.tolerated_crashes, status.tolerated_byzantine) == ("raft", 1, 0)
 
@@ -129,14 +144,14 @@ async def test_one_validator_is_a_chain_and_continues_from_its_directory(tmp_pat
         thread = threading.Thread(target=validator.wake)
         thread.start()
         thread.join()  # blocks the event loop, so `wake` must not wait for it
-        await validator.wait_for_height(2)
+        await validator.wait_for_height(1)
         with pytest.raises(StorageError, match="is locked"):
             async with alone(rebuilt, tmp_path):
                 pass
     with pytest.raises(NotReady):
-        await validator.wait_for_height(3)
-    async with alone(rebuilt, tmp_path) as validator:
         await validator.wait_for_height(2)
+    async with alone(rebuilt, tmp_path) as validator:
+        await validator.wait_for_height(1)
     assert rebuilt.final == first.final
     with pytest.raises(StorageError, match="one key and one genesis"):
         async with alone(Notary(), tmp_path, genesis=replace(GENESIS, engine="raft")):
@@ -150,18 +165,21 @@ def raising(*arguments):
 HALF: dict = {KEY.public_key: 0.5}
 
 FAULTS = {
-    "tip must return a Finalized, not None": ("tip", lambda: None),
+    "tip must return the height of the last committed block, not None": ("tip", lambda: None),
     "propose must return bytes or None, not str": ("propose", lambda context: "text"),
     "propose returned 1,048,577 bytes": ("propose", lambda context: bytes(context.max_payload_bytes + 1)),
-    "validate must return True or False, not None": ("validate", lambda block: None),
-    "validate raised KeyError at height 1": ("validate", raising),
-    r"finalize must return Finalized\(1": ("finalize", lambda block, certificate: Finalized(0)),
-    "needs 1 to 256 validators with power": ("finalize", lambda *_: Finalized(1, validators={KEY.public_key: 0})),
-    "a power must be an integer": ("finalize", lambda *_: Finalized(1, validators=HALF)),
-    "must be 32 bytes, not 3": ("finalize", lambda *_: Finalized(1, validators={b"bob": 1})),
-    r"at most 2\*\*60": ("finalize", lambda *_: Finalized(1, validators={KEY.public_key: 2**60 + 1})),
-    "engine 'paxos' is not installed": ("finalize", lambda *_: Finalized(1, engine="paxos")),
-    "invalid options for raft": ("finalize", lambda *_: Finalized(1, engine="raft", engine_options={"speed": 1})),
+    "validate must return True or False, not None": ("validate", lambda block, pending: None),
+    "propose raised KeyError at height 1": ("propose", raising),
+    r"execute must return Executed\(1": ("execute", lambda block: Executed(0)),
+    "execute raised KeyError at height 1": ("execute", raising),
+    "commit raised KeyError at height 1": ("commit", raising),
+    "parameters must be a BlockParameters": ("execute", lambda _: Executed(1, parameters=HALF)),
+    "needs 1 to 256 validators with power": ("execute", lambda _: Executed(1, validators={KEY.public_key: 0})),
+    "a power must be an integer": ("execute", lambda _: Executed(1, validators=HALF)),
+    "must be 32 bytes, not 3": ("execute", lambda _: Executed(1, validators={b"bob": 1})),
+    r"at most 2\*\*60": ("execute", lambda _: Executed(1, validators={KEY.public_key: 2**60 + 1})),
+    "engine 'paxos' is not installed": ("execute", lambda _: Executed(1, engine="paxos")),
+    "invalid options for raft": ("execute", lambda _: Executed(1, engine="raft", engine_options={"speed": 1})),
 }
 
 
@@ -179,12 +197,34 @@ async def test_a_fault_of_the_application_is_a_clear_error_and_loses_nothing(mes
         await include(chain, b"two")
 
 
+async def test_an_exception_in_validate_is_a_logged_refusal_even_of_the_own_block(caplog):
+    class Flaky(Notary):
+        calls = count()
+
+        def validate(self, block, pending):
+            return next(self.calls) > 0 or raising()
+
+    async with LocalChain([Flaky()], leader_timeout_ms=200) as chain:
+        assert await include(chain, b"one") == 1
+    assert "for height 1: validate raised KeyError at height 1" in caplog.text
+
+
+def test_an_application_that_only_has_finalize_is_referred_to_the_adapter():
+    class Finalizing:
+        tip = propose = validate = finalize = print
+
+    with pytest.raises(ConfigurationError, match="a Finalizing, lacks execute, commit; wrap it in DeferredExecution"):
+        alone(Finalizing())
+
+
 async def test_a_diverging_application_fails_the_test():
     applications = [Notary() for _ in range(4)]
-    applications[2].result = Finalized(0, b"other")
-    with pytest.raises(StateDiverged, match=r"after height 0 as \(empty\), but this application has 6f74686572"):
+    applications[2].app_hash = b"other"
+    theirs, ours = sha256(b"one").hexdigest(), sha256(b"otherone").hexdigest()
+    with pytest.raises(StateDiverged, match=f"app hash of block 1 is {theirs}, but this application has {ours}"):
         async with LocalChain(applications) as chain:
             await include(chain, b"one")
+    assert applications[2].final == []
 
 
 async def test_a_configuration_that_cannot_work_is_refused_at_once():
@@ -194,7 +234,7 @@ async def test_a_configuration_that_cannot_work_is_refused_at_once():
             ({"engine": "rafd"}, "did you mean 'raft'"),
             ({"engine": "raft", "engine_options": {"heartbeat_ms": 0}}, "heartbeat_ms must be between"),
             ({"engine": "solo"}, "cannot run with these 2 validators"),
-            ({"proposer_timeout_ms": 100}, "only engine and engine_options can change"),
+            ({"leader_timeout_ms": 100}, "only engine and engine_options can change"),
         ):
             with pytest.raises(ConfigurationError, match=message):
                 validator.config = replace(validator.config, **changes)
@@ -226,13 +266,13 @@ class Flood:
 async def test_strangers_get_a_bounded_number_of_replies_and_stop_nothing():
     notary, flood = Notary(), Flood(300)
     notary.pool.append(b"payload")
-    async with alone(notary, transport=flood, proposer_timeout_ms=3_600_000) as validator:
-        await validator.wait_for_height(2)
+    async with alone(notary, transport=flood, leader_timeout_ms=3_600_000) as validator:
+        await validator.wait_for_height(1)
         flood.started.set()
         await flood.ended.wait()
         notary.pool.append(b"later")
         validator.wake()
-        await validator.wait_for_height(4)
+        await validator.wait_for_height(2)
         waiting = validator._driver._outboxes._replies[False].statistics().tasks_waiting
         assert waiting == 300 - SERVED_BYTES // GENESIS.max_payload_bytes
 
@@ -278,5 +318,5 @@ async def test_a_failed_send_is_a_lost_message(caplog):
     notary = Notary()
     notary.pool.append(b"one")
     async with alone(notary, transport=Broken()) as validator:
-        await validator.wait_for_height(2)
+        await validator.wait_for_height(1)
     assert "cannot send to 000000000000: BrokenResourceError" in caplog.text

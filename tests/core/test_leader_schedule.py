@@ -1,7 +1,7 @@
 """Leader schedules: every member leads, and the default is round robin."""
 
 from collections import Counter
-from itertools import combinations, pairwise
+from itertools import pairwise
 
 import msgspec
 import pytest
@@ -13,7 +13,6 @@ from bftkit.core.epoch import EngineLimits
 from bftkit.core.leader_schedule import RoundRobin, rotation_by_power
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.plugins import load_engine
 
 
 class Always(msgspec.Struct, frozen=True):
@@ -47,27 +46,6 @@ def test_a_context_keeps_the_schedule_that_it_is_given():
     context = EngineContext(0, membership(4), None, EngineLimits(), Always(2))
     assert context.leaders.leader(5) == 2
     assert msgspec.structs.replace(context, own=3).leaders == Always(2)
-
-
-def may_stop(members: int, faults: int, successive: int) -> bool:
-    """Try each set of silent members against each run of a round robin."""
-    runs = [{(first + step) % members for step in range(successive)} for first in range(members)]
-    return any(all(run & set(silent) for run in runs) for silent in combinations(range(members), faults))
-
-
-def needing(successive: int):
-    return msgspec.structs.replace(load_engine("hotstuff"), consecutive_leaders_needed=lambda options: successive)
-
-
-@pytest.mark.parametrize("successive", [1, 2, 3, 4, 5])
-def test_round_robin_is_judged_as_if_each_set_of_silent_members_was_tried(successive):
-    for members in range(1, 14):
-        problem = needing(successive).leaders_problem(membership(members), None)
-        assert (problem is not None) is may_stop(members, (members - 1) // 3, successive), members
-
-
-def test_round_robin_always_leaves_three_live_leaders_in_a_row():
-    assert not any(needing(3).leaders_problem(membership(members), None) for members in range(1, 101))
 
 
 # --- Voting power -----------------------------------------------------------------------------------------------------
@@ -137,19 +115,3 @@ def test_equal_powers_lead_in_round_robin():
 
 def test_an_engine_gets_the_rotation_by_power():
     assert EngineContext(0, with_powers((1, 2, 3)), None, EngineLimits()).leaders == rotation_by_power((1, 2, 3))
-
-
-@pytest.mark.parametrize(
-    ("powers", "needed", "problem"),
-    [
-        ((33, 23, 22, 22), 3, None),
-        ((33, 23, 22, 22), 4, "with unequal voting powers, silent members could stall hotstuff"),
-        ((40, 35, 35), 4, "needs 4 live leaders in a row"),
-        ((6, 5), 4, None),  # neither member may be silent
-        ((9, 9, 9, 9), 3, None),
-        ((9, 9, 9, 9), 4, "1 of 4 members could stall hotstuff"),
-    ],
-)
-def test_powers_are_refused_if_silent_members_could_interrupt_every_run_of_leaders(powers, needed, problem):
-    found = needing(needed).leaders_problem(with_powers(powers), None)
-    assert found is None if problem is None else problem in str(found)

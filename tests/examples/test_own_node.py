@@ -101,6 +101,8 @@ def test_the_ledger_pays_the_fee_to_the_proposer_and_refuses_invalid_blocks(node
         for body in (node.Body([unsigned], 1), node.Body([forged], 1), node.Body([signed] * 2, 2), node.Body([], 1), 7):
             assert ledger.execute(msgspec.json.encode(body), bob.public_key) is None
         assert ledger.admit(msgspec.json.encode(signed))
-        ledger.commit(1, ledger.build(), bob.public_key)
+        accounts = ledger.execute(payload := ledger.build(), bob.public_key)
+        assert (ledger.height(), len(ledger.accounts())) == (0, 2)
+        ledger.store(1, payload, accounts)
         assert sorted(account.balance for account in ledger.accounts().values()) == [5, 994, 1001]
         assert ledger.build() is None

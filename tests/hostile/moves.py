@@ -7,15 +7,15 @@ a few edits, and the attacker applies them to a genuine message of that type whe
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
-from hashlib import sha256
 from itertools import combinations, cycle, islice
 from typing import Any, NamedTuple
 
 import msgspec
 from hypothesis import strategies as st
 from msgspec import inspect
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
+from bftkit.chain.protocol.block import block_hash_of
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from tests.hostile.corpus import KEPT, Corpus, Object, type_info
@@ -186,8 +186,8 @@ def _edited(value: Any, kind: Any, name: str, path: tuple[Step, ...], edit: Edit
     if isinstance(kind, Object):
         change = {str(key): _edited(getattr(value, key), inner, key, rest, edit, corpus)}
         value = value._replace(**change) if isinstance(value, tuple) else replace(value, **change)
-        if isinstance(value, BatchRef) and key != "digest":  # any party can compute that
-            return replace(value, digest=sha256(canonical(astuple(value)[1:])).digest())
+        if isinstance(value, BatchRef) and key != "digest" and value.number >= 0:  # any party can compute that
+            return replace(value, digest=block_hash_of(value.number, value.parent, value.content))
         return value
     items = dict(value or example) if isinstance(kind, inspect.DictType) else dict(enumerate(value or example))
     key = list(items)[edit.pick % len(items)] if key is None else key

@@ -6,18 +6,19 @@ import pytest
 
 from bftkit.chain import EngineChoice
 from bftkit.chain.protocol.events import Received
-from bftkit.chain.protocol.messages import Accusation, Chunk, EngineMessage, EpochMessage, Message, Proposal
+from bftkit.chain.protocol.messages import Chunk, EngineMessage, EpochMessage, Message, Proposal
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.testing.engine_specs import spec_of
+from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulator.byzantine import equivocate, signed
 from bftkit.testing.simulator.world import ChainWorld
-from tests.chain.test_costs import EXACT
 from tests.hostile.campaign import draw
 from tests.hostile.corpus import Corpus
 from tests.hostile.moves import moves
 
 ATTACKER, STRANGER, NEWCOMER = 3, 4, 5
 MESSAGES = get_args(Message)
+EXACT = Profile(link_us=(10_000, 0), sync_us=(0, 0), apply_us=(0, 0))
 
 
 def routes_of(engine: str) -> dict[str, tuple[type, ...]]:
@@ -45,7 +46,8 @@ def hostile_bytes(world: ChainWorld, move, corpus: Corpus) -> bytes:
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 def test_a_simulated_chain_survives(engine, seed):
-    world, corpus = ChainWorld((4, 4, 4, 3, 0, 0), engine, EXACT, block_interval_ms=100), Corpus()
+    rules = {"block_interval_ms": 100, "term_ms": (0, 300)[seed % 2], "depth": (1, 1, 4)[seed % 3]}
+    world, corpus = ChainWorld((4, 4, 4, 3, 0, 0), engine, EXACT, **rules), Corpus()
     world.changes = lambda height: (world.stakes((4, 4, 4, 3 - height % 2, 0, 0)) if height % 12 < 2 else None, None)
     world.corrupt(ATTACKER, equivocate).configure(EngineChoice("raft"))
     world.corrupt(STRANGER)
@@ -68,7 +70,7 @@ def test_a_simulated_chain_survives(engine, seed):
     world.expect_blocks(10)
     world.join(NEWCOMER)
     world.expect("a chunk", lambda: bool(corpus._seen[Chunk]))
-    assert corpus._seen[Accusation] or any(block.evidence for block in world.checks.blocks.values())
+    world.expect("evidence", lambda: any(block.evidence for block in world.checks.blocks.values()))
     for move in draw(moves(routes_of(engine)), seed, 400):
         is_lie_to_raft = engine == "raft" and (move.kind in get_args(EpochMessage) or move.kind not in MESSAGES)
         sender = STRANGER if move.route == "stranger" or is_lie_to_raft else ATTACKER

@@ -59,7 +59,7 @@ def _voting_in_the_abandoned_view(original: Any) -> Any:
             return original(state, event)
         awaited, state.view, state.active = state.view, entered, True
         out = original(state, event)
-        state.view, state.active, state.committed_in_view = awaited, False, False
+        state.view, state.active = awaited, False
         return out
 
     return on_received
@@ -88,7 +88,7 @@ _ANY_LEADER = _edit("raft.follower:accept_leader", *_FOLLOW_ANY_LEADER)
 """Removes a follower's assertion that each term has one leader."""
 _UP_TO_DATE = "(message.last_term, message.last_position) >= (log.last_term, log.last)"
 _VIEW_STAYS_OPEN = {VIEW_CHANGE_KIND: SigningRule(guarded=False)}
-_ROUND_STAYS_OPEN = {TIMEOUT_KIND: SigningRule(raises_floor=0)}
+_ROUNDS_STAY_OPEN = {TIMEOUT_KIND: SigningRule(guarded=False)}
 
 RAFT = (
     Rule(
@@ -163,10 +163,7 @@ RAFT = (
         "conflicting entries are deleted",
         "Fig. 2, AppendEntries 3",
         "A follower keeps and commits a deposed leader's entry in place of the entry that it was sent.",
-        (
-            _edit("raft.follower:append_from_leader", "log.term_at(position) != entries[known].term", "False"),
-            "raft: a stale tail counts as the leader's",
-        ),
+        (_edit("raft.follower:append_from_leader", "log.term_at(position) != entries[known].term", "False"),),
     ),
     Rule(
         "raft",
@@ -499,12 +496,12 @@ HOTSTUFF = (
         "hotstuff",
         "no vote after a timeout",
         "Jolteon Fig. 2, Timeout",
-        "Replicas time out with an old QC and then vote, so a block commits that the round's TC does not report.",
+        "Replicas time out with an old QC and then vote, so a block commits that the view's TC does not report.",
         (
             "hotstuff: a vote after a timeout",
-            _edit("hotstuff.recovery:_replay_gave_up", "max(state.voted_round, record.round)", "state.voted_round"),
+            "hotstuff: a recorded timeout covers no round",
         ),
-        signing=_ROUND_STAYS_OPEN,
+        signing=_ROUNDS_STAY_OPEN,
     ),
     Rule(
         "hotstuff",
@@ -513,7 +510,13 @@ HOTSTUFF = (
         "A leader that missed the QC of a committed block forms a TC and extends the block's parent.",
         (
             _wrap("hotstuff.engine:settle", _timing_out_with_the_first_qc),
-            _edit("hotstuff.validation:_check_timeout", "or _entry_problem(", "or message.tc and _entry_problem("),
+            _edit(
+                "hotstuff.validation:_check_timeout",
+                "view_of(entered) != message.view",
+                "False",
+                "or _entry_problem(",
+                "or message.tc and _entry_problem(",
+            ),
         ),
     ),
     Rule(
@@ -605,7 +608,8 @@ HOTSTUFF = (
             _edit(
                 "hotstuff.recovery:restore",
                 "_propose_again(state)",
-                "state.voted_round, state.voted_block = state.timed_out.round if state.timed_out else 0, b''",
+                "state.voted_block = b''; "
+                "state.voted_round = last_round(state.timed_out.view) if state.timed_out else 0",
             ),
         ),
     ),
@@ -616,20 +620,20 @@ HOTSTUFF = (
         "A replica times out with an old QC, restarts, and casts the vote that commits a newer block.",
         (
             _edit(
-                "hotstuff.recovery:_replay_gave_up",
-                "max(state.voted_round, record.round)",
+                "hotstuff.recovery:_replay_timed_out",
+                "last_round(record.view)",
                 "state.voted_round",
                 "state.timed_out = record",
                 "pass",
             ),
         ),
-        signing=_ROUND_STAYS_OPEN,
+        signing=_ROUNDS_STAY_OPEN,
     ),
     Rule(
         "hotstuff",
         "durable highest QC",
         "Jolteon Fig. 2, Lock",
-        "A replica casts a committing vote, restarts, re-enters the round by a TC, and reports an older QC.",
+        "A replica casts a committing vote, restarts, re-enters the view by a TC, and reports an older QC.",
         (
             _edit(
                 "hotstuff.recovery:_learn",
@@ -641,7 +645,7 @@ HOTSTUFF = (
             _edit(
                 "hotstuff.pacemaker:time_out",
                 "if state.has_timed_out",
-                "if state.voted_round > state.round or state.has_timed_out",
+                "if view_of(state.voted_round) > state.view or state.has_timed_out",
             ),
         ),
     ),

@@ -28,7 +28,7 @@ from tests.mutants.runner import (
     run_mutants,
     target_of,
 )
-from tests.mutants.schedules import CALM, OnChain, Schedules
+from tests.mutants.schedules import CRASHES, OnChain, Schedules
 from tests.portions import one_in
 
 KNOWN = load_mutants()
@@ -43,7 +43,7 @@ QUICK = [
     "raft: terms are not compared",
     "hotstuff: rounds of a chain may have gaps",
     "hotstuff: a vote after a timeout",
-    "hotstuff: one message moves a round",
+    "hotstuff: one message ends a view",
     "hotstuff: the last vote is forgotten",
 ]
 HUNTS = list(dict.fromkeys(each for mutant in KNOWN.values() for each in mutant.hunts))
@@ -204,7 +204,7 @@ def raising(error: Exception):
     return make
 
 
-ONE_ELECTION = Schedules("raft", CALM, 3, count=1)
+ONE_ELECTION = Schedules("raft", CRASHES, 3, count=20)  # a calm chain needs none, because each term has its leader
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,8 @@ import subprocess
 
 import pytest
 
-from bftkit.chain import Genesis, write_genesis
+from bftkit.chain import write_genesis
+from tests.chain.format.test_vectors import example_chain
 from tests.docs.pages import ROOT, text_of
 from tests.outside.programs import program
 from tests.ports import base_port
@@ -29,28 +30,19 @@ def test_four_nodes_outlast_a_cheater_a_kill_and_two_swaps(page):
 
 
 def test_the_verifier_agrees_with_the_test_vectors(tmp_path):
-    given = VECTORS["genesis"]
-    names = "initial_height", "time_ms", "block_interval_ms", "empty_blocks", "max_payload_bytes", "evidence_max_age"
-    powers = {bytes.fromhex(key): int(power) for key, power in given["validators"]}
-    write_genesis(
-        Genesis(given["chain_id"], powers, **{name: given[name] for name in names}), tmp_path / "genesis.toml"
-    )
+    write_genesis(example_chain().genesis, tmp_path / "genesis.toml")
     blocks = {block["header"]["height"]: block for block in VECTORS["blocks"]}
 
-    def verify(proofs):
-        exported = []
-        for proof in proofs:
-            stakes = proof["header"]["next_validators"]
-            exported.append(proof | {"header": proof["header"] | {"next_validators": stakes and {"stakes": stakes}}})
-        (tmp_path / "headers.json").write_text(json.dumps(exported))
-        command = [program("node"), VERIFIER, "genesis.toml", "headers.json"]
+    def verify(proofs, case):
+        (tmp_path / "headers.json").write_text(json.dumps(proofs))
+        options = ["--allow-majority"] if case["allow_majority"] else []
+        command = [program("node"), VERIFIER, "genesis.toml", "headers.json", *options]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
         return done.returncode, done.stderr
 
-    for heights in VECTORS["valid"]:
-        assert verify(blocks[height] for height in heights) == (0, "")
+    for case in VECTORS["valid"]:
+        assert verify([blocks[height] for height in case["heights"]], case) == (0, "")
     for case in VECTORS["invalid"]:
         last = {"header": blocks[case["height"]]["header"] | case["changes"], "certificate": case["certificate"]}
-        code, error = verify([*(blocks[height] for height in case["after"]), last])
-        assert code == 1
-        assert f"breaks rule {case['rule']}" in error
+        refusal = f"refused: block {case['height']} breaks rule {case['rule']}\n"
+        assert verify([*(blocks[height] for height in case["after"]), last], case) == (1, refusal)

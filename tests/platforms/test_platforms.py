@@ -59,13 +59,14 @@ for module in pkgutil.walk_packages(bftkit.__path__, "bftkit."):
 
 VALIDATOR = """
 import anyio
-from bftkit import ConfigurationError, Finalized, Genesis, SigningKey, Validator, ValidatorConfig
+from bftkit import ConfigurationError, Executed, Genesis, SigningKey, Validator, ValidatorConfig
 
 class Empty:
-    tip = lambda self: Finalized(0)
+    tip = lambda self: 0
     propose = lambda self, context: bytes(300_000)
-    validate = lambda self, block: True
-    finalize = lambda self, block, certificate: Finalized(block.height)
+    validate = lambda self, block, pending: True
+    execute = lambda self, block: Executed(block.height)
+    commit = lambda self, block, certificate: None
 
 async def main():
     key = SigningKey.generate()

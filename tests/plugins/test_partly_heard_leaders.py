@@ -7,6 +7,7 @@ import pytest
 
 from bftkit.plugins import load_engine
 from bftkit.testing.engines.group import EngineGroup, GroupSettings
+from bftkit.testing.engines.supervisor import TIMEOUT_MS
 
 WITHIN_MS = 5_000
 PROMPT_MS = 100
@@ -17,7 +18,7 @@ PROMPT_MS = 100
 @pytest.mark.parametrize("is_heard", [True, False], ids=["one-way", "both-ways"])
 @pytest.mark.parametrize(("members", "hears"), [(4, 0), (4, 1), (5, 1), (7, 2)])
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
-def test_the_group_decides_promptly_again_within_seconds(engine, members, hears, is_heard):
+def test_the_group_decides_again_within_seconds(engine, members, hears, is_heard):
     group = EngineGroup(load_engine(engine), members, settings=GroupSettings(interval=32)).start()
     names = map(str, count())
     first = group.submit(next(names))
@@ -37,9 +38,12 @@ def test_the_group_decides_promptly_again_within_seconds(engine, members, hears,
         submit()
         group.run(100)
     witness = group.instances[others[-1]]
+    # PBFT's backups decide among themselves, so a primary that they hear stays until its term ends. It learns of their
+    # decisions only by catching up, which slows the group but does not stop it.
+    is_replaced = engine != "pbft" or not (is_heard and hears)
     for _ in range(20):
-        group.run_until(partial(has_decided, witness, submit()), PROMPT_MS)
-    assert engine == "hotstuff" or witness.engine.status().leader not in (leader, None)
+        group.run_until(partial(has_decided, witness, submit()), PROMPT_MS if is_replaced else TIMEOUT_MS)
+    assert (witness.engine.status().leader not in (leader, None)) is is_replaced
 
 
 def has_decided(instance, ref):

@@ -6,15 +6,14 @@ from typing import Any
 from bftkit.core.leader_schedule import LeaderSchedule
 from bftkit.plugins import load_engine
 from bftkit.testing.engines.group import EngineGroup, GroupSettings
+from bftkit.testing.engines.supervisor import TIMEOUT_MS
 from tests.testing.template.simplex import simplex_spec
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "raft": {},
     "pbft": {},
-    "hotstuff-reputation-jolteon": {"leaders": "reputation", "rules": "jolteon"},
-    "hotstuff-reputation-three_chain": {"leaders": "reputation", "rules": "three_chain"},
-    "hotstuff-round_robin-jolteon": {"leaders": "round_robin", "rules": "jolteon"},
-    "hotstuff-round_robin-three_chain": {"leaders": "round_robin", "rules": "three_chain"},
+    "hotstuff-jolteon": {"rules": "jolteon"},
+    "hotstuff-three_chain": {"rules": "three_chain"},
     "simplex": {},
 }
 """The options of each variant. A variant's name begins with its engine."""
@@ -40,12 +39,10 @@ def group_of(
 
 
 def decide_batch(group: EngineGroup) -> float:
-    """Submit a batch, and return after how many base timeouts every running member has decided it."""
-    options = group.options
-    timeout_ms = options.election_timeout_ms if group.spec.name == "raft" else options.view_timeout_ms
+    """Submit a batch, and return the time until every running member has decided it, in timeouts of the watchdog."""
     running = [one for one in group.instances if one.alive]
     ref = group.submit(f"b{len(group.names)}", running[0].identity)
-    return group.run_until(lambda: all(ref.digest in one.decided for one in running), 100 * timeout_ms) / timeout_ms
+    return group.run_until(lambda: all(ref.digest in one.decided for one in running), 100 * TIMEOUT_MS) / TIMEOUT_MS
 
 
 def current_leader(group: EngineGroup) -> int:

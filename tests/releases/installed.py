@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 import anyio
 
 import bftkit
-from bftkit import Cluster, Finalized, Genesis, Node, SigningKey, Validator, ValidatorConfig
+from bftkit import Cluster, Executed, Genesis, Node, SigningKey, Validator, ValidatorConfig
 from bftkit.apps.replicated.batteries import Counter
 from bftkit.extras import EXTRAS
 from bftkit.testing import check_engine, run_schedule
@@ -29,16 +29,19 @@ TIMEOUT_S = 120
 
 class Greetings:
     def tip(self):
-        return Finalized(0)
+        return 0
 
     def propose(self, context):
         return b"hello"
 
-    def validate(self, block):
+    def validate(self, block, pending):
         return block.payload in (b"", b"hello")
 
-    def finalize(self, block, certificate):
-        return Finalized(block.height)
+    def execute(self, block):
+        return Executed(block.height)
+
+    def commit(self, block, certificate):
+        pass
 
 
 def command(line: str, code: int = 0) -> str:

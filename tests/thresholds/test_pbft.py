@@ -6,18 +6,15 @@ from typing import Any
 from bftkit.core.batch import BatchRef
 from bftkit.core.engine import MESSAGE_BYTES
 from bftkit.core.ids import canonical
-from bftkit.core.inputs import MembersAway
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.outputs import StartCatchUp
 from bftkit.core.statement import Statement
-from bftkit_pbft import validation, view_change as view_changes, window
+from bftkit_pbft import validation, window
 from bftkit_pbft.engine import SPEC
 from bftkit_pbft.messages import CommitVote, NewView, Prepare, PreparedProof, PrePrepare, Suspect, proposal_digest
-from bftkit_pbft.request_timers import VIEW_CHANGE
 from tests.plugins.pbft.lone import Lone, batch, commits, new_view, sent, view_change
 from tests.plugins.pbft.parts import checkpoint_at, context_of
 from tests.thresholds.boundary import (
-    GROUP,
     LIGHTEST_QUORUM,
     POWERS,
     Members,
@@ -52,12 +49,6 @@ def after_view_changes(view: int, senders: Iterable[int], lone: Lone | None = No
     lone = lone or replica()
     for sender in senders:
         lone.hear(sender, view_change(sender, view))
-    return lone
-
-
-def with_only(present: Members) -> Lone:
-    lone, absent = replica(), tuple(GROUP.others(present))
-    lone.step(MembersAway(0, absent, absent))
     return lone
 
 
@@ -99,8 +90,8 @@ def test_votes_beyond_the_window_start_catch_up(members):
 
 
 def test_a_view_change_with_a_full_window_of_the_longest_certificates_fits_in_a_message():
-    context = context_of(0, 7, powers=POWERS, interval=4096, batches_per_proposal=1)
-    refs = (BatchRef(DIGEST, 6, 2**20, 2**20, number=2**40, content=DIGEST),)
+    context = context_of(0, 7, powers=POWERS, interval=4096)
+    refs = (BatchRef(DIGEST, 6, 2**20, 2**20, number=2**40, content=DIGEST, parent=DIGEST),)
     proof = PreparedProof(certificate_of(Statement("prepare", 2**40, 2**40, DIGEST), LIGHTEST_QUORUM), refs)
     assert window.window_length(context) * len(canonical(proof)) <= MESSAGE_BYTES
 
@@ -119,13 +110,8 @@ def test_a_replica_joins_a_higher_view(members):
 
 
 @needs_quorum
-def test_the_view_change_timer_starts(members):
-    return VIEW_CHANGE in after_view_changes(2, members[1:]).state.armed
-
-
-@needs_quorum
 def test_the_status_names_the_new_primary(members):
-    return after_view_changes(2, members[1:]).engine.status().waiting_on == (5,)
+    return after_view_changes(2, members[1:]).engine.status().leader == 5
 
 
 @needs_quorum
@@ -136,28 +122,6 @@ def test_the_new_primary_starts_its_view(members):
 def test_a_new_view_names_enough_light_members():
     (message,) = sent(after_view_changes(1, LIGHTEST_QUORUM[1:]).outputs, NewView)
     assert is_valid(0, message)
-
-
-@needs_quorum
-def test_a_primary_receives_enough_commits(members):
-    return view_changes._hears_quorum(after(CommitVote(0, 1, DIGEST), members[1:]).state, 1)
-
-
-@needs_quorum
-def test_a_primary_that_is_away_is_replaced(members):
-    lone, absent = replica(), tuple(GROUP.others(members))
-    return sent(lone.step(MembersAway(0, (*absent, 5), absent)), Suspect)
-
-
-@needs_quorum
-def test_a_replica_follows_a_lone_member_if_the_next_view_can_decide(members):
-    leaving = next(member for member in members if member not in (0, 5))
-    return sent(after_view_changes(1, [leaving], with_only(members)).outputs, Suspect)
-
-
-@needs_quorum
-def test_a_replica_ignores_a_lone_member_if_the_rest_can_decide(members):
-    return not sent(after_view_changes(1, [4], with_only((*members, 4))).outputs, Suspect)
 
 
 # --- Validation -------------------------------------------------------------------------------------------------------

@@ -1,7 +1,6 @@
 """The thresholds of Raft, at their boundaries. Member 0 is under test."""
 
-from bftkit_raft.messages import RequestVoteReply
-from tests.plugins.raft.lone import Lone, commits
+from tests.plugins.raft.lone import Lone, commits, entry
 from tests.thresholds.boundary import CRASH_POWERS, needs_majority
 
 
@@ -17,8 +16,16 @@ def test_a_candidate_wins(members):
     lone.fire("election", 2 * lone.state.options.election_timeout_ms)
     for pre in (True, False):
         for voter in members[1:]:
-            lone.hear(voter, RequestVoteReply(0 if pre else 1, 1, granted=True, pre=pre))
+            lone.grant(voter, pre=pre)
     return lone.state.leads
+
+
+@needs_majority
+def test_a_new_leader_keeps_an_entry(members):
+    lone = Lone(0, 5, powers=CRASH_POWERS)
+    lone.append(0, 0, entry(1))
+    lone.win(voters=(1, 2, 3, 4), ends={voter: (0, 0) for voter in range(5) if voter not in members})
+    return lone.state.log.term_at(1) == 1
 
 
 @needs_majority

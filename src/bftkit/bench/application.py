@@ -3,22 +3,23 @@
 Each call belongs to a *stream*, which has one call in flight at a time. The chain's count for a stream must therefore
 equal the number of the stream's answered calls: a lower count indicates a loss, and a higher count a duplicate.
 
-As in the HotStuff paper, the client sends each call to all validators. The first reply completes it, because every
-final block has a certificate. Calls have no signatures, and all have the same length.
+As in the HotStuff paper, the client sends each call to all validators, so every leader knows it without any gossip. The
+first reply completes the call, because a validator replies only when the block's result has a certificate. Calls have
+no signatures, and all have the same length.
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
-from itertools import islice
+from itertools import chain, islice
 from struct import Struct as Layout
 
 from msgspec.structs import replace
 
-from bftkit.chain import Block, Certificate, Finalized, ProposalContext
-from bftkit.chain.protocol.block import signed_bytes
+from bftkit.chain import Block, Certificate, Executed, ProposalContext
+from bftkit.chain.protocol.block import proposal_bytes
 from bftkit.chain.protocol.machine import Machine
-from bftkit.chain.protocol.messages import CODEC, EngineMessage, Proposal, Vote, has_type
+from bftkit.chain.protocol.messages import CODEC, Certified, EngineMessage, Proposal, Vote, has_type
 
 Call = tuple[int, int]
 """A stream's number, and the number of its earlier calls."""
@@ -48,7 +49,14 @@ class TallyChain:
         self._size, self._reply, self._stakes = call_bytes, reply, dict(stakes or {})
         self._pool: dict[int, int] = {}
         """The newest call of each stream, oldest first."""
-        self._result = Finalized(0)
+        self._calls: list[Call] = []
+        """The calls of the block that is executed but not committed."""
+        self.executed: Executed | None = None
+        """The result of that block."""
+        self.height: int = 0
+        """The last committed block."""
+        self.app_hash: bytes = b""
+        """The hash after that block."""
         self.counts: Counter[int] = Counter()
         """The number of final calls of each stream."""
 
@@ -60,53 +68,74 @@ class TallyChain:
             self._pool.pop(stream, None)
             self._pool[stream] = sequence
 
-    def tip(self) -> Finalized:
-        """Return the last result."""
-        return self._result
+    def tip(self) -> int:
+        """Return the last committed height."""
+        return self.height
+
+    def _next_sequences(self, pending: Sequence[Block]) -> Callable[[int], int]:
+        """Return a function from a stream to the number of its calls, up to the last of the pending blocks."""
+        calls = chain(self._calls, *(calls_in(block, self._size) for block in pending))
+        ahead = {stream: sequence + 1 for stream, sequence in calls}
+        return lambda stream: ahead.get(stream) or self.counts[stream]
 
     def propose(self, context: ProposalContext) -> bytes | None:
         """Return the oldest calls that fit into a block."""
-        due = (call for call in self._pool.items() if call[1] == self.counts[call[0]])
+        next_of = self._next_sequences(context.pending)
+        due = (call for call in self._pool.items() if call[1] == next_of(call[0]))
         calls = islice(due, context.max_payload_bytes // self._size)
         return b"".join(_CALL.pack(*call).ljust(self._size, b"\0") for call in calls) or None
 
-    def validate(self, block: Block) -> bool:
+    def validate(self, block: Block, pending: Sequence[Block]) -> bool:
         """Accept a block that has at most the next call of each stream."""
         if len(block.payload) % self._size:
             return False
-        calls = calls_in(block, self._size)
-        return len(dict(calls)) == len(calls) and all(sequence == self.counts[stream] for stream, sequence in calls)
+        calls, next_of = calls_in(block, self._size), self._next_sequences(pending)
+        return len(dict(calls)) == len(calls) and all(sequence == next_of(stream) for stream, sequence in calls)
 
-    def finalize(self, block: Block, certificate: Certificate) -> Finalized:
-        """Count and answer the block's calls, and remove the stakes of the validators that its evidence convicts."""
-        app_hash = self._result.app_hash
-        if calls := calls_in(block, self._size):
-            for stream, sequence in calls:
-                self.counts[stream] += 1
-                if self._pool.get(stream) == sequence:
-                    del self._pool[stream]
-            app_hash = sha256(app_hash + block.header.payload_hash).digest()
-            self._reply(calls)
+    def execute(self, block: Block) -> Executed:
+        """Hash the block's calls, and remove the stakes of the validators that its evidence convicts."""
+        self._calls = calls_in(block, self._size)
+        app_hash = sha256(self.app_hash + block.header.payload_hash).digest() if self._calls else self.app_hash
         removed = [self._stakes.pop(each.validator, 0) for each in block.evidence]
-        self._result = Finalized(block.height, app_hash, validators=self._stakes if any(removed) else None)
-        return self._result
+        self.executed = Executed(block.height, app_hash, validators=self._stakes if any(removed) else None)
+        return self.executed
+
+    def commit(self, block: Block, certificate: Certificate) -> None:
+        """Count and answer the block's calls."""
+        calls, self._calls, self.executed = self._calls, [], None
+        self.height, self.app_hash = block.height, certificate.result.app_hash
+        for stream, sequence in calls:
+            self.counts[stream] += 1
+            if self._pool.get(stream) == sequence:
+                del self._pool[stream]
+        if calls:
+            self._reply(calls)
 
 
 def purpose_of(data: bytes) -> int:
-    """Return the index of a message's `Traffic` field. The votes for finality count as ordering."""
-    return ORDERING if has_type(data, EngineMessage, Vote) else SPREADING if has_type(data, Proposal) else OTHER
+    """Return the index of a message's `Traffic` field. The votes for finality and certificates count as ordering."""
+    if has_type(data, EngineMessage, Vote, Certified):
+        return ORDERING
+    return SPREADING if has_type(data, Proposal) else OTHER
 
 
-def equivocated(machine: Machine, peer: bytes, data: bytes) -> bytes:
-    """Return what an equivocating validator sends to a peer. Half of the peers get another valid block of its own."""
+def equivocated(machine: Machine, peer: bytes, data: bytes) -> list[bytes]:
+    """Return what an equivocating validator sends to a peer in place of a message.
+
+    Half of the peers get another valid block in place of each of its own. They also get a vote for a false result
+    before each true vote, and the two votes are evidence.
+    """
     context = machine.context
     others = [key for key in machine.state.validators.keys if key != context.key]
-    if not has_type(data, Proposal) or peer not in others[::2]:
-        return data
+    if not has_type(data, Proposal, Vote) or peer not in others[::2]:
+        return [data]
     message = CODEC.decode(data)
+    if isinstance(message, Vote):
+        result = replace(message.result, app_hash=b"false")
+        return [CODEC.encode(Vote(result, context.sign(result.signed_bytes()))), data]
     if not isinstance(message, Proposal) or message.block.proposer != context.key or not message.block.payload:
-        return data
+        return [data]
     payload = message.block.payload[:-1] + b"\1"
     header = replace(message.block.header, payload_hash=sha256(payload).digest())
-    signature = context.sign(signed_bytes("proposal", header.chain_id, header.height, header.hash))
-    return CODEC.encode(Proposal(replace(message.block, header=header, payload=payload), signature))
+    signature = context.sign(proposal_bytes(context.genesis.hash, header.height, header.hash))
+    return [CODEC.encode(Proposal(replace(message.block, header=header, payload=payload), signature))]

@@ -111,7 +111,7 @@ class Audit:
             self.violations[member] = f"n{member}: block {block.height} is out of order, or does not match its header"
         elif block.height <= len(self.blocks) and block.hash != self.blocks[block.height - 1].hash:
             self.violations[member] = f"n{member}: block {block.height} differs from that of another validator"
-        elif not all(proves_equivocation(each, self._genesis.chain_id, verify) for each in block.evidence):
+        elif not all(proves_equivocation(each, self._genesis.hash, verify) for each in block.evidence):
             self.violations[member] = f"n{member}: block {block.height} has invalid evidence"
         else:
             self.trusted[member] = trusted
@@ -185,7 +185,7 @@ class Demo:
         self._await(f"n{victim} to catch up", lambda: audit.height_of(victim) > goal)
         # Only its vote in a later certificate shows that the validator takes part again.
         key = self._testnet.keys[victim]
-        self._await(f"n{victim} to vote", lambda: key in audit.blocks[-1].parent_certificate.signers)
+        self._await(f"n{victim} to vote", lambda: key in audit.blocks[-1].last_certificate.signers)
         pause = self._complete("restart", f"n{victim}", since)
         self._say(f"+ n{victim} is back and has caught up on {missed:,} blocks{pause}")
 
@@ -194,10 +194,10 @@ class Demo:
         self._correct.remove(liar)
         self._client.orders[liar].equivocates = True
         self._client.send_orders()
-        self._say(f"x n{liar} lies: it signs two different blocks for one height")
+        self._say(f"x n{liar} lies: it votes for two different results at one height")
         self._await(f"evidence against n{liar}", lambda: key in audit.convictions)
         evidence, height = audit.convictions[key]
-        first, second = (block_hash.hex()[:8] for block_hash, _ in (evidence.first, evidence.second))
+        first, second = (result_hash.hex()[:8] for result_hash, _ in (evidence.first, evidence.second))
         self._say(
             f"! n{liar} is convicted by evidence in final block {height:,}\n"
             f"  verified: it signed both {first} and {second} at height {evidence.height:,}"

@@ -12,8 +12,10 @@ from bftkit.bench.experiment.faults import TimedFault, check_faults
 from bftkit.bench.experiment.network import TIMEOUT_DELAYS, Topology, fitting_options
 from bftkit.bench.load.window import ENVELOPE, Batching, batching_of
 from bftkit.bench.results import title_of
-from bftkit.chain import EngineChoice, Genesis, ValidatorConfig, ValidatorSet
-from bftkit.chain.protocol.engines import check_usable
+from bftkit.chain import Genesis, ValidatorConfig
+from bftkit.chain.protocol.block import MAX_INTERVAL_MS
+from bftkit.chain.protocol.consensus.engines import check_usable
+from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError, EngineError
 from bftkit.platform import allowed_cores
 from bftkit.plugins import load_engine
@@ -27,8 +29,11 @@ LONGEST_LINK_MS = 500
 MEMBERS_PER_CORE = 4
 CROWDED_TIMEOUT_MS = 3_000
 """The minimum leader timeout with more than `MEMBERS_PER_CORE` members per core, where a view change is slow."""
-LIMITS = ("block_interval_ms", "proposer_timeout_ms")
-"""The settings of the genesis and the configuration that `RunPlan.limits` may have."""
+LIMITS = ("block_interval_ms", "depth", "term_ms", "majority", "leader_timeout_ms")
+"""The settings of the genesis and the configuration that `RunPlan.limits` may have.
+
+With a `majority` of 1, the run's crash-tolerant engines are the genesis' `majority_engines`.
+"""
 
 
 class Impossible(ConfigurationError):
@@ -46,9 +51,10 @@ def check_engine(engine: str, options: Mapping[str, Any], powers: Sequence[int])
         EngineError: The engine is not installed.
         Impossible: It cannot run with these options and validators.
     """
-    spec, validators = load_engine(engine), ValidatorSet.of(dict(zip(_any_keys(len(powers)), powers, strict=True)))
+    spec, stakes = load_engine(engine), dict(zip(_any_keys(len(powers)), powers, strict=True))
+    genesis = Genesis("benchmark", stakes, engine=engine, engine_options=options)
     try:
-        check_usable(spec, EngineChoice.of(engine, options), validators)
+        check_usable(spec, genesis.engine_choice, genesis.validator_set, genesis)
     except EngineError as error:
         raise Impossible(str(error)) from None
 
@@ -83,7 +89,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     power: str | None = None
     """The distribution of voting power, as "zipf" or as numbers such as "3:1", or None for equal powers."""
     leader_region: str | None = None
-    """The region to which the first leader is moved before the warm-up."""
+    """The region to which the first leader is moved before the warm-up. By default, its term then lasts all day."""
 
     def __post_init__(self) -> None:
         for engine in self.engines:
@@ -172,18 +178,24 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     def validator_config(self, keys: Sequence[bytes] = ()) -> ValidatorConfig:
         """Return a validator's configuration, without a directory. The members have these public keys, or any."""
+        if (majority := self.limits.get("majority", 0)) not in (0, 1):
+            raise ConfigurationError(f"majority must be 0 or 1, not {majority}")
+        crash_tolerant = [name for name in self.engines if load_engine(name).fault_model is FaultModel.CRASH]
         genesis = Genesis(
             "benchmark",
             dict(zip(keys or _any_keys(self.validators), self.powers(), strict=True)),
             engine=self.engine,
             engine_options=self.options_for(self.engine),
+            majority_engines=crash_tolerant if majority else (),
+            term_ms=self.limits.get("term_ms", MAX_INTERVAL_MS if self.leader_region else Genesis.term_ms),
+            depth=self.limits.get("depth", Genesis.depth),
             block_interval_ms=self.limits.get("block_interval_ms", 0),
             max_payload_bytes=self.block_size or Genesis.max_payload_bytes,
         )
         least = ceil(TIMEOUT_DELAYS * self.delay_ms), CROWDED_TIMEOUT_MS * self.is_crowded
-        timeout_ms = self.limits.get("proposer_timeout_ms", max(ValidatorConfig.proposer_timeout_ms, *least))
+        timeout_ms = self.limits.get("leader_timeout_ms", max(ValidatorConfig.leader_timeout_ms, *least))
         workers = ValidatorConfig.workers if self.workers is None else self.workers
-        return ValidatorConfig(genesis, "", proposer_timeout_ms=timeout_ms, workers=workers)
+        return ValidatorConfig(genesis, "", leader_timeout_ms=timeout_ms, workers=workers)
 
     def settings(self) -> dict[str, Any]:
         """Return the settings as fields of a `Run`."""
@@ -194,6 +206,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
             "faults": tuple(map(str, self.faults)),
             "protocol": self.protocol_of(self.engine),
             "engine_options": self.options_for(self.engine),
+            "leader_timeout_ms": self.validator_config().leader_timeout_ms,
         }
 
 

@@ -146,6 +146,8 @@ class Run(CheckedResult, frozen=True, kw_only=True):
     """The planned faults, in `--fault` syntax."""
     engine_options: dict[str, Any] = {}
     """All options of the first engine that the run has set, including timeouts adapted to the network."""
+    leader_timeout_ms: int | None = None
+    """The validators' timeout, which the run may have adapted to the network and the machine."""
     options: dict[str, str] = {}
     limits: dict[str, int] = {}
     block_size: int | None = None

@@ -88,10 +88,6 @@ def _drop_foreign_settings(fields: dict[str, Any], engines: Sequence[str]) -> It
         for name in fields[field]:
             yield f"--{field[:-1]} {name}", "" if name in known else f"{owner} has only {', '.join(known)}"
         fields[field] = {name: value for name, value in fields[field].items() if name in known}
-    if fields.get("leader_region"):
-        yield "--leader-region", f"{engines[0]} changes its leader in every round" * specs[0].view_for_each_position
-    if specs[0].view_for_each_position:
-        fields["leader_region"] = None
 
 
 def notes_on(plans: Sequence[RunPlan]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Consensus for node software: a `Validator` asks your application to propose, validate and finalize blocks.
+"""Consensus for node software: a `Validator` asks your application to propose, validate and execute blocks.
 
 Start with `protocol/application.py`, which is the whole interface, and then `protocol/machine.py`, which is the pure
 state machine. `validator.py` drives it with a transport and a store. `__init__.pyi` lists the public names.
@@ -7,6 +7,7 @@ state machine. `validator.py` drives it with a transport and a store. `__init__.
 * `runtime/`: the event loop, threads and worker processes that run the state machine.
 * `network/`, `storage/`, `keys/`: the default transport; the log and the block store; key files and HSMs.
 * `config.py`, `files.py`: a node's settings; the configuration and genesis files.
+* `deferred.py`: the adapter for applications that apply only final blocks.
 * `mempool.py`, `metrics.py`, `verification.py`, `restart.py`: the mempool, metrics, the light client, hard restarts.
 * `event_loop.py`, `forks.py`: callbacks in the event loop; descriptors that forked children must close.
 """

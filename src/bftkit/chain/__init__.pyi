@@ -1,4 +1,5 @@
 from .config import ValidatorConfig as ValidatorConfig
+from .deferred import DeferredExecution as DeferredExecution, FinalizingApplication as FinalizingApplication
 from .files import read_config as read_config, read_genesis as read_genesis, write_genesis as write_genesis
 from .keys.files import read_private_key as read_private_key, write_private_key as write_private_key
 from .mempool import Mempool as Mempool, Receipt as Receipt
@@ -6,12 +7,14 @@ from .network.memory import MemoryNetwork as MemoryNetwork
 from .network.transport import Transport as Transport
 from .protocol.application import (
     Application as Application,
-    Finalized as Finalized,
+    Executed as Executed,
     ProposalContext as ProposalContext,
     Snapshots as Snapshots,
 )
 from .protocol.block import (
     Block as Block,
+    BlockParameters as BlockParameters,
+    BlockResult as BlockResult,
     Certificate as Certificate,
     EngineChoice as EngineChoice,
     Evidence as Evidence,

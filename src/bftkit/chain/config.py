@@ -13,7 +13,7 @@ from bftkit.chain.protocol.genesis import Genesis, check_ranges
 from bftkit.chain.storage.interface import Storage
 from bftkit.errors import ConfigurationError
 
-_RANGES = {"proposer_timeout_ms": (10, 3_600_000), "clock_drift_ms": (1, 3_600_000)}
+_RANGES = {"leader_timeout_ms": (20, 3_600_000), "clock_drift_ms": (1, 3_600_000)}
 
 
 @dataclass(frozen=True)
@@ -37,10 +37,11 @@ class ValidatorConfig:
     """
     engine_options: Mapping[str, Any] | None = None
     """The options of `engine` that differ from its defaults."""
-    proposer_timeout_ms: int = 500
-    """How long to wait for each proposer, in milliseconds. Use the same value on all validators.
+    leader_timeout_ms: int = 1_000
+    """How long a leader may take to get a due block ordered, in milliseconds. Use the same value on all validators.
 
-    It should cover `propose`, `validate` and the transfer of the largest block.
+    It should cover `propose`, `validate` and the transfer of the largest block. The wait grows by this value whenever
+    it has expired, and shrinks again with fast blocks.
     """
     clock_drift_ms: int = 500
     """How far a block's time may be ahead of this node's clock before the node waits, in milliseconds."""

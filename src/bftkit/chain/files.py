@@ -17,6 +17,7 @@ from bftkit.chain.storage.plain_file import create_file
 from bftkit.errors import ConfigurationError
 
 _TEXTS = ("genesis", "data_dir", "listen", "advertise")
+_OF_A_RESTART = ("parent_hash", "restarts", "excluded")
 
 
 def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None) -> ValidatorConfig:
@@ -89,8 +90,8 @@ def write_genesis(genesis: Genesis, path: str | os.PathLike[str]) -> None:
         f"chain_id = {_toml(genesis.chain_id)}",
     ]
     for each in fields(genesis):
-        value = sorted(genesis.excluded) if each.name == "excluded" else getattr(genesis, each.name)
-        if each.default is not MISSING and (value or each.name not in ("parent_hash", "excluded")):
+        value = getattr(genesis, each.name)
+        if each.default is not MISSING and value is not None and (value or each.name not in _OF_A_RESTART):
             lines.append(f"{each.name} = {_toml(value)}")
     if options := json.loads(genesis.engine_choice.options):
         lines.append(f"engine_options = {_toml(options)}")
@@ -104,7 +105,7 @@ def write_genesis(genesis: Genesis, path: str | os.PathLike[str]) -> None:
 def _toml(value: Any) -> str:
     if value is None:
         raise ConfigurationError("TOML has no value for None; leave the option out")
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return f"[{', '.join(map(_toml, value))}]"
     if isinstance(value, dict):
         return "{ " + ", ".join(f"{_toml(name)} = {_toml(each)}" for name, each in value.items()) + " }"

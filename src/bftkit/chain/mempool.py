@@ -58,7 +58,7 @@ class Receipt:
             raise self._error
 
     async def finalized(self) -> int:
-        """Wait until the application has finalized a block with the transaction.
+        """Wait until the application has committed a block with the transaction.
 
         Returns:
             The block's height.
@@ -78,8 +78,8 @@ class Receipt:
 class Mempool(Generic[T]):
     """Admits, gossips and orders transactions for one `Validator`, which gets it as its argument `mempool`.
 
-    `propose` finds the best transactions in `ProposalContext.transactions`, and `finalize` must name those of its block
-    in `Finalized.transactions`. The pool is in memory. Call its methods in the validator's event loop.
+    `propose` finds the best transactions in `ProposalContext.transactions`. The pool is in memory. Call its methods in
+    the validator's event loop.
 
     Args:
         check: The stateless check, such as decoding and verifying a signature. It takes a transaction's bytes, and
@@ -89,6 +89,10 @@ class Mempool(Generic[T]):
         admit: The stateful check, which is called like a method of the application, and again after each block. It
             takes the result of `check`, and returns an `Admission` or None, or raises `TransactionRejected`. Any other
             exception stops the validator. By default, all transactions are admitted in the order of their arrival.
+        split: Returns the transactions in a payload that is not empty, exactly as they were submitted. If a
+            separator joins them, `check` must refuse a transaction that contains it. The pool offers none
+            that a pending block has, and removes those of an executed block. It runs in the event loop, only for blocks
+            that `validate` has accepted here or elsewhere. An exception stops the validator.
         admit_many: In place of `admit`, a coroutine function for a list of those results, if a round trip for each is
             too slow. It returns an `Admission`, None or a `TransactionRejected` for each, in order.
         max_bytes: The size of the pool, in which a transaction counts twice its length plus 1 KiB. One peer's
@@ -104,15 +108,17 @@ class Mempool(Generic[T]):
         check: Callable[[bytes], T],
         admit: Callable[[T], Admission | None] | Callable[[T], Coroutine[Any, Any, Admission | None]] | None = None,
         *,
+        split: Callable[[bytes], Iterable[bytes]],
         admit_many: Callable[[list[T]], Awaitable[Sequence[Admission | TransactionRejected | None]]] | None = None,
         max_bytes: int = 16 << 20,
         max_per_sender: int = 4_096,
     ) -> None:
-        if not all(map(callable, (check, admit or check))) or inspect.iscoroutinefunction(check):
-            raise ConfigurationError("check must be a plain function, and admit a function or None")
+        plain = check, split
+        if not all(map(callable, (*plain, admit or check))) or any(map(inspect.iscoroutinefunction, plain)):
+            raise ConfigurationError("check and split must be plain functions, and admit a function or None")
         if admit_many is not None and (admit is not None or not callable(admit_many)):
             raise ConfigurationError("admit_many must be a coroutine function, and excludes admit")
-        self._rules = MempoolRules(check, max_bytes, max_per_sender)
+        self._rules = MempoolRules(check, split, max_bytes, max_per_sender)
         check_ranges(self._rules, _RANGES)
         self._admit, self._admit_many = admit, admit_many
         self._link: MempoolLink | None = None

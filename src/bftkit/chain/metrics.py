@@ -32,7 +32,7 @@ def _requested_power(status: ValidatorStatus) -> dict[str, float]:
 
 
 METRICS = (
-    ChainMetric("height", "The last block that the application has finalized.", lambda status: status.height),
+    ChainMetric("height", "The last block that the application has committed.", lambda status: status.height),
     ChainMetric("block_time_seconds", "The Unix time of the last final block.", lambda status: status.time_ms / 1_000),
     ChainMetric("waiting", "1 while the chain has work that waits.", lambda status: bool(status.waiting_for)),
     ChainMetric("engine", "1 for the running engine.", lambda status: {status.engine.name: 1}, "engine"),
@@ -58,7 +58,7 @@ METRICS = (
     ),
     ChainMetric(
         "missed_proposals_total",
-        "The turns in which the validator neither got its block finalized nor passed.",
+        "How often this node has suspected the validator as a leader.",
         lambda status: _by_key(status.missed_proposals),
         "validator",
     ),

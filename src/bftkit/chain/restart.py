@@ -1,4 +1,4 @@
-"""Continue a halted chain under a new chain id."""
+"""Continue a halted chain under a new genesis."""
 
 from collections.abc import Collection, Mapping
 from contextlib import closing
@@ -6,9 +6,11 @@ from dataclasses import replace
 from json import loads
 from typing import Any
 
+from msgspec.structs import asdict
+
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.protocol.block import EngineChoice
-from bftkit.chain.protocol.engines import check_usable
+from bftkit.chain.protocol.consensus.engines import check_usable
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.core.ids import PUBLIC_KEY_BYTES
@@ -19,8 +21,8 @@ from bftkit.plugins import load_engine
 def restart_genesis(
     config: ValidatorConfig,
     public_key: bytes,
-    chain_id: str,
     *,
+    chain_id: str | None = None,
     without: Collection[bytes] = (),
     engine: str | None = None,
     engine_options: Mapping[str, Any] | None = None,
@@ -28,13 +30,13 @@ def restart_genesis(
     """Make the genesis of a chain that continues after a stopped node's last certified block.
 
     The new chain starts at the next height, with the application's state and in the same data directory. Its signatures
-    name another chain id, so no vote of the halted chain is withdrawn. Nodes that have the same last block get the same
-    genesis from the same arguments.
+    cover another genesis, so validators whose votes for that height were split can vote again. Nodes that have the same
+    last block get the same genesis from the same arguments.
 
     Args:
         config: The configuration of the halted chain.
         public_key: The key of the node that owns the data directory.
-        chain_id: The new identifier, which these keys must never have used.
+        chain_id: The new identifier; by default, the old one.
         without: The validators that are lost or faulty. They have no power on the new chain, even if the application
             returns some.
         engine: The new chain's engine; by default, the one that was running.
@@ -44,13 +46,12 @@ def restart_genesis(
         The new genesis.
 
     Raises:
-        ConfigurationError: The chain id is the old one, an argument is invalid, or the remaining
-            validators cannot run the engine.
+        ConfigurationError: An argument is invalid, or the remaining validators cannot run the engine.
         StorageError: The node is running, or its data is missing or damaged.
     """
     old = config.genesis
-    if chain_id == old.chain_id:
-        raise ConfigurationError(f"the new chain needs another chain_id than {chain_id!r}")
+    if type(public_key) is not bytes:
+        raise ConfigurationError(f"public_key must be bytes, such as key.public_key, not {type(public_key).__name__}")
     if any(type(key) is not bytes or len(key) != PUBLIC_KEY_BYTES for key in without):
         raise ConfigurationError("without must be a list of 32-byte public keys; convert text with bytes.fromhex")
     if engine is None and engine_options is not None:
@@ -62,17 +63,19 @@ def restart_genesis(
     parent_hash = old.parent_hash if state.height < old.initial_height else b""
     genesis = replace(
         old,
-        chain_id=chain_id,
+        chain_id=old.chain_id if chain_id is None else chain_id,
         validators={key: power for key, power in state.validators.stakes if key not in without},
         engine=choice.name,
         engine_options=loads(choice.options),
+        **asdict(state.epoch.parameters),
         initial_height=state.height + 1,
         time_ms=state.time_ms,
         parent_hash=parent_hash or state.certificate.block_hash,
+        restarts=old.restarts + 1,
         excluded=sorted({*old.excluded, *without}),
     )
     try:
-        check_usable(load_engine(choice.name), choice, genesis.validator_set)
+        check_usable(load_engine(choice.name), choice, genesis.validator_set, genesis)
     except EngineError as error:
         raise ConfigurationError(str(error)) from error
     return genesis

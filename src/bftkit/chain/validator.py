@@ -23,17 +23,16 @@ from bftkit.chain.network.outboxes import Outboxes
 from bftkit.chain.network.transport import Transport
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Application
-from bftkit.chain.protocol.block import Block, Certificate, FinalBlock
+from bftkit.chain.protocol.block import Block, Certificate, EngineChoice, FinalBlock
+from bftkit.chain.protocol.consensus.engines import check_usable, options_of
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.engines import check_usable, options_of
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.machine import Machine
-from bftkit.chain.protocol.messages import MAX_BLOCKS, OVERHEAD_BYTES
-from bftkit.chain.protocol.state import Epoch
+from bftkit.chain.protocol.messages import MAX_BLOCKS
 from bftkit.chain.protocol.state_sync import lacks_state
-from bftkit.chain.protocol.status import ValidatorStatus, status_of
+from bftkit.chain.protocol.status import ValidatorStatus, status_of, tolerated_crashes
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
-from bftkit.chain.runtime.driver import Caller, Driver, Signal, WorkerThread, clocks
+from bftkit.chain.runtime.driver import Caller, Driver, Notice, Signal, WorkerThread, clocks
 from bftkit.chain.runtime.work import work
 from bftkit.chain.runtime.workers import Workers, workers_for
 from bftkit.chain.storage.interface import Storage
@@ -62,7 +61,7 @@ SCRAPE_TIMEOUT_S = 2.0
 
 _YEAR_10000_S = 253_402_300_800
 _ATTRIBUTES = {
-    "application": ("tip", "propose", "validate", "finalize"),
+    "application": ("tip", "propose", "validate", "execute", "commit"),
     "transport": ("peers", "send", "receive"),
     "key": ("public_key", "sign"),
 }
@@ -108,7 +107,8 @@ def _check_arguments(
         if isinstance(given, type):
             raise ConfigurationError(f"the {role} must be an instance of {given.__name__}, not the class itself")
         if missing := [name for name in _ATTRIBUTES[role] if not hasattr(given, name)]:
-            raise ConfigurationError(f"the {role}, a {type(given).__name__}, lacks {', '.join(missing)}")
+            hint = "; wrap it in DeferredExecution to keep its `finalize`" if hasattr(given, "finalize") else ""
+            raise ConfigurationError(f"the {role}, a {type(given).__name__}, lacks {', '.join(missing)}{hint}")
     if config.state_sync is not None and not hasattr(application, "restore"):
         raise ConfigurationError("state_sync needs an application with the method `restore`")
     if inspect.iscoroutinefunction(getattr(key, "sign", None)):
@@ -128,11 +128,11 @@ def _check_clock(clock: object) -> None:
 class Validator(anyio.AsyncContextManagerMixin):
     """A node of a chain, which runs inside ``async with``.
 
-    A key with voting power proposes and votes. A key without power is a full node, which finalizes the same blocks,
+    A key with voting power proposes and votes. A key without power is a full node, which executes the same blocks,
     and starts to vote when the application gives it power.
 
     If the validator fails, the body of ``async with`` is cancelled and the error is raised from it: `ApplicationError`
-    for an exception or an invalid result of the application, `StateDiverged` for another app hash than the certified
+    for an exception or an invalid result of the application, `StateDiverged` for another result than the certified
     one, `KeyUnavailable` or `StorageError`. A new `Validator` on the same data continues after the application's tip.
 
     Args:
@@ -176,9 +176,12 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._address: str | None = None
         self._is_running = False
         self._height = -1
-        self._has_finalized = Signal()
+        self._has_committed = Signal()
+        self._barriers = 0
+        self._fresh, self._has_passed = events.Fresh(0, 0), Signal()
+        self._max_message_bytes = 0
         self._is_woken = self._was_syncing = False
-        self._announced: tuple[Epoch, ValidatorSet | None] | None = None
+        self._announced: tuple[ValidatorSet, EngineChoice, ValidatorSet | None] | None = None
         self._reported: dict[str, float] = {}
 
     def __repr__(self) -> str:
@@ -217,15 +220,16 @@ class Validator(anyio.AsyncContextManagerMixin):
             try:
                 options_of(self._find_engine(choice.name), choice)
                 if self._machine is not None:
-                    check_usable(self._find_engine(choice.name), choice, self._machine.state.validators)
+                    check_usable(self._find_engine(choice.name), choice, self._machine.state.validators, config.genesis)
             except EngineError as error:
                 raise ConfigurationError(str(error)) from error
 
     def wake(self) -> None:
         """Announce that the application has something to propose.
 
-        The validator calls `propose` in its next turn. Any thread may call this method. It never blocks, and has no
-        effect before the validator starts, because the first turn asks anyway.
+        The leader then calls `propose`, and any other validator watches that the leader proposes. The work must reach
+        all validators, and each must be woken. Any thread may call this method. It never blocks, and has no effect
+        before the validator starts, because the validator asks anyway then, and after each block.
         """
         if self._is_running and not self._is_woken:
             self._is_woken = True
@@ -235,6 +239,29 @@ class Validator(anyio.AsyncContextManagerMixin):
     def _on_woken(self) -> None:
         self._is_woken = False
         self._driver.submit(events.Woken())
+
+    async def barrier(self) -> int:
+        """Wait until the application has every block that any node had committed before this call.
+
+        A read of the committed state after this call is therefore fresh (linearizable). The call takes one round trip
+        to a quorum of the validators, also on a full node, and adds no block. It waits while no quorum answers. From
+        its first barrier on, a full node with the default transport stays connected to all validators.
+
+        Returns:
+            A height that the application has committed, and that no earlier commit on any node exceeds.
+
+        Raises:
+            NotReady: The validator is not running, or stops meanwhile.
+        """
+        number = self._barriers = self._barriers + 1
+        if self._is_running:
+            self._driver.submit(events.Barrier(number))
+        while self._fresh.number < number:
+            if not self._is_running:
+                raise NotReady("the validator is not running")
+            await self._has_passed.wait()
+        await self.wait_for_height(height := self._fresh.height)
+        return height
 
     async def map(self, function: Callable[[_T], _R], items: Iterable[_T]) -> list[_R]:
         """Apply a function to many items on the workers, such as the check of each signature in a block.
@@ -303,7 +330,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             return None
 
     async def block(self, height: int) -> tuple[Block, Certificate]:
-        """Read a block that the application has finalized, or wait until it has.
+        """Read a block that the application has committed, or wait until it has.
 
         Args:
             height: The block's height.
@@ -326,7 +353,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             first: The height of the first block.
 
         Yields:
-            Each block with its certificate, after the application has finalized it.
+            Each block with its certificate, after the application has committed it.
 
         Raises:
             BlockPruned: The next block has been pruned.
@@ -342,7 +369,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         await self.wait_for_height(first)
         if not self._is_running or (machine := self._machine) is None:
             raise NotReady("the validator is not running")
-        count = min(count, machine.result.height - first + 1)
+        count = min(count, machine.execution.height - first + 1)
         blocks: tuple[FinalBlock, ...] = ()
         if first >= machine.first_block:
             blocks = await anyio.to_thread.run_sync(self._store.read, first, count)
@@ -351,7 +378,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         return blocks
 
     async def wait_for_height(self, height: int) -> None:
-        """Wait until the application has finalized a block.
+        """Wait until the application has committed a block.
 
         Args:
             height: The block's height.
@@ -359,10 +386,10 @@ class Validator(anyio.AsyncContextManagerMixin):
         Raises:
             NotReady: The validator is not running, or stops before that height.
         """
-        while self._machine is None or self._machine.result.height < height:
+        while self._machine is None or self._machine.execution.height < height:
             if not self._is_running:
-                raise NotReady(f"the validator is not running, and has not finalized height {height}")
-            await self._has_finalized.wait()
+                raise NotReady(f"the validator is not running, and has not committed height {height}")
+            await self._has_committed.wait()
 
     # --- Lifetime ----------------------------------------------------------------------------------------------------
 
@@ -391,7 +418,7 @@ class Validator(anyio.AsyncContextManagerMixin):
                             stopping.callback(thread.stop)
                         threads.start_soon(caller.run)
                         machine, verifier = await self._recover(caller)
-                        async with self._connected(storage) as self._transport, _background() as tasks:
+                        async with self._connected(storage, machine) as self._transport, _background() as tasks:
                             try:
                                 self._start(machine, verifier, disk, caller, tasks)
                                 yield self
@@ -405,6 +432,11 @@ class Validator(anyio.AsyncContextManagerMixin):
         if store.cut_bytes:
             text = f"removed {store.cut_bytes:,} bytes from the end of the log, as is normal after a power failure"
             self._log(logging.WARNING, "torn-log", text)
+        for name in config.genesis.majority_engines:
+            try:
+                self._find_engine(name)
+            except EngineError as error:
+                self._log(logging.WARNING, "unknown-engine", f"majority_engines names an unknown engine: {error}")
         if config.file is not None:
             with suppress(ConfigurationError):  # `_reload` reports it
                 self._in_file = await self._read_file(config.file)
@@ -419,9 +451,9 @@ class Validator(anyio.AsyncContextManagerMixin):
         self, machine: Machine, verifier: SignatureVerifier, disk: WorkerThread, caller: Caller, tasks: TaskGroup
     ) -> None:
         store, config = self._store, self._config
+        limits = machine.max_message_bytes, config.leader_timeout_ms
+        self._outboxes = outboxes = Outboxes(self._transport, store, tasks, *limits, self._report)
         self._announce(machine)
-        limits = config.genesis.max_payload_bytes, config.proposer_timeout_ms
-        outboxes = Outboxes(self._transport, store, tasks, *limits, self._report)
         count = workers_for(cores()) if config.workers == "auto" else config.workers
         self._workers = Workers(count, partial(self._report, "worker-failed"))
         ingress = Ingress(machine, count, verifier.add)
@@ -437,9 +469,12 @@ class Validator(anyio.AsyncContextManagerMixin):
         tasks.start_soon(self._watch, machine)
         tasks.start_soon(self._workers.run)
 
-    def _perform(self, output: events.Work | events.Outcome | events.Report) -> None:
+    def _perform(self, output: Notice) -> None:
         if isinstance(output, events.Report):
             self._report(output.code, output.text)
+        elif isinstance(output, events.Fresh):
+            self._fresh = output
+            self._has_passed.notify()
         elif isinstance(output, events.Work):
             function = partial(work, self._link.intake.check if self._link else len, output.scope)
             self._workers.submit(output.shard, function, output.tasks, partial(self._on_worked, output.shard))
@@ -451,7 +486,8 @@ class Validator(anyio.AsyncContextManagerMixin):
 
     def _stop(self) -> None:
         self._is_running = False
-        self._has_finalized.notify()
+        self._has_committed.notify()
+        self._has_passed.notify()
         if self._link is not None:
             self._link.close()
 
@@ -459,13 +495,13 @@ class Validator(anyio.AsyncContextManagerMixin):
         if self._was_syncing and machine.syncing is None:
             self._log(logging.INFO, "state-sync", f"restored the snapshot at height {machine.first_block - 1}")
         self._was_syncing = machine.syncing is not None
-        if machine.result.height != self._height:
-            self._height = machine.result.height
-            self._has_finalized.notify()
+        if machine.execution.height != self._height:
+            self._height = machine.execution.height
+            self._has_committed.notify()
         self._announce(machine)
 
     @asynccontextmanager
-    async def _connected(self, storage: Storage) -> AsyncIterator[Transport]:
+    async def _connected(self, storage: Storage, machine: Machine) -> AsyncIterator[Transport]:
         if self._own_transport is not None:
             yield self._own_transport
             return
@@ -478,13 +514,12 @@ class Validator(anyio.AsyncContextManagerMixin):
             listen=config.listen,
             advertise=config.advertise,
             seeds=config.seeds,
-            max_message_bytes=config.genesis.max_payload_bytes + OVERHEAD_BYTES,
+            max_message_bytes=machine.max_message_bytes,
             storage=storage,
             directory=self._store.directory,
             report=self._report,
         )
-        if self._machine is not None:
-            transport.set_validators(self._machine.state.validators.keys)
+        transport.set_validators(machine.state.validators.keys)
         async with transport:
             self._address = transport.address
             yield transport
@@ -497,7 +532,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             verifier.add(key.public_key, data, signature)
             return signature
 
-        timing = config.proposer_timeout_ms, config.clock_drift_ms, *self._clocks()
+        timing = config.leader_timeout_ms, config.clock_drift_ms, *self._clocks()
         context = Context(config.genesis, self.public_key, sign, verifier.verify, self._find_engine, *timing)
         context.mempool = None if self._mempool is None else MempoolLink.rules_of(self._mempool)
         context.state_sync, context.can_export = config.state_sync, hasattr(self._application, "export")
@@ -515,20 +550,31 @@ class Validator(anyio.AsyncContextManagerMixin):
             self._log(logging.WARNING, code, text)
 
     def _announce(self, machine: Machine) -> None:
-        """Tell the transport and the log about new validators and engines."""
-        epoch, coming = machine.state.epoch, machine.coming_validators
-        before = self._announced
-        if before is not None and before[0] is epoch and before[1] is coming:
+        """Tell the transport and the log about new limits, validators and engines."""
+        tls = cast("TlsTransport", self._transport) if self._own_transport is None else None
+        if machine.max_message_bytes > self._max_message_bytes:  # it never shrinks, because peers fetch old blocks
+            self._max_message_bytes = machine.max_message_bytes
+            self._outboxes.set_max_message_bytes(self._max_message_bytes)
+            if tls is not None:
+                tls.set_max_message_bytes(self._max_message_bytes)
+        validators, engine, coming = machine.state.validators, machine.state.epoch.engine, machine.coming_validators
+        before, self._announced = self._announced, (validators, engine, coming)
+        if tls is not None:
+            tls.set_needs_all_validators(is_needed=machine.syncing is not None or self._barriers > 0)
+        if before == self._announced:
             return
-        self._announced = epoch, coming
         if set_validators := getattr(self._transport, "set_validators", None):
-            set_validators(tuple(dict.fromkeys(epoch.validators.keys + (coming.keys if coming else ()))))
-        if self._own_transport is None:
-            cast("TlsTransport", self._transport).set_syncing(is_syncing=machine.syncing is not None)
-        if before is None or (before[0].engine, before[0].validators.keys) != (epoch.engine, epoch.validators.keys):
-            power = epoch.validators.powers.get(self.public_key, 0)
-            text = f"{len(epoch.validators.keys)} validators run {epoch.engine} from height {machine.state.height + 1}"
-            self._log(logging.INFO, "epoch", f"{text}; this node has power {power}")
+            set_validators(tuple(dict.fromkeys(validators.keys + (coming.keys if coming else ()))))
+        if before is None or (before[0].keys, before[1]) != (validators.keys, engine):
+            count, power = len(validators.keys), validators.powers.get(self.public_key, 0)
+            height = machine.state.height + 1
+            text = f"{count} validators run {engine} from height {height}; this node has power {power}"
+            trust = "; a majority certifies, so the chain trusts its validators: one that lies can fork it"
+            self._log(logging.INFO, "epoch", text + trust * validators.majority)
+            if count > 1 and not tolerated_crashes(validators):
+                text = f"these {count} validators tolerate no crash: the chain halts while the heaviest one is down"
+                hint = "; use more validators, or Raft with majority_engines in the genesis" * (not validators.majority)
+                self._log(logging.WARNING, "no-fault-tolerance", text + hint)
 
     async def _watch(self, machine: Machine) -> None:
         """Follow the configuration file, and log what the chain has been waiting for."""
@@ -545,7 +591,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             if status.height != height or not status.waiting_for:
                 height, since = status.height, time.monotonic()
             elif time.monotonic() - since >= REPORT_INTERVAL_S:
-                peers = f" from {', '.join(map(short, status.waiting_on))}" if status.waiting_on else ""
+                peers = f" (peers: {', '.join(map(short, status.waiting_on))})" if status.waiting_on else ""
                 self._report("stalled", f"height {height + 1} is waiting for {status.waiting_for}{peers}")
 
     async def _read_file(self, file: Path) -> ValidatorConfig:

@@ -16,8 +16,9 @@ def verify_headers(
     *,
     trust_period: timedelta | None = None,
     now: datetime | None = None,
+    allow_majority: bool = False,
 ) -> TrustedHeader:
-    """Verify that headers are final, without a node or a network.
+    """Verify that headers are final, and their results, without a node or a network.
 
     Validators that have left can sign another history at no cost (a long-range attack). So start from a header that is
     younger than the time for which their stake stays bonded, as in CometBFT's light client. The genesis is enough only
@@ -26,13 +27,15 @@ def verify_headers(
     Args:
         trusted: The genesis, or an earlier result of this function, or a `TrustedHeader` from a source that you trust.
         headers: Later headers with their certificates, in ascending order. Heights may be skipped, except for those
-            whose header has `next_validators`.
+            whose result has `next_validators`.
         trust_period: How long after its time `trusted` may be used. It is required unless `trusted` is the genesis,
             whose time is `Genesis.time_ms`.
         now: The current time; by default, the system's.
+        allow_majority: Whether to accept blocks that a majority has certified (see `Genesis.majority_engines`). Allow
+            this only if you trust every validator, because a single one can then make two histories look final.
 
     Returns:
-        The last header, from which a later call can continue.
+        The last header with its result, from which a later call can continue.
 
     Raises:
         InvalidHeader: A header is not proven final. The message names its height and the reason.
@@ -49,4 +52,4 @@ def verify_headers(
         expired_ms = round((now or datetime.now(UTC)).timestamp() * 1_000) - trust_period // timedelta(milliseconds=1)
     elif not isinstance(trusted, Genesis):
         raise ConfigurationError("a trusted header needs a trust_period, shorter than the time that stake stays bonded")
-    return follow_headers(trusted, headers, expired_ms, verify)
+    return follow_headers(trusted, headers, expired_ms, verify, allow_majority=allow_majority)

@@ -59,7 +59,7 @@ def _creation_options(function: Callable[..., None]) -> Callable[..., None]:
             type=Integer(min=0),
             default=1_000,
             show_default=True,
-            help="The minimum time between two blocks.",
+            help="The pause between a block's commit and the next proposal, like CometBFT's timeout_commit.",
         ),
         click.option(
             "--base-port",

@@ -13,7 +13,7 @@ from msgspec import Meta
 from bftkit.core.bounds import Digest, Number, OptionalDigest
 from bftkit.core.ids import ReplicaIndex
 
-REF_BYTES = 111
+REF_BYTES = 145
 """Upper limit for the encoded size of a reference that `ref_problem` accepts."""
 
 
@@ -33,7 +33,7 @@ class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     """
 
     digest: Digest
-    """Identifies the batch."""
+    """Identifies the batch. Under `Validator`, it is the hash of the block."""
     origin: ReplicaIndex
     """The member that created the batch. `Validator` always uses 0."""
     count: _Count
@@ -43,7 +43,9 @@ class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     number: Number = 0
     """The height of the block."""
     content: OptionalDigest = b""
-    """The hash of the block."""
+    """The hash of the block's header, from which the host recomputes `digest`."""
+    parent: OptionalDigest = b""
+    """The digest of the block's parent."""
 
 
 Refs = Annotated[tuple[BatchRef, ...], Meta(max_length=MAX_REFS)]
@@ -61,7 +63,6 @@ def ref_problem(ref: BatchRef, members: int, max_bytes: int) -> str | None:
     Returns:
         An error message, or None if the reference is valid.
     """
-    # Engines use the origin as an index, see `PendingBatches.add`.
     if ref.origin >= members:
         return f"batch origin {ref.origin} is not a member"
     if not 0 < ref.size <= max_bytes:

@@ -12,7 +12,7 @@ from typing import Annotated
 import msgspec
 
 from bftkit.core.batch import BatchRef, Refs, refs_problem
-from bftkit.core.bounds import Bitmap, Digest, Number, Positive, WireStruct
+from bftkit.core.bounds import Digest, Number, Positive, WireStruct
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST, ReplicaIndex, canonical, digest_of
@@ -44,8 +44,6 @@ class ChainedHeader(WireStruct, frozen=True):
     parent: Digest
     """Id of the parent block."""
     parent_round: Number
-    voters: Bitmap
-    """Bitmap of the parent's voters, so that all members with this block elect leaders from the same history."""
     author: ReplicaIndex
     content: Digest
     """Digest of the block's batches, as computed by `refs_digest`."""
@@ -78,15 +76,7 @@ class ChainedBlock(WireStruct, frozen=True):
             The header that the block's id is computed from.
         """
         parent = self.justify.statement
-        return ChainedHeader(
-            self.round,
-            self.height,
-            parent.content,
-            parent.view,
-            self.justify.bitmap,
-            self.author,
-            refs_digest(self.refs),
-        )
+        return ChainedHeader(self.round, self.height, parent.content, parent.view, self.author, refs_digest(self.refs))
 
 
 _Chain = Annotated[tuple[ChainedHeader, ...], msgspec.Meta(max_length=MAX_LINKS)]
@@ -115,7 +105,7 @@ def first_block(height: int) -> ChainedHeader:
     Returns:
         The block's header.
     """
-    return ChainedHeader(0, height, ZERO_DIGEST, 0, b"", 0, refs_digest(()))
+    return ChainedHeader(0, height, ZERO_DIGEST, 0, 0, refs_digest(()))
 
 
 @lru_cache

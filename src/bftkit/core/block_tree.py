@@ -303,20 +303,6 @@ class BlockTree:
             del self.nodes[node.id]
             del self._open[node.id]
 
-    def undecided(self, block: bytes) -> int:
-        """Count the uncommitted blocks on the branch that ends at `block`.
-
-        The result is 0 if any block on that branch is missing.
-
-        Args:
-            block: The block's id.
-
-        Returns:
-            The number of blocks.
-        """
-        branch = list(self.branch(block))
-        return len(branch) if branch and self.is_joined(branch[-1]) else 0
-
     def forget_through(self, height: int) -> None:
         """Discard all blocks up to a stable checkpoint, keeping only the header at the checkpoint.
 

@@ -43,12 +43,16 @@ Message_co = TypeVar("Message_co", covariant=True)
 
 
 class EngineStatus(msgspec.Struct, frozen=True):
-    """An engine's current state and what it is waiting for, as reported to operators."""
+    """An engine's current state and what it is waiting for, as reported to its host and to operators."""
 
     view: int
     """Current term, view or round. It never decreases within a position, but may return to 0 at the next one."""
     leader: ReplicaIndex | None
-    """The leader of the current view, or None if the leader is unknown."""
+    """The leader of the current view, or None until a quorum has reached the view or has voted to leave the last one.
+
+    The host offers batches only to the leader, and its watchdog runs only while there is a leader. A member that
+    reported the leader of a view that it has entered alone would time out alone, and could stay ahead permanently.
+    """
     position: int
     """The last log position that the engine committed or learnt through `CaughtUp`."""
     mode: str
@@ -80,7 +84,7 @@ class ConsensusEngine(Protocol[Message_co]):
     - Ordered: committed positions have no gap.
     - Bounded: the state grows only with the window above the last stable checkpoint.
     - Quiet: with nothing to order, it sends nothing except heartbeats that the protocol needs.
-    - Live: a timer runs whenever work is pending.
+    - Live: a leader orders the batches that it is offered, and `SuspectLeader` replaces a leader that does not.
 
     An exception from any method is a bug in the engine. It stops the host, because outputs may be lost.
     """
@@ -90,6 +94,9 @@ class ConsensusEngine(Protocol[Message_co]):
 
         The host calls this once, before any `step`. After a restart, `EngineSpec.build` has already restored the
         engine from its persisted records.
+
+        An epoch lasts for one leader's term, which may be a single block, so starting must be cheap. In a new epoch,
+        member `context.leaders.leader(0)` must lead at once, without an exchange of messages.
 
         Args:
             now: The host's monotonic clock in milliseconds.
@@ -124,7 +131,7 @@ class ConsensusEngine(Protocol[Message_co]):
     def status(self) -> EngineStatus:
         """Report the engine's state.
 
-        The host may call this between any two steps.
+        The host calls this after each burst of steps to learn the leader, so it must be cheap.
 
         Returns:
             The view, the leader, and what the engine is waiting for.
@@ -142,7 +149,7 @@ class EngineContext(msgspec.Struct, frozen=True):
     """Instance of the spec's `options_type`."""
     limits: EngineLimits
     leaders: LeaderSchedule = _BY_MEMBERSHIP
-    """The leader of each view.
+    """The leader of each view. The schedule counts views from 0, even if the protocol counts them from 1.
 
     By default, leadership rotates in proportion to the members' voting powers.
     """
@@ -156,11 +163,6 @@ class EngineContext(msgspec.Struct, frozen=True):
         """The other members in circular order, starting after this member."""
         members = len(self.membership)
         return tuple((self.own + step) % members for step in range(1, members))
-
-    @property
-    def follows(self) -> bool:
-        """Whether this epoch continues an existing log, in which case the members are usually connected already."""
-        return self.start.position > 0
 
     def __post_init__(self) -> None:
         # A default value of a Struct cannot depend on another field, and the Struct is frozen. So the schedule is
@@ -217,20 +219,6 @@ def unnamed_protocol(options: Any) -> str:
         An empty string.
     """
     return ""
-
-
-def single_leader(options: Any) -> int:
-    """Declare that one live leader is enough to reach a decision.
-
-    This function is the default for `EngineSpec.consecutive_leaders_needed`.
-
-    Args:
-        options: Ignored.
-
-    Returns:
-        Always 1.
-    """
-    return 1
 
 
 def never_redundant(engine: Any, sender: ReplicaIndex, message: Any) -> bool:
@@ -407,27 +395,13 @@ class EngineSpec(msgspec.Struct, frozen=True):
 
     The window must cover at least one checkpoint interval.
     """
-    # A PBFT group stays in a view while its primary works. HotStuff uses a new round for each block.
-    view_for_each_position: bool = False
-    """Whether the view advances with every log position, rather than only when a leader fails."""
-    # Jolteon Fig. 2 commits a block when two blocks of consecutive rounds are certified, HotStuff §5 when three are. A
-    # silent leader between them prevents that.
-    consecutive_leaders_needed: Callable[[Any], int] = single_leader
-    """Return how many successive views with live leaders the engine needs to decide anything, given its options."""
     min_members: int = 1
     """Minimum number of members with which the engine runs."""
     replaces_leader: bool = True
     """Whether the group keeps making progress after its leader fails.
 
-    If False, the conformance kit marks `without-leader` as not applicable.
+    If False, the conformance kit skips the properties that need a new leader.
     """
-    suspects_leaders: bool = False
-    """Whether the engine receives `SuspectLeader`.
-
-    If not, only its own timeouts replace a slow leader.
-    """
-    skips_away_members: bool = False
-    """Whether the engine receives `MembersAway`."""
     protocol: Callable[[Any], str] = unnamed_protocol
     """Return the published name of the protocol that the engine runs with these options, for benchmark reports."""
 
@@ -474,34 +448,4 @@ class EngineSpec(msgspec.Struct, frozen=True):
         return (
             f"{self.name} with {len(context.membership)} members and these options orders at most {window} positions "
             f"between checkpoints, but checkpoint_interval is {interval}; lower it or change the options"
-        )
-
-    def leaders_problem(self, membership: Membership, options: Any) -> str | None:
-        """Check that silent members cannot stall the leader schedule permanently.
-
-        Args:
-            membership: The members with their voting powers.
-            options: An instance of `options_type`.
-
-        Returns:
-            An error message, or None if the schedule allows progress.
-        """
-        quorum, needed = membership.quorum, self.consecutive_leaders_needed(options)
-        if len(set(quorum.powers)) == 1:
-            # Round robin: f silent members cut the circle of leaders into at most f runs of live ones. In the worst
-            # case all these runs have the same length.
-            silent = quorum.max_faulty
-            if not silent or -(-(quorum.members - silent) // silent) >= needed:
-                return None
-            return (
-                f"{silent} of {quorum.members} members could stall {self.name} by staying silent, because it needs "
-                f"{needed} live leaders in a row"
-            )
-        # The silent members lead at most the fraction f / W of all views. To interrupt every run of `needed` views,
-        # they would have to lead one view in `needed`.
-        if needed * quorum.faults < sum(quorum.powers) or not quorum.max_faulty:
-            return None
-        return (
-            f"with unequal voting powers, silent members could stall {self.name}, which needs {needed} live leaders "
-            "in a row"
         )

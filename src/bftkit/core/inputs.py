@@ -25,20 +25,20 @@ class Received(msgspec.Struct, frozen=True, gc=False):
 
 
 class BatchesAvailable(msgspec.Struct, frozen=True, gc=False):
-    """Notification that the bodies of these batches are now stored locally.
+    """Notification that the engine may vote for these batches and, unless they are marked `decided`, must order them.
 
-    A leader may propose them, and other members start monitoring that they get ordered. An engine that was waiting for
-    a body may now vote. Like every output not marked `early`, the vote is sent only after the body is durable.
+    Only the leader, as `status` reports it, is *offered* batches. At most 16 offers are open at once, and the engine
+    must order them in the order of the offers. The other members learn of a batch only in answer to `FetchBatches`.
+    Like every output not marked `early`, a vote is sent only after the batch is durable.
     """
 
     now: int
     refs: tuple[BatchRef, ...]
-    # Only the host knows how long it retains decisions, so an engine could mistake a decided batch for a new one.
     decided: bool = False
-    """Whether the batches are already decided, or are void, such as the rivals of a decided block.
+    """Whether the engine may only vote for the batches, and must not propose them.
 
-    A received proposal may still refer to them, but the engine must neither propose them nor keep waiting for them to
-    be ordered.
+    The host sets this flag when it answers `FetchBatches`. It also sets the flag to withdraw offers: when the view or
+    the leader changes, or when an offer has become void, such as the rival of a decided block.
     """
 
 
@@ -76,30 +76,19 @@ class CaughtUp(msgspec.Struct, frozen=True, gc=False):
 
 
 class SuspectLeader(msgspec.Struct, frozen=True, gc=False):
-    """Stop waiting for this leader, because it is too slow or has proposed batches that no correct leader would."""
+    """The host's watchdog has expired: a batch is due, and this leader has ordered none in time.
+
+    This input is the only sign that a batch is due. The engine must work to replace the leader although it has no batch
+    itself, and must repeat its messages until the view ends. The leader receives the input too, about itself. The host
+    repeats it while the suspicion holds. An engine ignores it if `member` is not its current leader.
+
+    A Byzantine fault-tolerant engine has no timer that judges a leader. It leaves a view only on this input, when
+    enough of its peers leave, or after a block (decision 0158).
+    """
 
     now: int
     member: ReplicaIndex
 
 
-class MembersAway(msgspec.Struct, frozen=True, gc=False):
-    """Notification of the members that the engine should skip as leaders.
-
-    Each notification replaces the previous list. Initially, no member is away.
-
-    This is only a hint, because a Byzantine member may report a different status to each peer.
-    """
-
-    now: int
-    away: tuple[ReplicaIndex, ...]
-    """Members that cannot lead at the moment. The list may include the local member."""
-    unreachable: tuple[ReplicaIndex, ...] = ()
-    """Members that are disconnected from this member, although they may still reach the others.
-
-    A member that leaves this set has reconnected and may have missed messages. The engine may retransmit them at a
-    limited rate.
-    """
-
-
-EngineInput = Received | BatchesAvailable | TimerFired | CheckpointStable | CaughtUp | SuspectLeader | MembersAway
+EngineInput = Received | BatchesAvailable | TimerFired | CheckpointStable | CaughtUp | SuspectLeader
 """Union of all input types that `ConsensusEngine.step` accepts."""

@@ -65,6 +65,22 @@ class PowerRotation(msgspec.Struct, frozen=True):
     """The members by descending power. The lightest are neighbours, so that together they are as harmless as one."""
     ends: tuple[int, ...]
     """The end of each arc, which is the total power up to and including its member."""
+    offset: int = 0
+    """The number of steps before view 0."""
+
+    @classmethod
+    def of(cls, powers: Sequence[int], offset: int = 0) -> "PowerRotation":
+        """Divide the circle among members.
+
+        Args:
+            powers: The positive powers by member index.
+            offset: The number of steps before view 0.
+
+        Returns:
+            The schedule.
+        """
+        order = sorted(range(len(powers)), key=lambda member: -powers[member])
+        return cls(tuple(order), tuple(accumulate(powers[member] for member in order)), offset)
 
     def leader(self, view: int) -> ReplicaIndex:
         """Look up the leader of a view, in a time that depends neither on the view nor on the powers.
@@ -75,7 +91,7 @@ class PowerRotation(msgspec.Struct, frozen=True):
         Returns:
             The leader's index.
         """
-        point = view * _GOLDEN_STEP % 2**64 * self.ends[-1] >> 64
+        point = (self.offset + view) * _GOLDEN_STEP % 2**64 * self.ends[-1] >> 64
         return self.order[bisect_right(self.ends, point)]
 
 
@@ -106,7 +122,4 @@ def rotation_by_power(powers: Sequence[int]) -> LeaderSchedule:
     Returns:
         Round robin if all powers are equal, or else a `PowerRotation`.
     """
-    if len(set(powers)) == 1:
-        return RoundRobin(len(powers))
-    order = sorted(range(len(powers)), key=lambda member: -powers[member])
-    return PowerRotation(tuple(order), tuple(accumulate(powers[member] for member in order)))
+    return RoundRobin(len(powers)) if len(set(powers)) == 1 else PowerRotation.of(powers)

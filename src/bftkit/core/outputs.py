@@ -88,10 +88,13 @@ class Commit(msgspec.Struct, frozen=True, gc=False):
 
 
 class FetchBatches(msgspec.Struct, frozen=True, gc=False):
-    """Fetch the bodies of these batches from one of the sources.
+    """Ask the host whether the engine may vote for these batches.
 
-    The host responds with `BatchesAvailable`. For stored bodies it responds immediately, except as described under
-    `proposer`.
+    The host responds with `BatchesAvailable` once it has accepted a batch, or knows that the batch is void. It may
+    respond late or never, and it forgets open requests when the view changes or when there are too many. The engine
+    must therefore repeat a request that it still needs, for example on its retransmission timer.
+
+    An open offer needs no request, and the host does not answer one.
     """
 
     refs: tuple[BatchRef, ...]
@@ -100,22 +103,10 @@ class FetchBatches(msgspec.Struct, frozen=True, gc=False):
     proposer: ReplicaIndex | None = None
     """The member whose new proposal refers to the batches, which a Byzantine fault-tolerant engine must specify.
 
-    `Validator` then accepts only one block for each height from that member.
+    In such an engine, None says that a quorum has certified the batches, so the host does not validate them again.
     """
     position: int = 0
     """The position for which a quorum has certified the batches, if `proposer` is None."""
-
-
-# PBFT §4.1: a member that is not the primary relays requests to it. If the primary does not order them, the member
-# starts a view change.
-class ForwardBatches(msgspec.Struct, frozen=True, gc=False):
-    """Forward batches to a member, usually the leader.
-
-    `Validator` sends no message for this output, because each validator announces its block to all peers.
-    """
-
-    refs: tuple[BatchRef, ...]
-    to: ReplicaIndex
 
 
 class StartCatchUp(msgspec.Struct, frozen=True, gc=False):
@@ -153,7 +144,6 @@ EngineOutput = (
     | CancelTimer
     | Commit
     | FetchBatches
-    | ForwardBatches
     | StartCatchUp
     | Reject
     | ReportEquivocation

@@ -9,7 +9,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import installed_engines, load_engine
 
-SHORT_TIMEOUTS_MS = {"view_timeout_ms": 400, "election_timeout_ms": 200, "heartbeat_ms": 20}
+SHORT_TIMEOUTS_MS = {"election_timeout_ms": 200, "heartbeat_ms": 20}
 """Default engine timeouts in simulations, chosen to be short compared with the injected faults."""
 
 
@@ -18,9 +18,6 @@ Settings = tuple[tuple[str, str], ...]
 
 LIBRARY_ENGINES = frozenset({"hotstuff", "pbft", "raft", "solo"})
 """Names of the built-in engines."""
-
-_ROUND_ROBIN: Settings = (("leaders", "round_robin"),)
-"""Disables reputation-based leader selection in engines that support it."""
 
 
 def spec_of(engine: str | EngineSpec) -> EngineSpec:
@@ -70,12 +67,6 @@ def short_timeouts(spec: EngineSpec) -> Settings:
     """Return the entries of `SHORT_TIMEOUTS_MS` that the engine supports."""
     fields = spec.options_type.__struct_fields__
     return tuple((name, str(ms)) for name, ms in SHORT_TIMEOUTS_MS.items() if name in fields)
-
-
-def scripted_options(spec: EngineSpec, settings: Settings = ()) -> Any:
-    """Return engine options that default to round-robin leaders, for tests that script the leader schedule."""
-    fields = spec.options_type.__struct_fields__
-    return options_of(spec, (*(setting for setting in _ROUND_ROBIN if setting[0] in fields), *settings))
 
 
 def options_of(spec: EngineSpec, settings: Settings) -> Any:

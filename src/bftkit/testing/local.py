@@ -33,8 +33,8 @@ class LocalChain(anyio.AsyncContextManagerMixin, Generic[A]):
         powers: Each node's power in the genesis; by default, 1. A node with power 0 starts as a full node.
         keys: Each node's key. By default, the keys are the same in every run.
         mempools: Each node's `Mempool`, if the application uses one.
-        proposer_timeout_ms: The value for each `ValidatorConfig`.
-        **genesis: Further arguments for `Genesis`, such as `engine`.
+        leader_timeout_ms: The value for each `ValidatorConfig`.
+        **genesis: Further arguments for `Genesis`, such as `engine`, `term_ms`, `depth` or `majority_engines`.
 
     Raises:
         ConfigurationError: The arguments differ in length, or the genesis is invalid.
@@ -47,7 +47,7 @@ class LocalChain(anyio.AsyncContextManagerMixin, Generic[A]):
         *,
         keys: Sequence[PrivateKey] | None = None,
         mempools: Sequence[Mempool[Any] | None] | None = None,
-        proposer_timeout_ms: int = 500,
+        leader_timeout_ms: int = 1_000,
         **genesis: Any,
     ) -> None:
         nodes = range(len(applications))
@@ -72,7 +72,7 @@ class LocalChain(anyio.AsyncContextManagerMixin, Generic[A]):
         self.validators: dict[int, Validator] = {}
         """The running validators and full nodes, by their index in `applications`."""
         self._configs = [
-            ValidatorConfig(self.genesis, MemoryStorage(), proposer_timeout_ms=proposer_timeout_ms, workers=0)
+            ValidatorConfig(self.genesis, MemoryStorage(), leader_timeout_ms=leader_timeout_ms, workers=0)
             for _ in nodes
         ]
         self._network = MemoryNetwork()
@@ -141,7 +141,7 @@ class LocalChain(anyio.AsyncContextManagerMixin, Generic[A]):
             validator.config = replace(validator.config, engine=engine, engine_options=engine_options)
 
     async def wait_for_height(self, height: int) -> None:
-        """Wait until all running nodes have finalized a block. Use `anyio.fail_after` to limit the time.
+        """Wait until all running nodes have committed a block. Use `anyio.fail_after` to limit the time.
 
         Args:
             height: The block's height.

@@ -27,7 +27,15 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec, EngineStatus
 from bftkit.core.epoch import EpochStart
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, Received, TimerFired
+from bftkit.core.inputs import (
+    BatchesAvailable,
+    CaughtUp,
+    CheckpointStable,
+    EngineInput,
+    Received,
+    SuspectLeader,
+    TimerFired,
+)
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.outputs import Commit, EngineOutput, Persist, Send
 from bftkit.core.quorum import FaultModel
@@ -100,7 +108,7 @@ class SoloEngine:
         self._ordered: dict[int, OrderedPosition] = {}
         self._taken: dict[bytes, int] = {}
         """Position of each batch in `_ordered`."""
-        self._pending = PendingBatches(len(context.membership))
+        self._pending = PendingBatches()
         for record in records:
             for entry in record.entries if isinstance(record, Retained) else (record,):
                 if entry.position > self._low:
@@ -111,7 +119,8 @@ class SoloEngine:
             BatchesAvailable: self._on_available,
             CheckpointStable: self._on_stable,
             CaughtUp: self._on_synced,
-            TimerFired: self._on_timer,
+            TimerFired: self._ignore,
+            SuspectLeader: self._ignore,
         }
 
     def start(self, now: int) -> list[EngineOutput]:
@@ -143,9 +152,11 @@ class SoloEngine:
     # -- handlers ---------------------------------------------------------------------------------
 
     def _on_available(self, event: BatchesAvailable) -> list[EngineOutput]:
-        """Queue batches whose bodies have become durable, skipping batches that are already ordered."""
+        """Queue the offered batches unless they are already ordered, or drop the withdrawn ones."""
         for ref in event.refs:
-            if ref.digest not in self._taken:
+            if event.decided:
+                self._pending.discard(ref.digest)
+            elif ref.digest not in self._taken:
                 self._pending.add(ref)
         return self._order()
 
@@ -183,8 +194,8 @@ class SoloEngine:
         self._top = max(self._top, self._committed)
         return []
 
-    def _on_timer(self, event: TimerFired) -> list[EngineOutput]:
-        """Ignore a timer, since solo sets none."""
+    def _ignore(self, event: TimerFired | SuspectLeader) -> list[EngineOutput]:
+        """Ignore an input: solo sets no timer, and has no other member that could lead."""
         return []
 
     # -- variables --------------------------------------------------------------------------------

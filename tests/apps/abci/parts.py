@@ -82,6 +82,11 @@ class Member:
         self.application = Recorded(home.path / "application", home.settings().abci_version)
         self.url = f"http://{home.settings().rpc}"
 
+    @property
+    def calls(self):
+        """The methods that the running validator calls through its adapter."""
+        return self.validator._application._application
+
     def restart_application(self, *, empty: bool = False) -> None:
         if empty:
             (self.home.path / "application/state.json").unlink()
@@ -168,7 +173,7 @@ async def members(directory: Path, count: int = 1, version: str = "0.38", *, emp
         stack.callback(tasks.cancel_scope.cancel)
         created = [Member(home, tasks, http) for home in homes]
         for member in created:
-            member.edit_config("proposer_timeout_ms = 1000", "proposer_timeout_ms = 200\nworkers = 0")
+            member.edit_config("leader_timeout_ms = 2000", "leader_timeout_ms = 400\nworkers = 0")
         yield created
 
 

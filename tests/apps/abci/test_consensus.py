@@ -12,11 +12,12 @@ from msgspec.structs import replace
 
 from bftkit import ApplicationError, SigningKey
 from bftkit.apps.abci import messages, state
+from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.snapshots import Importer, Manifest, is_certified
 from bftkit.apps.abci.state import address_of
 from bftkit.apps.abci.store import Database
 from bftkit.chain import Evidence, ValidatorSet
-from bftkit.chain.protocol.block import signed_bytes
+from bftkit.chain.protocol.block import vote_bytes
 from tests.apps.abci.parts import example, members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -90,8 +91,9 @@ async def test_evidence_has_the_time_and_the_power_of_its_own_height(tmp_path, v
         )
         await node.start()
         await node.commit(b"a=1"), await node.commit(b"a=2")
-        signed = [(digest, key.sign(signed_bytes("vote", "test", 2, digest))) for digest in (bytes(32), b"1" * 32)]
-        node.validator._machine.evidence.add(Evidence(key.public_key, 2, "vote", *signed))
+        genesis_hash = node.validator.config.genesis.hash
+        signed = [(digest, key.sign(vote_bytes(genesis_hash, 2, digest))) for digest in (bytes(32), b"1" * 32)]
+        node.validator._machine.evidence.add(Evidence(key.public_key, 2, *signed))
         await node.commit(b"a=3")
         blocks = node.application.calls("begin_block" if version == "0.34" else "finalize_block")
         [offence] = [
@@ -147,7 +149,7 @@ async def test_empty_transactions_count_towards_the_size_of_a_block(tmp_path):
         block, _ = await node.validator.block(await node.commit(b"a=1"))
         for count, is_valid in ((10, True), (11, False)):
             payload = messages.Transactions(txs=[b""] * count).SerializeToString()
-            assert await node.validator._application.validate(replace(block, payload=payload)) is is_valid
+            assert await node.validator._application.validate(replace(block, payload=payload), ()) is is_valid
 
 
 async def test_a_proposal_with_too_many_transactions_is_shortened(tmp_path, monkeypatch):
@@ -159,6 +161,42 @@ async def test_a_proposal_with_too_many_transactions_is_shortened(tmp_path, monk
         await node.start()
         await node.commit(b"a=1")
         assert node.application.calls("finalize_block")[0].txs == [b"a=1", b"y="]
+
+
+async def test_the_response_for_a_cancelled_proposal_is_read_and_dropped(tmp_path, monkeypatch):
+    propose, cancelled = AbciApplication.propose, anyio.Event()
+
+    async def watched(*arguments):
+        try:
+            return await propose(*arguments)
+        except anyio.get_cancelled_exc_class():
+            cancelled.set()
+            raise
+
+    async def answer_late(_, fields):
+        if cancelled.is_set():
+            return fields
+        await cancelled.wait()
+        return {"txs": [b"late="]}
+
+    monkeypatch.setattr(AbciApplication, "propose", watched)
+    async with members(tmp_path) as [node]:
+        node.application.edits["prepare_proposal"] = answer_late
+        await node.start()
+        await node.commit(b"a=1")
+        assert [tx for block in node.application.calls("finalize_block") for tx in block.txs] == [b"a=1"]
+
+
+async def test_each_validator_proposes_its_share_of_the_blocks(tmp_path):
+    async with members(tmp_path, 2, empty_blocks=True) as nodes:
+        listed = json.loads(nodes[0].home.genesis_file.read_text())["validators"]
+        for node in nodes:
+            node.edit_genesis(validators=[listed[0] | {"power": "30"}, listed[1]])
+            node.edit_config("leader_timeout_ms = 400", "leader_timeout_ms = 4000")
+            await node.start()
+        await nodes[0].validator.wait_for_height(12)
+        proposers = [each.proposer_address.hex().upper() for each in nodes[0].application.calls("finalize_block")]
+        assert proposers[4:12].count(listed[0]["address"]) == 6
 
 
 async def test_a_recheck_drops_a_transaction(tmp_path):
@@ -205,8 +243,9 @@ async def test_old_blocks_and_their_results_are_pruned(tmp_path, monkeypatch):
         await node.start()
         for number in range(6):
             await node.commit(b"a=%d" % number)
-        assert "lowest height is 11" in (await node.reply("block", height=10))["error"]["data"]
-        assert (await node.rpc("status"))["sync_info"]["earliest_block_height"] == "11"
+        # The chain has twelve blocks. The answer to each Commit takes effect with the next block.
+        assert "lowest height is 10" in (await node.reply("block", height=9))["error"]["data"]
+        assert (await node.rpc("status"))["sync_info"]["earliest_block_height"] == "10"
         assert [each["height"] for each in (await node.rpc("tx_search", query="set.key='a'"))["txs"]] == [
             "7",
             "9",
@@ -288,28 +327,28 @@ async def test_the_application_gets_only_well_formed_parts_of_a_hostile_snapshot
     async with members(tmp_path) as [node]:
         await node.start()
         await node.commit(b"a=1")
-        following = (await node.validator.block(2))[0].header
+        block, certificate = await node.validator.block(2)
         with closing(Database(node.home.data_dir)) as store:
-            proven = store.state(1), store.history(1, 1)
+            proven = store.state(1), store.history(1, 1), block.header
         empty, offered = (messages.Snapshot(height=1, chunks=count).SerializeToString() for count in (0, 1))
         chunks_as_bytes = b"\x1a\x01x"
         for snapshot in (empty, offered + chunks_as_bytes):
             manifest = msgspec.msgpack.encode(Manifest(snapshot, *proven))
             file = io.BytesIO(len(manifest).to_bytes(4) + manifest + bytes(4))
             with pytest.raises(ApplicationError):
-                await node.validator._application._importer.restore(following, file)
+                await node.calls._importer.restore(certificate.result, file)
         assert [each.snapshot.SerializeToString() for each in node.application.calls("offer_snapshot")] == [offered]
         assert not node.application.calls("apply_snapshot_chunk")
 
 
-async def test_a_header_proves_every_part_of_a_manifest(tmp_path):
+async def test_a_certified_result_proves_every_part_of_a_manifest(tmp_path):
     async with members(tmp_path) as [node]:
         await node.start()
         await node.commit(b"a=1"), await node.commit(b"a=2")
-        following = (await node.validator.block(4))[0].header
+        block, certificate = await node.validator.block(4)
     with closing(Database(node.home.data_dir)) as store:
-        true = Manifest(b"", store.state(3), history := store.history(1, 3))
-    assert is_certified(true, following, 1)
+        true = Manifest(b"", store.state(3), history := store.history(1, 3), block.header)
+    assert is_certified(true, certificate.result, 1)
     others = ValidatorSet.of({OTHER: 1})
     lies = {"height": 2, "app_hash": b"x", "results_hash": b"x", "parameters": state.Parameters(max_gas=1)}
     lies |= dict.fromkeys(("last_validators", "validators", "next_validators"), others)
@@ -317,4 +356,10 @@ async def test_a_header_proves_every_part_of_a_manifest(tmp_path):
     forged = [replace(true, state=replace(true.state, **{name: value})) for name, value in lies.items()]
     for first in ([], [(history[0][0], others)], [(replace(history[0][0], time_ms=1), history[0][1])]):
         forged.append(replace(true, history=first + history[1:]))
-    assert not any(is_certified(each, following, 1) for each in forged)
+    last = replace(history[-1][0], time_ms=1)
+    linked = {
+        "history": [*history[:-1], (last, history[-1][1])],
+        "following": replace(block.header, parent_hash=last.hash),
+    }
+    forged.append(replace(true, **linked))
+    assert not any(is_certified(each, certificate.result, 1) for each in forged)

@@ -13,7 +13,7 @@ import pytest
 from bftkit import SigningKey, StorageError
 from bftkit.apps.abci import Response, client
 from bftkit.apps.abci.client import frame
-from tests.apps.abci.parts import members, until
+from tests.apps.abci.parts import Recorded, members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -147,7 +147,7 @@ async def test_a_hanging_application_pauses_its_node(tmp_path, monkeypatch, capl
         await node.start()
         await send(node, b"a=1")
         await until(lambda: "s during FinalizeBlock" in caplog.text)
-        assert (await node.rpc("status"))["bftkit"]["waiting_for"] == "the application's finalize"
+        assert (await node.rpc("status"))["bftkit"]["waiting_for"] == "the application's commit"
         with monkeypatch.context() as patch:
             patch.setattr("bftkit.apps.abci.rpc.methods.TIMEOUT_S", 0.05)
             for _ in range(2):
@@ -190,16 +190,22 @@ async def test_an_exception_is_shown_even_if_the_application_then_leaves(tmp_pat
         assert "closed the connection after CheckTx has failed: boom" in await node.failure()
 
 
-@pytest.mark.parametrize(
-    ("method", "fields", "problem"),
-    [("prepare_proposal", {"txs": [bytes(8 << 20)]}, "more than"), ("process_proposal", {}, "unknown status 0")],
-)
-async def test_nonsense_about_its_own_proposal_stops_a_node(tmp_path, method, fields, problem):
+async def test_an_oversized_proposal_stops_a_node(tmp_path):
     async with members(tmp_path) as [node]:
-        node.application.edits[method] = lambda *_: fields
+        node.application.edits["prepare_proposal"] = lambda *_: {"txs": [bytes(8 << 20)]}
         await node.start()
         await send(node, b"a=1")
-        assert problem in await node.failure()
+        assert "more than" in await node.failure()
+
+
+async def test_nonsense_about_its_own_proposal_costs_a_node_only_that_block(tmp_path, caplog):
+    async with members(tmp_path) as [node]:
+        node.application.edits["process_proposal"] = lambda *_: {}
+        await node.start()
+        await send(node, b"a=1")
+        await until(lambda: "unknown status 0" in caplog.text)
+        del node.application.edits["process_proposal"]
+        await node.commit(b"b=2")
 
 
 async def test_a_key_that_anyone_could_use_gets_no_power_and_stops_nothing(tmp_path, caplog):
@@ -302,7 +308,7 @@ async def test_a_reset_needs_a_reset_of_the_application(tmp_path, version):
             assert await node.commit(b"a=1") == 1
 
 
-async def test_a_key_runs_only_one_genesis_with_each_chain_id(tmp_path):
+async def test_a_key_runs_only_one_genesis_for_which_its_signatures_are_valid(tmp_path):
     async with members(tmp_path) as [node]:
         [own] = json.loads(node.home.genesis_file.read_text())["validators"]
         chosen = [{"pub_key": {"ed25519": node.home.key().public_key}, "power": 10}]
@@ -317,9 +323,7 @@ async def test_a_key_runs_only_one_genesis_with_each_chain_id(tmp_path):
         changes = {
             "app_state": {"coins": 2},
             "app_hash": "00",
-            "validators": [own | {"power": "11"}],
             "consensus_params": {"block": {"max_bytes": "99", "max_gas": "-1"}},
-            "initial_height": "2",
         }
         for name, value in changes.items():
             node.home.reset()
@@ -328,10 +332,13 @@ async def test_a_key_runs_only_one_genesis_with_each_chain_id(tmp_path):
             await node.start()
             assert "its old signatures would prove an equivocation; choose a new chain_id" in str(node.error), name
             await node.failure()
-        node.home.reset()
-        node.home.genesis_file.write_text(written)
-        await node.start()
-        assert node.error is None
+        for harmless in ({}, changes | {"genesis_time": "2020-01-02T03:04:05Z"}):
+            node.home.reset()
+            node.home.genesis_file.write_text(written)
+            node.edit_genesis(**harmless)
+            node.application = Recorded(tmp_path / f"application{len(harmless)}")
+            await node.start()
+            await node.stop()
 
 
 @pytest.mark.skipif(os.name == "nt", reason="Windows cannot sync a directory")

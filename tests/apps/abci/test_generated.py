@@ -79,7 +79,7 @@ def blocks(draw):
 
 
 async def check_block(node, transactions, max_bytes, added):
-    application, (block, certificate) = node.validator._application.validate.__self__, await node.validator.block(2)
+    application, (block, certificate) = node.calls.validate.__self__, await node.validator.block(2)
     application.known = replace(
         application.known, parameters=replace(application.known.parameters, max_bytes=max_bytes)
     )
@@ -91,7 +91,7 @@ async def check_block(node, transactions, max_bytes, added):
     verdicts = await application._check([Transaction(each) for each in transactions])
     assert [each is None for each in verdicts] == [len(payload_of([each])) <= max_bytes for each in transactions]
     is_valid = len(payload := payload_of(transactions)) <= max_bytes and len(transactions) <= MAX_COUNT
-    assert await application.validate(replace(block, payload=payload)) == is_valid
+    assert await application.validate(replace(block, payload=payload), ()) == is_valid
 
     expected = fitting(transactions[:MAX_COUNT], max_bytes)
     if application.version == "0.38":
@@ -137,9 +137,9 @@ SNAPSHOTS = st.builds(
 
 def test_the_application_gets_only_what_cometbft_would_send_of_any_snapshot():
     with idle_node() as (node, run):
-        following, offered = run(node.validator.block, 2)[0].header, []
+        (block, certificate), offered = run(node.validator.block, 2), []
         with closing(Database(node.home.data_dir)) as store:
-            proven = store.state(1), store.history(1, 1)
+            proven = store.state(1), store.history(1, 1), block.header
 
         @SEARCH
         @given(SNAPSHOTS, st.lists(st.sampled_from([b"x", b"", b"{}"]), max_size=3), st.sampled_from([0, 0, 1, 5]))
@@ -148,7 +148,7 @@ def test_the_application_gets_only_what_cometbft_would_send_of_any_snapshot():
             frames = [msgspec.msgpack.encode(Manifest(snapshot, *proven)), *chunks]
             file = b"".join(len(each).to_bytes(4) + each for each in frames)
             with pytest.raises(ApplicationError):  # no chunk has the certified state
-                run(node.validator._application._importer.restore, following, io.BytesIO(file[: len(file) - cut]))
+                run(node.calls._importer.restore, certificate.result, io.BytesIO(file[: len(file) - cut]))
             for sent in (each.snapshot for each in node.application.calls("offer_snapshot")):
                 offered.append(sent)
                 known = type(sent)(**{field.name: value for field, value in sent.ListFields()})

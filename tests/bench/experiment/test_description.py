@@ -45,8 +45,9 @@ def test_the_delay_lies_between_regions_or_without_them_on_every_link():
 
 
 def test_timeouts_grow_with_the_network():
-    assert fitting_options(load_engine("raft"), even_network(1, 1)) == {"election_timeout_ms": 600}
-    assert fitting_options(load_engine("pbft"), FIVE_REGIONS) == {"view_timeout_ms": 1300}
+    assert fitting_options(load_engine("raft"), even_network(1, 1)) == {"election_timeout_ms": 1000}
+    assert fitting_options(load_engine("raft"), FIVE_REGIONS) == {"election_timeout_ms": 1300}
+    assert fitting_options(load_engine("pbft"), FIVE_REGIONS) == {}
 
 
 @pytest.mark.parametrize(

@@ -143,7 +143,7 @@ def test_a_single_run_gets_only_its_timeline():
 
 def test_captions_say_whom_a_fault_hit_and_which_sizes_had_a_timeout():
     runs = [
-        replace(killed(engine, n), engine_options={"view_timeout_ms": ms}, topology=FIVE_REGIONS)
+        replace(killed(engine, n), leader_timeout_ms=ms, topology=FIVE_REGIONS)
         for engine in ("pbft", "hotstuff")
         for n, ms in ((4, 1300), (7, 1300), (16, 3000))
     ]

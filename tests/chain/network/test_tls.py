@@ -309,9 +309,9 @@ async def test_a_node_dials_all_validators_only_while_it_syncs():
             await stack.enter_async_context(Node(index, seed, validators=6))
         await until(lambda: len(seed.peers()) == 6)
         node = await stack.enter_async_context(Node(7, seed, validators=6, listen=None))
-        node.set_syncing(is_syncing=True)
+        node.set_needs_all_validators(is_needed=True)
         await until(lambda: len(node.peers()) == 7)
-        node.set_syncing(is_syncing=False)
+        node.set_needs_all_validators(is_needed=False)
         assert len(node.peers()) == 4 and PUBLIC[6] in node.peers()
 
 

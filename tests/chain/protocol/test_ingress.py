@@ -10,7 +10,7 @@ from bftkit.chain.protocol.ingress import JOB_ITEMS, MAX_QUEUED, MAX_QUEUED_PER_
 from bftkit.chain.protocol.mempool.intake import GAP_TIMEOUTS, MAX_OTHER_BATCHES
 from bftkit.chain.protocol.mempool.pool import Admission
 from bftkit.chain.protocol.messages import CODEC, MAX_TRANSACTIONS, Acknowledgement, Status, Transactions
-from bftkit.testing.simulator.ledger import check
+from bftkit.testing.simulator.ledger import check, split
 from tests.chain.lone import TIMEOUT, WALL, Lone
 
 STRANGER = 4
@@ -19,12 +19,12 @@ STRANGER = 4
 class Rig(Lone):
     """A validator behind its channels. The test runs the jobs of its workers."""
 
-    def __init__(self, workers: int = 0) -> None:
+    def __init__(self, workers: int = 0, split=split, **rules) -> None:
         self.checked: list[bytes] = []
         self.admitted: list[bytes] = []
         self.remembered: list[tuple] = []
         self.jobs: list[events.Work] = []
-        super().__init__(mempool=MempoolRules(self.check, 16 << 20, 4_096))
+        super().__init__(mempool=MempoolRules(self.check, split, 16 << 20, 4_096), **rules)
         self.ledger.admit = self.admit  # type: ignore[method-assign]
         self.ingress = Ingress(self.machine, workers, lambda *claim: self.remembered.append(claim))
 
@@ -70,7 +70,7 @@ def batch(count: int, prefix: bytes = b"") -> Transactions:
 def test_a_vote_overtakes_a_flood_of_transactions():
     rig = Rig()
     rig.turn(*[rig.message(STRANGER, batch(MAX_TRANSACTIONS))] * 50, rig.message(1, rig.vote(1, rig.block())))
-    assert rig.keys[1] in rig.machine.height.votes.first
+    assert rig.keys[1] in rig.machine.votes.next.first
     assert len(rig.checked) < JOB_ITEMS
     assert (rig.machine.context.dropped_messages, rig.ingress.is_full) == (49, False)
     assert "sends faster than this node can take" in rig.reports[0]
@@ -108,7 +108,7 @@ def test_a_full_channel_slows_validators_down_and_drops_for_strangers():
     rig.turn(*(rig.message(1, Status(0, position=number)) for number in range(MAX_QUEUED + JOB_ITEMS)))
     assert rig.ingress.is_full and "the peers must wait" in rig.reports[-1]
     rig.settle()
-    assert rig.machine.peers.status_at(rig.keys[1], 0).position == MAX_QUEUED + JOB_ITEMS - 1
+    assert rig.machine.peers._peers[rig.keys[1]].status.position == MAX_QUEUED + JOB_ITEMS - 1
     assert not rig.ingress.is_full
 
 
@@ -140,10 +140,10 @@ def test_workers_verify_messages_but_a_forged_one_still_does_not_count():
     forged = replace(rig.vote(3, block), signature=rig.vote(1, block).signature)
     others = [rig.message(2, rig.claim(2)), rig.message(2, rig.proposal(block)), rig.message(3, forged)]
     rig.turn(*votes, *others)
-    assert not rig.machine.height.votes.first
+    assert not rig.machine.votes.next.first
     assert sum(map(bool, rig.jobs[0].tasks)) == 8, "one peer cannot occupy a worker"
     rig.work(rig.jobs[0])
-    assert list(rig.machine.height.votes.first) == rig.keys[1:3]
+    assert list(rig.machine.votes.next.first) == rig.keys[1:3]
     assert len(set(rig.remembered)) == 4 and all(rig.signatures.verify(*claim) for claim in rig.remembered)
 
 
@@ -164,18 +164,17 @@ def test_new_keys_do_not_lock_out_a_full_node():
 
 
 def test_a_refused_transaction_causes_no_proposal():
-    rig = Rig()
-    rig.settle(events.Submitted(b"one"))
-    rig.machine.height.turns.has_work = False
+    rig = Rig(leader=0)
     rig.ledger.admit = lambda values: ["no funds"] * len(values)  # type: ignore[method-assign]
-    rig.settle(events.Submitted(b"two"))
-    assert not rig.machine.height.turns.has_work
+    rig.outputs.clear()
+    rig.settle(events.Submitted(b"one"))
+    assert rig.outcome(b"one").reason == "no funds" and not rig.of_kind(events.Propose)
 
 
 def test_a_light_load_needs_no_worker():
     rig = Rig(workers=2)
     rig.turn(rig.message(1, rig.vote(1, rig.block())), events.Submitted(b"one"))
-    assert (rig.jobs, rig.admitted, len(rig.machine.height.votes.first)) == ([], [b"one"], 1)
+    assert (rig.jobs, rig.admitted, len(rig.machine.votes.next.first)) == ([], [b"one"], 1)
 
 
 def test_a_submitter_learns_of_an_unusable_length_and_of_a_gap_that_stays():

@@ -13,7 +13,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from bftkit import ApplicationError, ConfigurationError
-from bftkit.chain.protocol.block import Certificate, signed_bytes
+from bftkit.chain.protocol.block import Certificate
 from bftkit.chain.protocol.events import Received
 from bftkit.chain.protocol.messages import CODEC, Blocks, Chunk, FetchChunk, FetchSnapshot, SnapshotOffer, Status
 from bftkit.chain.protocol.state import ChainState
@@ -25,17 +25,19 @@ from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from bftkit.testing.simulator.ledger import SNAPSHOT_INTERVAL
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.world import ChainWorld
-from tests.chain.test_costs import EXACT
+from tests.chain.worlds import EXACT
 
 LIAR, NEW = 3, 4
 
+deferred_or_not = pytest.mark.parametrize("is_deferred", [False, True], ids=["direct", "deferred"])
 
-def pruned(powers=(2, 2, 2, 2, 0)) -> ChainWorld:
+
+def pruned(powers=(2, 2, 2, 2, 0), *, is_deferred=False) -> ChainWorld:
     """Return an idle chain of at least 14 blocks with a hot swap, whose nodes keep the last 8."""
-    world = ChainWorld(powers, "pbft", EXACT, timeout_ms=100, block_interval_ms=50)
+    world = ChainWorld(powers, "pbft", EXACT, timeout_ms=200, block_interval_ms=50)
     world.changes = lambda height: (None, ("hotstuff", {}) if height == 2 else None)
     for node in world.nodes:
-        node.ledger.retained = 8
+        node.ledger.retained, node.is_deferred = 8, is_deferred
     world.nodes[NEW].is_retired = True
     world.set_busy(is_busy=True)
     world.start()
@@ -45,8 +47,12 @@ def pruned(powers=(2, 2, 2, 2, 0)) -> ChainWorld:
     return world
 
 
+def latest(node: ChainNode) -> tuple[int, bytes]:
+    return node.height, node.ledger.results[-1].app_hash
+
+
 def expect_level(world: ChainWorld, node: ChainNode, within_ms: int = 20_000) -> None:
-    world.expect("the state sync", lambda: node.ledger.tip() == world.nodes[0].ledger.tip(), within_ms)
+    world.expect("the state sync", lambda: latest(node) == latest(world.nodes[0]), within_ms)
 
 
 def status(node: ChainNode):
@@ -61,8 +67,9 @@ def only_the_liar_is_heard(world: ChainWorld, until_ms: int) -> None:
     )
 
 
-def test_a_new_node_downloads_from_several_peers_and_then_votes():
-    world, sources = pruned(), set()
+@deferred_or_not
+def test_a_new_node_downloads_from_several_peers_and_then_votes(is_deferred):
+    world, sources = pruned(is_deferred=is_deferred), set()
     world.drops = lambda sender, _, message: bool(isinstance(message, Chunk) and sources.add(sender))
     node = world.join(NEW)
     expect_level(world, node, 1_000)
@@ -126,8 +133,9 @@ def test_a_crash_at_any_write_loses_nothing(step):
 
 
 @pytest.mark.parametrize("content", ["another state", "garbage"])
-def test_a_false_snapshot_only_delays(content):
-    world = pruned()
+@deferred_or_not
+def test_a_false_snapshot_only_delays(is_deferred, content):
+    world = pruned(is_deferred=is_deferred)
     liar = world.corrupt(LIAR).ledger
     liar.cheats = True
     if content == "garbage":
@@ -136,6 +144,24 @@ def test_a_false_snapshot_only_delays(content):
     node = world.join(NEW)
     expect_level(world, node, 4_000)
     assert sum(report.code == "unusable-snapshot" for report in node.reports) == 1
+
+
+@pytest.mark.parametrize(
+    ("is_deferred", "lie", "problem"),
+    [
+        (False, {"height": 11}, "restore has returned height 11"),
+        (True, {"height": 11}, "restore must return Executed(12, ...)"),
+        (True, {"engine": "raft"}, "differs from this application's in next_engine"),
+    ],
+)
+def test_a_snapshot_with_the_right_app_hash_must_have_the_rest_of_the_result_too(is_deferred, lie, problem):
+    world = pruned(is_deferred=is_deferred)
+    ledger, lies = world.nodes[NEW].ledger, [lie]
+    restore = ledger.restore
+    ledger.restore = lambda height, file: changed(restore(height, file), **(lies.pop() if lies else {}))
+    node = world.join(NEW)
+    expect_level(world, node)
+    assert [problem in report.text for report in node.reports if report.code == "unusable-snapshot"] == [True]
 
 
 def test_an_agreed_snapshot_replaces_that_of_a_slow_liar():
@@ -166,17 +192,10 @@ def resigned(machine, offer: SnapshotOffer, **fields) -> SnapshotOffer:
     """Return an offer for a chain in which the liar is the only validator."""
     context, state = machine.context, msgpack.decode(offer.state, type=ChainState)
     alone = ValidatorSet.of({context.key: 1})
-
-    def certified(height, digest):
-        return Certificate(
-            height, digest, ((context.key, context.sign(signed_bytes("vote", "simulated", height, digest))),)
-        )
-
-    parent = certified(state.height, state.certificate.block_hash)
-    state = replace(state, certificate=parent, last_validators=alone, epoch=replace(state.epoch, validators=alone))
-    header = replace(offer.header, state_hash=state.hash(), validators_hash=alone.hash)
-    certificate = certified(header.height, header.hash)
-    return replace(offer, header=header, certificate=certificate, state=msgpack.encode(state), **fields)
+    state = replace(state, epoch=replace(state.epoch, validators=alone), priorities=(0,))
+    result = replace(offer.certificate.result, state_hash=state.hash, validators_hash=alone.hash)
+    certificate = Certificate(result, ((context.key, context.sign(result.signed_bytes())),))
+    return replace(offer, certificate=certificate, state=msgpack.encode(state), **fields)
 
 
 def with_state(offer: SnapshotOffer, change) -> SnapshotOffer:
@@ -189,6 +208,15 @@ def with_own_trust(machine, offer: SnapshotOffer) -> SnapshotOffer:
     return resigned(machine, offer, trusted=(replace(offer.trusted[0], validators_hash=alone.hash), alone))
 
 
+def with_own_validators(machine, offer: SnapshotOffer) -> SnapshotOffer:
+    assert offer.trusted is not None
+    return resigned(machine, offer, trusted=(offer.trusted[0], ValidatorSet.of({machine.context.key: 1})))
+
+
+def with_app_hash(state: ChainState) -> ChainState:
+    return replace(state, certificate=Certificate(replace(state.certificate.result, app_hash=b"other"), ()))
+
+
 def without_signatures(certificate: Certificate) -> Certificate:
     return replace(certificate, votes=tuple((key, bytes(64)) for key in certificate.signers))
 
@@ -196,15 +224,22 @@ def without_signatures(certificate: Certificate) -> Certificate:
 FORGERIES: dict[str, Any] = {
     "exceed max_bytes": lambda _, offer: replace(offer, size=1 << 21),
     "wrong number of hashes": lambda _, offer: replace(offer, hashes=offer.hashes * 2),
-    "for another block": lambda _, offer: replace(offer, header=replace(offer.header, app_hash=b"other")),
+    "for another block": lambda _, offer: replace(
+        offer, block=replace(offer.block, header=replace(offer.block.header, time_ms=1))
+    ),
+    "block does not match its header": lambda _, offer: replace(
+        offer, block=replace(offer.block, last_certificate=offer.certificate)
+    ),
     "too few of the trusted": resigned,
     "another hash than trusted_hash": with_own_trust,
-    "does not match its header": lambda _, offer: with_state(offer, lambda state: replace(state, swap_height=9)),
+    "not the validators of header": with_own_validators,
+    "state does not match": lambda _, offer: with_state(offer, lambda state: replace(state, swap_height=9)),
+    "not match its certificate": lambda _, offer: with_state(offer, with_app_hash),
+    "consensus state does not": lambda _, offer: with_state(
+        offer, lambda state: replace(state, certificate=replace(state.certificate, votes=offer.certificate.votes))
+    ),
     "state is malformed": lambda _, offer: with_state(offer, lambda state: replace(state, swap_height=-1)),
     "signature of": lambda _, offer: replace(offer, certificate=without_signatures(offer.certificate)),
-    "certificate is invalid": lambda _, offer: with_state(
-        offer, lambda state: replace(state, certificate=without_signatures(state.certificate))
-    ),
 }
 
 
@@ -244,9 +279,7 @@ def test_a_running_node_keeps_its_state_until_its_operator_names_a_newer_header(
     assert "has not pruned" in status(node).waiting_for and world.environment.counters["state syncs"] == 1
     expect_level(world, world.join(NEW))
     world.set_busy(is_busy=True)
-    world.expect(
-        "a vote", lambda: node.key in world.checks.blocks[world.checks.height].parent_certificate.signers, 9_000
-    )
+    world.expect("a vote", lambda: node.key in world.checks.blocks[world.checks.height].last_certificate.signers, 9_000)
 
 
 def without_agreement(export) -> ChainWorld:
@@ -282,7 +315,7 @@ def test_a_genuine_snapshot_whose_blocks_are_pruned_gives_way_to_a_newer_one():
     world.set_busy(is_busy=True)
     world.expect("pruning", lambda: status(world.nodes[0]).first_block > 13)
     world.set_busy(is_busy=False)
-    world.run(500)
+    world.expect("a failed download", lambda: sum(report.code == "snapshot-source" for report in node.reports) == 2)
     world.drops = lambda sender, receiver, message: (
         receiver == NEW and (sender in (1, 2) or (sender == LIAR and isinstance(message, Blocks)))
     )
@@ -320,7 +353,7 @@ def forged_offer(world: ChainWorld, node: ChainNode, height: int) -> SnapshotOff
     """Return an offer of bytes that do not exist, made from public data."""
     trusted, after = (world.nodes[0]._store._with_state(at) for at in (node.state_sync.trusted_height, height + 1))
     assert trusted and after
-    proof = after[0].block.header, after[0].certificate, msgpack.encode(after[1])
+    proof = replace(after[0].block, payload=b""), after[0].certificate, msgpack.encode(after[1])
     return SnapshotOffer((trusted[0].block.header, trusted[1].validators), *proof, 16, bytes(32))
 
 

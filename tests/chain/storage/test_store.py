@@ -5,11 +5,10 @@ from contextlib import suppress
 import pytest
 
 from bftkit import StorageError
-from bftkit.chain import Finalized
 from bftkit.chain.protocol.messages import FetchProposal, Proposal
 from bftkit.chain.storage.store import PAYLOAD_DIRECTORY
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
-from tests.chain.lone import LARGE_PAYLOAD_BYTES, TIMEOUT, Lone
+from tests.chain.lone import LARGE_PAYLOAD_BYTES, TICK, Lone
 
 LOSER, WINNER = b"a" * LARGE_PAYLOAD_BYTES, b"b" * LARGE_PAYLOAD_BYTES
 
@@ -51,11 +50,10 @@ def test_a_large_payload_is_written_once_and_survives_a_crash():
 def test_a_crash_at_any_point_leaves_exactly_the_needed_payloads(mode):
     for operations in range(1, 30):
         lone = Lone()
-        loser, winner = lone.block(LOSER), lone.block(WINNER, by=lone.proposer(1))
+        loser, winner = lone.block(LOSER), lone.block(WINNER, by=2)
         lone.disk.crash_after(operations)
         with suppress(SimulatedCrash):
-            lone.propose(loser)
-            lone.wait(4 * TIMEOUT)
+            lone.allows(loser)
             lone.serve(winner)
         recover(lone, mode)
         lone.store.flush()
@@ -86,18 +84,19 @@ def test_a_refused_start_deletes_no_payload():
     assert contents(lone) == [WINNER]
 
 
-def test_an_idle_node_prunes_what_its_tip_asks_for():
+def test_an_idle_node_prunes_what_its_last_result_asks_for():
     lone = Lone()
-    lone.grow(3)
-    lone.ledger.results[-1] = Finalized(3, bytes(32), retain_height=3)
-    lone.restart()
+    lone.grow(2)
+    lone.ledger.retained = 0
+    lone.grow()
+    lone.wait(TICK)
     assert lone.store.first_block == 3
 
 
 def test_pruning_removes_payloads():
     lone = Lone()
     lone.serve(lone.block(LOSER))
-    lone.ledger.finalize = lambda block, _: Finalized(block.height, block.header.app_hash, retain_height=2)
+    lone.ledger.retained = 0
     lone.serve(lone.block(WINNER))
-    lone.grow()
+    lone.wait(TICK)
     assert (lone.store.read(1), contents(lone)) == ((), [WINNER])

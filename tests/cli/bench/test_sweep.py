@@ -58,16 +58,17 @@ def test_each_setting_is_an_axis_where_it_applies_and_is_recorded(plans, capsys)
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        ("--option rule=jolteon", "--option rule applies to no run: pbft has only in_flight"),
-        ("--option in_flight=0", "in_flight must be between 1 and"),
+        ("--option rule=jolteon", "--option rule applies to no run: pbft has only retransmit_ms"),
+        ("--option window_factor=0", "window_factor must be"),
         ("--engine hotstuff --option rules=jolteon,four_chain", "four_chain"),
         ("--limit open_batches=5", "--limit open_batches applies to no run"),
         ("--limit block_interval_ms=many", "not a valid integer"),
-        ("--limit proposer_timeout_ms=0", "proposer_timeout_ms must be"),
+        ("--limit leader_timeout_ms=0", "leader_timeout_ms must be"),
+        ("--limit depth=17", "depth must be"),
+        ("--limit majority=2", "majority must be 0 or 1"),
         ("--power 0:1", "invalid --power"),
         ("--block-size 5000", "lower --envelope"),
         ("--leader-region tokyo", "unknown region 'tokyo'"),
-        ("--engine hotstuff --network five-regions --leader-region tokyo", "changes its leader in every round"),
         ("--rate 1e-300", "no call is due"),
         ("--power 1:1:1:1:9", "needs at least 5 validators"),
         ("--engine solo", "solo cannot run with these 4"),
@@ -142,7 +143,7 @@ def test_a_kept_file_serves_a_larger_sweep_but_no_other_settings(plans):
         return [plan.rate for plan in plans]
 
     assert (measured("--rate 10"), measured("--rate 10,20"), measured("--rate 20")) == ([10], [20], [])
-    for other in ("--seed 1", "--cpu-costs sign=1", "--sync-ms 2", "--option in_flight=2", "--link-ms 3"):
+    for other in ("--seed 1", "--cpu-costs sign=1", "--sync-ms 2", "--option window_factor=4", "--link-ms 3"):
         assert measured(f"--rate 10 {other}") == [10]
 
 
@@ -179,9 +180,9 @@ def test_a_classic_experiment_can_be_varied(plans, words):
 
 
 def test_the_tables_of_a_command_add_to_the_shared_ones(plans):
-    Path("a.toml").write_text("[option]\nin_flight = 2\n[run.option]\nview_timeout_ms = 900\n", "utf-8")
+    Path("a.toml").write_text("[option]\nwindow_factor = 4\n[run.option]\nretransmit_ms = 900\n", "utf-8")
     assert run(["bench", "run", "a.toml"]) == FINE
-    assert plans[0].options == {"in_flight": "2", "view_timeout_ms": "900"}
+    assert plans[0].options == {"window_factor": "4", "retransmit_ms": "900"}
 
 
 def test_another_file_is_not_overwritten(plans, capsys):

@@ -45,11 +45,10 @@ def test_a_violation_exits_with_4_and_names_the_replay_command(capsys, broken, m
     real = campaign.run_campaign
     # In this process, where the disk is broken.
     monkeypatch.setattr(campaign, "run_campaign", lambda *a, **k: real(*a, **{**k, "executor": ThreadPoolExecutor(1)}))
-    assert run(["sim", "run", "--seeds", "0:1", "--profile", "crash", "--jobs", "1", "--json"]) == 4
+    assert run(["sim", "run", "--seeds", "0:5", "--profile", "disk", "--jobs", "1", "--json"]) == 4
     (violation, *_) = document(capsys)["violations"]
-    assert violation["seed"] == 0
     assert "failed on a healthy disk" in violation["property"]
-    assert violation["replay"].startswith("bftkit sim replay 0 ")
+    assert violation["replay"].startswith(f"bftkit sim replay {violation['seed']} ")
 
 
 @pytest.mark.parametrize(
@@ -107,7 +106,7 @@ def test_a_failing_schedule_is_made_small_and_replays_from_its_file(capsys, tmp_
         (["--engine", "hotstuff"], "was recorded with engine pbft, not engine hotstuff"),
         (["--validators", "7"], f"was recorded with {found['validators']} validators, not 7 validators"),
         (["--profile", "calm"], "was recorded with profile crash, not profile calm"),
-        (["--option", "view_timeout_ms=900"], "was recorded with no options, not options view_timeout_ms=900"),
+        (["--option", "retransmit_ms=900"], "was recorded with no options, not options retransmit_ms=900"),
     ):
         assert run(["sim", "replay", "2", "--decisions", str(out), *contradiction]) == 2
         assert says in capsys.readouterr().err

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from tests.chain import test_verification as tests
+from tests.chain.format import test_verification as tests
 from tests.mutants.runner import Mutant, fails, rewriting
 
 _CERTIFICATE = "bftkit.chain.protocol.block:certificate_problem"
@@ -33,12 +33,12 @@ MUTANTS = (
         tests.test_a_certificate_beyond_the_limits_is_refused,
     ),
     _mutant(
-        "a header of another chain",
-        "A header names the trusted chain.",
+        "a light client takes any genesis",
+        "A result names the trusted genesis.",
         _FOLLOW,
-        "header.chain_id != chain_id",
-        "False",
-        tests.test_a_header_of_another_chain_is_refused,
+        "result = certificate.result",
+        "result = certificate.result; genesis_hash = result.genesis_hash",
+        tests.test_a_header_of_another_genesis_is_refused,
     ),
     _mutant(
         "a header at the trusted height",
@@ -81,12 +81,36 @@ MUTANTS = (
         tests.test_heights_without_a_change_may_be_skipped,
     ),
     _mutant(
-        "a header names any validators",
-        "A header names the trusted validators.",
+        "a light client allows majority epochs",
+        "A light client refuses a majority epoch unless its user allows it.",
         _FOLLOW,
-        "header.validators_hash != validators.hash",
+        "not allow_majority",
         "False",
-        tests.test_a_header_must_name_the_trusted_validators,
+        tests.test_a_majority_epoch_is_refused_unless_it_is_allowed,
+    ),
+    _mutant(
+        "a light client enters a majority epoch",
+        "Without permission, a light client never trusts validators that certify by majority.",
+        _FOLLOW,
+        "(result.next_validators or validators).majority",
+        "False",
+        tests.test_a_block_that_enters_a_majority_epoch_is_refused_unless_that_is_allowed,
+    ),
+    _mutant(
+        "a light client leaves a majority epoch",
+        "The last block of a majority epoch needs permission too.",
+        _FOLLOW,
+        "validators.majority or ",
+        "",
+        tests.test_a_block_that_leaves_a_majority_epoch_is_refused_unless_that_is_allowed,
+    ),
+    _mutant(
+        "a certificate ignores the next epoch",
+        "A block that leaves a majority epoch needs two thirds.",
+        _CERTIFICATE,
+        "signers, result.next_validators",
+        "signers",
+        tests.test_leaving_a_majority_epoch_needs_two_thirds,
     ),
     _mutant(
         "a certificate of another block",
@@ -108,24 +132,24 @@ MUTANTS = (
         "validators appoint themselves",
         "The old validators certify a change.",
         _FOLLOW,
-        "chain_id, validators, verify)",
-        "chain_id, header.next_validators or validators, verify)",
+        "(certificate, genesis_hash, validators, verify)",
+        "(certificate, genesis_hash, validators, verify) if result.next_validators is None else None",
         tests.test_new_validators_cannot_certify_their_own_appointment,
     ),
     _mutant(
         "a light client skips certificates",
         "Departed validators cannot extend a fresh trusted header.",
         _FOLLOW,
-        "certificate_problem(certificate, chain_id, validators, verify)",
+        "certificate_problem(certificate, genesis_hash, validators, verify)",
         "None",
-        tests.test_a_long_range_fork_is_refused_from_a_fresh_trusted_header,
+        tests.test_old_validators_cannot_certify_a_block_after_a_change,
     ),
     _mutant(
         "a light client keeps the old validators",
         "The next validators certify the blocks after a change.",
         _FOLLOW,
-        "header.next_validators or validators",
-        "validators",
+        "validators = result.next_validators or validators",
+        "pass",
         tests.test_a_change_of_the_validators_is_followed,
     ),
     _mutant(
@@ -177,10 +201,18 @@ MUTANTS = (
         tests.test_a_trusted_header_needs_a_trust_period,
     ),
     _mutant(
+        "a trusted header with any result",
+        "A trusted header comes with its own result.",
+        _TRUSTED,
+        "(self.header.height, self.header.hash)",
+        "(self.header.height, self.result.block_hash)",
+        tests.test_a_trusted_header_needs_its_own_result,
+    ),
+    _mutant(
         "a trusted header with any validators",
         "A trusted header comes with the validators that it names.",
         _TRUSTED,
-        "self.header.validators_hash",
+        "self.result.validators_hash",
         "self.validators.hash",
         tests.test_a_trusted_header_needs_the_validators_that_it_names,
     ),
@@ -220,7 +252,7 @@ MUTANTS = (
         "a certificate with exactly two thirds",
         "A certificate holds more than two thirds of the power.",
         _CERTIFICATE,
-        "validators.is_supermajority(signers)",
+        "validators.is_quorum(signers, result.next_validators)",
         "3 * sum(map(validators.powers.get, signers)) >= 2 * sum(validators.powers.values())",
         tests.test_exactly_two_thirds_of_the_power_are_not_enough,
     ),
@@ -228,7 +260,7 @@ MUTANTS = (
         "a certificate counts signers",
         "Votes are weighted by power.",
         _CERTIFICATE,
-        "validators.is_supermajority(signers)",
+        "validators.is_quorum(signers, result.next_validators)",
         "3 * len(signers) > 2 * len(validators.keys)",
         tests.test_power_counts_and_not_the_number_of_signers,
     ),
@@ -252,8 +284,8 @@ MUTANTS = (
         "a certificate of proposals",
         "A proposal is not a vote.",
         _CERTIFICATE,
-        '"vote"',
-        '"proposal"',
+        "result.signed_bytes()",
+        "proposal_bytes(genesis_hash, result.height, result.hash)",
         tests.test_proposals_are_not_votes,
     ),
 )

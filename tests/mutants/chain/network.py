@@ -1,18 +1,14 @@
 """The security rules of the default transport, broken on purpose."""
 
-from collections.abc import Callable
-from typing import Any
-
 from tests.chain.network import test_tls as network
-from tests.mutants.runner import Mutant, fails, rewriting
+from tests.mutants.chain.rows import mutants_of
 
 _CLIENT = network.test_a_client_cannot_impersonate
 _MISMATCH = network.test_both_sides_report_a_mismatch
 _BOOK = network.test_the_book_keeps_the_newest_record_of_every_validator
 
-# Each row has the rule, the function, the code and its replacement, and the test with its arguments.
 # fmt: off
-_RULES: dict[str, list[tuple[Any, ...]]] = {
+MUTANTS = mutants_of("transport", "bftkit.chain.network", {
     "handshake": [
         ("a seed's connection gives way to a direct one", "Identity.connect", "address in (None, hello.record.address)",
          "True", network.test_a_seed_that_forwards_to_a_validator_does_not_keep_its_link),
@@ -61,13 +57,5 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("a stranger evicts no validator", "TlsTransport._evict_others", " if not each.is_validator", "",
          network.test_strangers_displace_neither_a_validator_nor_an_established_full_node),
     ],
-}
+})
 # fmt: on
-
-
-def _mutant(module: str, rule: str, target: str, old: str, new: str, test: Callable[..., None], *cases: Any) -> Mutant:
-    breaks, path = f"{rule[0].upper()}{rule[1:]}.", f"bftkit.chain.network.{module}:{target}"
-    return Mutant(f"transport: {rule}", breaks, path, rewriting(old, new), fails(test, *cases))
-
-
-MUTANTS = tuple(_mutant(module, *row) for module, rows in _RULES.items() for row in rows)

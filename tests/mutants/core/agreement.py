@@ -7,12 +7,11 @@ from msgspec.structs import replace
 
 from bftkit.core.ids import digest_of
 from bftkit.core.quorum import FaultModel, Quorum
-from tests.chain.protocol import test_machine as machine
+from tests.chain.protocol.consensus import test_ordering as ordering
 from tests.core import (
     test_bounds as bounds,
     test_checkpoint as checkpoint,
     test_codec as codec,
-    test_leader_schedule as leaders,
     test_votes as votes,
 )
 from tests.mutants.lower_quorum import any_vote, one_fewer, tally_with, with_threshold
@@ -77,7 +76,7 @@ MUTANTS = (
         "A peer's checkpoint is taken only with the certificate of a quorum (PBFT §4.3).",
         "bftkit.core.certificate:certificate_problem",
         doing_nothing,
-        fails(machine.test_a_peers_checkpoint_needs_a_quorum_of_valid_signatures),
+        fails(ordering.test_a_peers_checkpoint_needs_a_quorum_of_valid_signatures),
     ),
     Mutant(
         "checkpoint: the block is not signed",
@@ -85,13 +84,6 @@ MUTANTS = (
         "bftkit.core.checkpoint:Checkpoint.content",
         lambda original: property(lambda self: digest_of("checkpoint", self.height)),
         fails(checkpoint.test_the_statement_covers_each_field, "log_root"),
-    ),
-    Mutant(
-        "leaders: any group is large enough",
-        "Silent members cannot interrupt every run of leaders that an engine needs.",
-        "bftkit.core.engine:EngineSpec.leaders_problem",
-        doing_nothing,
-        fails(leaders.test_round_robin_is_judged_as_if_each_set_of_silent_members_was_tried, 4),
     ),
     Mutant(
         "contract: an engine may have unbounded messages",

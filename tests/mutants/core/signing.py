@@ -13,7 +13,7 @@ from bftkit.core.statement import Statement, statement_bytes
 from bftkit.errors import ConfigurationError
 from bftkit.signatures import check_signature_rules, verify
 from tests import test_signatures as signatures
-from tests.chain.protocol import test_machine as machine
+from tests.chain.protocol.consensus import test_ordering as ordering
 from tests.core import test_engine as engine, test_signing_guard as guard
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails, rewriting
 
@@ -22,7 +22,7 @@ from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails, rewr
 _GUARD: list[tuple[str, str, str, str, Callable[[], None]]] = [
     ("a slot gets one content", "admit", "earlier == statement.content", "True", guard.test_one_content_for_a_slot),
     ("a restart restores the signed slots", "restore", "in record.signed:", "in ():",
-     machine.test_a_faulty_engine_cannot_make_the_key_equivocate_even_after_a_crash),
+     ordering.test_a_faulty_engine_cannot_make_the_key_equivocate_even_after_a_crash),
     ("a restart restores the minimum view", "restore", "max(self.min_view, record.min_view)", "0",
      guard.test_a_restart_restores_what_the_records_say),
     ("nothing is signed at or below a stable checkpoint", "admit", "<= self.low_watermark", "<= 0",

@@ -4,23 +4,12 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.block import VOTE_KIND, ChainedBlock
-from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
-from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import EngineLimits
-from bftkit.core.inputs import Received
-from bftkit.core.membership import Member, Membership
-from bftkit.core.outputs import Broadcast, ForwardBatches
-from bftkit.core.quorum import FaultModel
-from bftkit.core.statement import Statement
-from bftkit.testing.engines.group import EngineGroup
-from bftkit_hotstuff import checkpointing, pacemaker as synchronizer, recovery as restart
-from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import GENESIS_QC, TimedOutRound, Timeout, TimeoutCertificate, TimeoutVote, Voted
-from tests.mutants.hotstuff.schedules import THREE_CHAIN, UnderLoad, rough
-from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
+from bftkit_hotstuff.messages import TimedOutView
+from tests.mutants.hotstuff.schedules import THREE_CHAIN, rough
+from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
 from tests.mutants.schedules import CRASHES, Schedules
+from tests.plugins.hotstuff import test_pacemaker, test_recovery
+from tests.plugins.hotstuff.lone import Lone
 
 
 def _forgets_its_vote(original: Any) -> Any:
@@ -32,9 +21,9 @@ def _forgets_its_vote(original: Any) -> Any:
     return restore
 
 
-def _overlooks_what_it_gave_up(original: Any) -> Any:
+def _overlooks_its_timeouts(original: Any) -> Any:
     def restore(context: Any, checkpoint: Any, records: Any) -> Any:
-        return original(context, checkpoint, [record for record in records if not isinstance(record, TimedOutRound)])
+        return original(context, checkpoint, [record for record in records if not isinstance(record, TimedOutView)])
 
     return restore
 
@@ -63,63 +52,7 @@ def _without_what_came_with_it(original: Any) -> Any:
     return snapshot
 
 
-def _the_reason_survives() -> str | None:
-    """A leader that says its block again says why the round has begun, also behind a checkpoint's record."""
-    members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
-    context = EngineContext(3, members, HotStuffOptions(), EngineLimits())
-    start = CheckpointCertificate(EMPTY_CHECKPOINT, None)
-    tc = TimeoutCertificate(2, tuple(TimeoutVote(who, 0, bytes(64)) for who in range(3)), GENESIS_QC)
-    voted = Voted(ChainedBlock(3, 1, 3, (), GENESIS_QC), tc, None, None)
-    state = restart.restore(context, start, [voted])
-    qc = QuorumCertificate(Statement(VOTE_KIND, 2, 0, bytes(32)), b"\x07", ())
-    synchronizer.take_qc(state, qc, [])
-    again = restart.restore(context, start, [checkpointing.snapshot(state)]).proposal
-    said = again.proposal if again is not None else None
-    return None if said is not None and said.tc == tc else "it does not"
-
-
-def _silent_once_given_up(original: Any) -> Any:
-    def count_timeouts(state: Any, out: list[Any]) -> None:
-        state.timeout_sent_for = state.round
-        original(state, out)
-
-    return count_timeouts
-
-
-def with_a_crash_before_a_timeout_is_sent(group: EngineGroup) -> str | None:
-    """Crash the leader, and a member without batches just as it times out. The others need its TIMEOUT afterwards."""
-    member = group.instances[3]
-
-    def deliverable(sender: int, receiver: int, what: object) -> bool:
-        is_lost = sender == 3 and member.life == life and isinstance(what, Timeout)
-        return not is_lost and (receiver != 3 or not isinstance(what, ForwardBatches))
-
-    def crash_at_timeout(instance: Any, event: Any, out: list[Any]) -> None:
-        if instance is member and any(isinstance(one, Broadcast) and isinstance(one.message, Timeout) for one in out):
-            group.crash(3)
-
-    life, group.deliverable, group.on_step = member.life, deliverable, crash_at_timeout
-    group.crash(1)
-    group.submit("a", 0, (0, 2))
-    group.run(5_000)
-    group.on_step = None
-    group.restart(3)
-    group.run(20_000)
-    return None if group.instances[0].log else "the batch is not committed"
-
-
-def _what_was_given_up_is_said() -> str | None:
-    """A replica that gave a round up before it crashed says so when f + 1 others do."""
-    members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(7)), FaultModel.BYZANTINE)
-    context = EngineContext(0, members, HotStuffOptions(), EngineLimits())
-    record = TimedOutRound(1, GENESIS_QC, None, None)
-    state = restart.restore(context, CheckpointCertificate(EMPTY_CHECKPOINT, None), [record])
-    out: list[Any] = []
-    for who in (1, 2, 3):
-        out += synchronizer.on_timeout(state, Received(0, who, Timeout(1, GENESIS_QC, None, bytes(64))))
-    said = [one for one in out if isinstance(one, Broadcast) and isinstance(one.message, Timeout)]
-    return None if said else "it says nothing"
-
+_NEVER_VOTES = test_pacemaker.test_a_member_that_has_timed_out_never_votes_in_that_view_again
 
 MUTANTS = (
     Mutant(
@@ -131,16 +64,16 @@ MUTANTS = (
     ),
     Mutant(
         "hotstuff: the last vote is forgotten",
-        "A replica that restarts may vote again in the rounds that it has voted in or given up.",
+        "A replica that restarts may vote again in the rounds that it has voted or timed out in.",
         "bftkit_hotstuff.recovery:restore",
         _forgets_its_vote,
         (rough(),),
     ),
     Mutant(
-        "hotstuff: what was given up is forgotten",
-        "A replica that restarts may vote in a round after its TIMEOUT (Jolteon Fig. 2, Timeout).",
+        "hotstuff: timeouts are forgotten",
+        "A replica that restarts may vote in a view after its TIMEOUT (Jolteon Fig. 2, Timeout).",
         "bftkit_hotstuff.recovery:restore",
-        _overlooks_what_it_gave_up,
+        _overlooks_its_timeouts,
         (rough(),),
     ),
     Mutant(
@@ -152,7 +85,7 @@ MUTANTS = (
     ),
     Mutant(
         "hotstuff: the newest certificate is forgotten",
-        "A replica that restarts knows no QC, and gives up rounds as if it had never seen one.",
+        "A replica that restarts knows no QC, and times out as if it had never seen one.",
         "bftkit_hotstuff.recovery:_learn",
         doing_nothing,
         (rough(),),
@@ -169,14 +102,28 @@ MUTANTS = (
         "The record that replaces all others leaves out the timeout certificate that came with the last block.",
         "bftkit_hotstuff.checkpointing:snapshot",
         _without_what_came_with_it,
-        (DirectCheck(_the_reason_survives),),
+        fails(test_recovery.test_a_repeated_proposal_keeps_the_timeout_certificate_that_it_had),
     ),
     Mutant(
-        "hotstuff: silent about a round given up before a crash",
-        "A recorded TIMEOUT that was never sent is not sent with the others' either.",
-        "bftkit_hotstuff.pacemaker:count_timeouts",
-        _silent_once_given_up,
-        (UnderLoad(with_a_crash_before_a_timeout_is_sent), DirectCheck(_what_was_given_up_is_said)),
+        "hotstuff: a recorded timeout covers no round",
+        "A replica that restarts repeats its TIMEOUT, and votes in that view all the same.",
+        "bftkit_hotstuff.recovery:_replay_timed_out",
+        rewriting("last_round(record.view)", "state.voted_round"),
+        fails(_NEVER_VOTES, "jolteon", Lone.again),
+    ),
+    Mutant(
+        "hotstuff: a timeout is not in the snapshot",
+        "A replica that restarts after a checkpoint votes in the view in which it has timed out.",
+        "bftkit_hotstuff.checkpointing:snapshot",
+        rewriting("state.voted_round,", "min(state.voted_round, state.round - 1),"),
+        fails(_NEVER_VOTES, "jolteon", test_pacemaker.compacted_and_restarted),
+    ),
+    Mutant(
+        "hotstuff: catching up lifts a timeout",
+        "A replica that has caught up votes in the view in which it has timed out.",
+        "bftkit_hotstuff.checkpointing:on_synced",
+        rewriting("state.tree.prune()", "state.tree.prune(); state.voted_round = state.round - 1"),
+        fails(_NEVER_VOTES, "jolteon", test_pacemaker.caught_up),
     ),
 )
 """All of them."""

@@ -7,18 +7,11 @@ import msgspec
 
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff.config import HotStuffOptions
-from tests.mutants.runner import Scenarios
 from tests.mutants.schedules import CALM, ROUGH, Schedules
 from tests.plugins.hotstuff.parts import group_of
 
 THREE_CHAIN = HotStuffOptions(rules="three_chain")
 """The rules that have a lock."""
-
-
-def aimed(**options: Any) -> Scenarios:
-    """Look where views lose proposals, votes or timeouts at single instances, beside one member with two."""
-    losses = ("", "votes", "view changes", "proposals")
-    return Scenarios("hotstuff", losses=losses, aimed=True, views=4, count=3_000, options=HotStuffOptions(**options))
 
 
 def calm(**fields: Any) -> Schedules:
@@ -27,7 +20,7 @@ def calm(**fields: Any) -> Schedules:
 
 
 def rough(**fields: Any) -> Schedules:
-    """Look where many rounds fail."""
+    """Look where many views fail."""
     return Schedules("hotstuff", ROUGH, **fields)
 
 

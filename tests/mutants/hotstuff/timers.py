@@ -1,12 +1,13 @@
-"""HotStuff without one of its timers: work that waits for it continues only by chance."""
+"""What HotStuff repeats, broken on purpose: after a lost message, work continues only by chance."""
 
 from typing import Any
 
 from bftkit.core.outputs import SetTimer
-from bftkit_hotstuff.request_timers import RELAY, RETRANSMIT, ROUND
+from bftkit_hotstuff.retransmission import REPEAT_FETCH, REPEAT_ROUND, REPEAT_TIMEOUT
 from tests.mutants.hotstuff.schedules import rough
-from tests.mutants.runner import Mutant, never_setting
+from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, never_setting, rewriting
 from tests.mutants.schedules import POWER_CUTS, Schedules
+from tests.plugins.hotstuff import test_groups, test_retransmission
 
 
 def _silent_at_the_start(original: Any) -> Any:
@@ -25,25 +26,46 @@ MUTANTS = (
         (Schedules("hotstuff", POWER_CUTS), rough()),
     ),
     Mutant(
-        "hotstuff: a round has all the time",
-        "A round whose leader says nothing never ends (Jolteon Fig. 2, Timeout).",
+        "hotstuff: no timer for a round",
+        "A proposal, vote or QC that was lost is never repeated.",
         "bftkit.core.timers:set_timer",
-        never_setting(ROUND),
+        never_setting(REPEAT_ROUND),
         (rough(),),
     ),
     Mutant(
-        "hotstuff: no time to offer",
-        "What no leader has proposed is never offered to one.",
+        "hotstuff: no timer for a missing block",
+        "A request for a block that was lost is never repeated.",
         "bftkit.core.timers:set_timer",
-        never_setting(RELAY),
+        never_setting(REPEAT_FETCH),
         (rough(),),
     ),
     Mutant(
-        "hotstuff: no time to repeat",
-        "What was lost is never said again.",
+        "hotstuff: no timer for a timeout",
+        "A TIMEOUT that was lost, or that a crash kept from being sent, is never repeated.",
         "bftkit.core.timers:set_timer",
-        never_setting(RETRANSMIT),
+        never_setting(REPEAT_TIMEOUT),
+        (GroupTest(test_groups.test_a_timeout_that_a_crash_kept_from_being_sent_is_sent_after_the_restart),),
+    ),
+    Mutant(
+        "hotstuff: a timeout is repeated with the newest certificate",
+        "A replica that follows its view after a timeout signs two different TIMEOUTs for that view.",
+        "bftkit_hotstuff.pacemaker:send_timeout",
+        rewriting("record.high_qc, record.tc", "state.high_qc, state.entry_tc"),
         (rough(),),
+    ),
+    Mutant(
+        "hotstuff: certificates are not asked for",
+        "A member that misses the last QC of a chain does not commit.",
+        "bftkit_hotstuff.retransmission:_ask_for_certificates",
+        doing_nothing,
+        (GroupTest(test_groups.test_a_lost_last_certificate_is_fetched_without_a_view_change),),
+    ),
+    Mutant(
+        "hotstuff: batches are requested once",
+        "A replica never votes if its host has forgotten the request.",
+        "bftkit_hotstuff.retransmission:on_repeat_round",
+        rewriting("fetch_batches(state, node, out)", "pass"),
+        fails(test_retransmission.test_a_request_for_batches_is_repeated_until_the_host_answers),
     ),
 )
 """All of them."""

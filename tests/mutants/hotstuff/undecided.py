@@ -5,21 +5,10 @@ from typing import Any
 from bftkit.core.block import MAX_LINKS, VOTE_KIND, ChainedBlock
 from bftkit.core.block_tree import MAX_SIDE_BLOCKS, BlockTree
 from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
-from bftkit.core.engine import EngineContext
-from bftkit.core.epoch import EngineLimits
-from bftkit.core.membership import Member, Membership
-from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
-from bftkit.testing.engines.group import EngineGroup
-from bftkit_hotstuff import block_sync as fetching
-from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import GENESIS_QC, Proposal
-from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING, State, initial_state
-from bftkit_hotstuff.voting import may_vote
-from tests.mutants.hotstuff.schedules import UnderLoad
-from tests.mutants.runner import DirectCheck, Mutant, fails, rewriting
-from tests.plugins.hotstuff import test_voting
+from bftkit_hotstuff.messages import GENESIS_QC
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, fails, rewriting
+from tests.plugins.hotstuff import test_back_off, test_undecided
 
 
 def _certify(block: ChainedBlock) -> QuorumCertificate:
@@ -28,29 +17,11 @@ def _certify(block: ChainedBlock) -> QuorumCertificate:
     return QuorumCertificate.of(statement, {signer: bytes(64) for signer in range(3)}, 4)
 
 
-def _grown(length: int) -> tuple[State, ChainedBlock]:
-    """Make the state of a replica above which so many blocks are certified, two rounds apart; and one more block."""
-    members = Membership(tuple(Member(f"n{who}", bytes([who + 1]) * 32) for who in range(4)), FaultModel.BYZANTINE)
-    context = EngineContext(1, members, HotStuffOptions(), EngineLimits(checkpoint_interval=1))
-    state = initial_state(context, CheckpointCertificate(EMPTY_CHECKPOINT, None))
-    for height in range(1, length + 1):
-        state.tree.add(ChainedBlock(2 * height - 1, height, 0, (), state.high_qc))
-        state.high_qc = _certify(ChainedBlock(2 * height - 1, height, 0, (), state.high_qc))
-    state.round = 2 * length
-    return state, ChainedBlock(2 * length, length + 1, 0, (), state.high_qc)
-
-
 def _by_height_alone(original: Any) -> Any:
     def is_in_reach(state: Any, block: Any, out: list[Any]) -> bool:
         return bool(block.height <= state.committed + 4 and original(state, block, out))
 
     return is_in_reach
-
-
-def _what_stands_on_blocks_that_are_here_is_near() -> str | None:
-    """A block whose parent is here is taken, however high above what is committed it is."""
-    state, block = _grown(40)
-    return None if fetching.is_in_reach(state, block, []) else "it is refused"
 
 
 def _the_oldest_first(original: Any) -> Any:
@@ -73,42 +44,7 @@ def _the_newest_branch_is_not_cut() -> str | None:
     for number in range(30, 40 + MAX_SIDE_BLOCKS):
         tree.add(ChainedBlock(number, 1, 0, (), GENESIS_QC))
     tree.shrink(justify.statement.content)
-    return None if tree.undecided(justify.statement.content) == 10 else "it does not"
-
-
-def _without_limit(original: Any) -> Any:
-    return property(lambda self: self.tree.committed + 10 * MAX_LINKS)
-
-
-def _proofs_reach_down() -> str | None:
-    """No block is voted for from which the proof of a decision would be longer than others take."""
-    for length, expected in ((MAX_LINKS - 1, True), (MAX_LINKS, False)):
-        state, block = _grown(length)
-        if may_vote(state, state.tree.add(block)) is not expected:
-            return f"a block on {length} undecided ones gets {'no' if expected else 'a'} vote"
-    return None
-
-
-def _evenly(original: Any) -> Any:
-    return lambda self, block: 0
-
-
-def without_successive_rounds(group: EngineGroup) -> str | None:
-    """Lose every other proposal, so that blocks are certified and none is committed. They must pile up ever slower."""
-    tree = group.instances[0].engine.state.tree
-    group.deliverable = lambda sender, receiver, what: not isinstance(what, Proposal) or what.round % 2 == 1
-    group.submit("a", 0, (0, 1, 2, 3))
-    group.run(300_000)
-    first = tree.uncommitted
-    group.run(300_000)
-    more = tree.uncommitted - first
-    return None if more <= 0.7 * first else f"{first} blocks pile up in five minutes, and {more} in the next five"
-
-
-def _patience_grows_with_the_branch() -> str | None:
-    """The more blocks wait for a decision, the longer each round may take: so their number grows ever more slowly."""
-    (short, _), (long, _) = _grown(1), _grown(2 * BLOCKS_PER_DOUBLING)
-    return None if long.timeout_ms == 4 * short.timeout_ms else "it does not"
+    return None if len(list(tree.branch(justify.statement.content))) == 10 else "it does not"
 
 
 MUTANTS = (
@@ -117,7 +53,7 @@ MUTANTS = (
         "A block high above what is committed is refused though its parent is here.",
         "bftkit_hotstuff.block_sync:is_in_reach",
         _by_height_alone,
-        (DirectCheck(_what_stands_on_blocks_that_are_here_is_near),),
+        fails(test_undecided.test_a_block_on_one_that_is_here_is_voted_for_high_above_the_window),
     ),
     Mutant(
         "hotstuff: the newest branch is cut",
@@ -130,29 +66,33 @@ MUTANTS = (
         "hotstuff: blocks rise beyond the reach of proofs",
         "Empty blocks are voted for however far above what is committed.",
         "bftkit_hotstuff.state:State.branch_limit",
-        _without_limit,
-        (DirectCheck(_proofs_reach_down),),
+        lambda original: property(lambda self: self.tree.committed + 10 * MAX_LINKS),
+        fails(test_undecided.test_nothing_rises_higher_than_a_proof_reaches),
     ),
     Mutant(
-        "hotstuff: patience does not grow with what is undecided",
-        "Undecided blocks pile up as fast after a year as after a minute.",
-        "bftkit.core.block_tree:BlockTree.undecided",
-        _evenly,
-        (UnderLoad(without_successive_rounds, count=1), DirectCheck(_patience_grows_with_the_branch)),
+        "hotstuff: no back-off",
+        "Views that certify a block and fail follow each other at once, until the branch is too long to prove.",
+        "bftkit_hotstuff.pacemaker:give_up_on_leader",
+        rewriting("is_backing_off(state)", "False"),
+        fails(test_back_off.test_an_attack_lengthens_the_branch_slowly_and_recovery_takes_a_fraction_of_it, "jolteon"),
     ),
     Mutant(
-        "hotstuff: a block may repeat the batches of its branch",
-        "A leader cannot fill its blocks with batches that will be void.",
-        "bftkit_hotstuff.proposing:repeats_a_batch",
-        lambda original: lambda state, block: False,
-        fails(test_voting.test_a_block_that_repeats_a_batch_of_its_uncommitted_parent_gets_no_vote),
+        "hotstuff: no back-off without the blocks",
+        "A member that is kept from receiving the branch ends each view at once, together with f Byzantine members.",
+        "bftkit_hotstuff.back_off:uncommitted_bound",
+        rewriting("return bound if", "return 0 if"),
+        fails(
+            test_back_off.test_no_member_ends_a_view_within_a_year_when_the_branch_nears_its_limit,
+            test_back_off.without_blocks,
+            "jolteon",
+        ),
     ),
     Mutant(
-        "hotstuff: a void batch is still watched",
-        "A replica neither proposes nor waits for a batch whose number another version has used.",
-        "bftkit_hotstuff.proposing:on_available",
-        rewriting("note_ordered(state, ref)", "pass"),
-        fails(test_voting.test_a_pending_batch_that_has_become_void_is_neither_watched_nor_proposed),
+        "hotstuff: a leader's timeout skips the back-off",
+        "Faulty leaders lengthen the branch at no cost in time, so a short attack causes a long back-off.",
+        "bftkit_hotstuff.pacemaker:count_timeouts",
+        rewriting("give_up_on_leader(state, out)", "time_out(state, out)"),
+        (GroupTest(test_back_off.test_the_leaders_timeout_is_followed_only_after_the_back_off),),
     ),
 )
 """All of them."""

@@ -13,6 +13,7 @@ from bftkit_pbft.messages import (
     PrePrepare,
     proposal_digest,
 )
+from bftkit_pbft.state import RETRANSMIT
 from bftkit_pbft.window import window_length
 from tests.mutants.runner import (
     ConformanceHunt,
@@ -20,10 +21,12 @@ from tests.mutants.runner import (
     Mutant,
     doing_nothing,
     fails,
+    never_setting,
     rewriting,
 )
 from tests.mutants.schedules import CALM, CRASHES, LOSSY, ROUGH, Schedules
-from tests.plugins.pbft import test_checkpointing, test_normal_case
+from tests.plugins.pbft import test_checkpointing, test_new_view, test_normal_case, test_retransmission
+from tests.plugins.pbft.parts import batch
 
 
 def _without(kind: type) -> Any:
@@ -56,7 +59,7 @@ def _out_of_order(original: Any) -> Any:
     def deliver(state: Any, out: list[Any]) -> None:
         for position in sorted(state.slots):
             slot = state.slots[position]
-            if position > state.committed and slot.decision is not None and not slot.missing:
+            if position > state.committed and slot.decision is not None:
                 state.committed = position
                 out.append(slot.decision)
                 break
@@ -93,9 +96,9 @@ def _counting_for_two(original: Any) -> Any:
 
 def _without_bodies(original: Any) -> Any:
     def vote(state: Any, slot: Any, out: list[Any]) -> None:
-        missing, slot.missing = slot.missing, {}
+        was_available, slot.is_available = slot.is_available, True
         original(state, slot, out)
-        slot.missing = missing
+        slot.is_available = was_available
 
     return vote
 
@@ -126,10 +129,10 @@ def _votes_of_later_views(to: int, message: Any) -> list[Any]:
 
 
 def _proposing_twice(to: int, message: Any) -> list[Any]:
-    """Follow each proposal with a shorter one for the same position."""
+    """Follow each proposal with another one for the same position."""
     if not isinstance(message, PrePrepare):
         return [message]
-    return [message, msgspec.structs.replace(message, refs=message.refs[:-1] or message.refs)]
+    return [message, msgspec.structs.replace(message, refs=(batch("rival"),))]
 
 
 def _twice_the_window(original: Any) -> Any:
@@ -180,7 +183,7 @@ MUTANTS = (
         "PREPARE leaves before its record exists (PBFT §4.2; here: durable before it leaves).",
         "bftkit_pbft.normal_case:vote",
         _without(Persist),
-        (Schedules("pbft", CRASHES), Schedules("pbft", ROUGH)),
+        fails(test_normal_case.test_a_backup_accepts_a_pre_prepare_and_multicasts_a_prepare),
     ),
     Mutant(
         "pbft: prepared is committed",
@@ -219,21 +222,17 @@ MUTANTS = (
     ),
     Mutant(
         "pbft: a PREPARE for the new view passes as a proposal",
-        "A backup can make a correct primary pay for the batches in its NEW-VIEW.",
+        "A Byzantine backup can make the host of another one refuse a batch that may be decided.",
         "bftkit_pbft.normal_case:reproposed",
         lambda original: lambda state, position: False,
-        (
-            GroupTest(
-                test_normal_case.test_a_pre_prepare_made_from_a_prepare_for_the_new_view_costs_the_primary_nothing
-            ),
-        ),
+        (GroupTest(test_normal_case.test_a_pre_prepare_made_from_a_prepare_for_the_new_view_is_not_a_new_proposal),),
     ),
     Mutant(
         "pbft: a vote without the body",
         "A replica votes for batches that it does not hold.",
         "bftkit_pbft.normal_case:vote",
         _without_bodies,
-        (Schedules("pbft", LOSSY),),
+        fails(test_normal_case.test_a_backup_does_not_vote_for_what_it_does_not_hold),
     ),
     Mutant(
         "pbft: the future is kept without bound",
@@ -285,46 +284,60 @@ MUTANTS = (
         (Schedules("pbft", msgspec.structs.replace(CALM, interval=2)),),
     ),
     Mutant(
-        "pbft: a batch may have many positions",
-        "A primary cannot fill its proposals with batches that will be void.",
-        "bftkit_pbft.normal_case:repeats_a_batch",
-        lambda original: lambda state, message: False,
-        fails(test_normal_case.test_a_backup_does_not_vote_for_a_batch_at_a_second_position),
+        "pbft: a withdrawn offer is still proposed",
+        "A primary proposes a batch that its host has withdrawn.",
+        "bftkit_pbft.normal_case:on_available",
+        rewriting("state.offers.pop(ref.digest, None)", "pass"),
+        fails(test_checkpointing.test_a_primary_goes_on_when_the_window_moves_but_skips_what_the_host_has_withdrawn),
     ),
     Mutant(
-        "pbft: a void batch is still watched",
-        "A backup does not blame the primary for a batch whose number another version has used.",
-        "bftkit_pbft.normal_case:on_available",
-        rewriting("note_committed(state, ref)", "pass"),
-        fails(test_normal_case.test_a_pending_batch_that_has_become_void_is_neither_watched_nor_proposed, False),
+        "pbft: the newest offer is proposed first",
+        "A block is ordered before its parent, and is void.",
+        "bftkit_pbft.normal_case:propose",
+        rewriting("next(iter(state.offers))", "next(reversed(state.offers))"),
+        fails(test_normal_case.test_a_primary_proposes_each_offer_at_once_and_in_the_order_of_the_offers),
     ),
     Mutant(
-        "pbft: a void batch is still proposed",
-        "A primary does not propose a batch whose number another version has used.",
-        "bftkit_pbft.normal_case:on_available",
-        rewriting("            state.pending.discard(ref.digest)\n            note", "            note"),
-        fails(test_normal_case.test_a_pending_batch_that_has_become_void_is_neither_watched_nor_proposed, False),
+        "pbft: a position stays available in the next view",
+        "A backup votes for a batch that its host has not accepted, because it has accepted another one there.",
+        "bftkit_pbft.state:State.leave_proposals",
+        rewriting("prepared=slot.prepared", "is_available=slot.is_available, prepared=slot.prepared"),
+        fails(test_new_view.test_the_batch_of_an_earlier_view_does_not_stand_in_for_another_one_at_its_position),
     ),
     Mutant(
         "pbft: a new proposal has no proposer",
-        "The host cannot limit the batches that a primary makes it fetch.",
-        "bftkit_pbft.normal_case:request_bodies",
-        rewriting("if is_new else", "if False else"),
+        "The host takes a primary's new batch for a certified one, and does not validate it.",
+        "bftkit_pbft.normal_case:request_batch",
+        rewriting("if slot.pre_prepare is None", "if True"),
         fails(test_normal_case.test_a_backup_does_not_vote_for_what_it_does_not_hold),
     ),
     Mutant(
         "pbft: a proposal for a committed position has no proposer",
-        "A primary cannot make a backup store batches without a limit.",
-        "bftkit_pbft.normal_case:request_bodies",
-        rewriting(" if is_new else", " if is_new and slot.position > state.committed else"),
-        fails(test_checkpointing.test_late_proposals_for_committed_positions_cannot_fill_the_memory),
+        "The host takes any batch for a certified one if the primary proposes it at a committed position.",
+        "bftkit_pbft.normal_case:request_batch",
+        rewriting("if slot.pre_prepare is None", "if slot.pre_prepare is None or slot.position <= state.committed"),
+        fails(test_checkpointing.test_a_late_proposal_for_a_committed_position_does_not_count_as_certified),
     ),
     Mutant(
         "pbft: a proposal of an earlier view has a proposer",
-        "What a NEW-VIEW proposes again is fetched without a limit.",
-        "bftkit_pbft.normal_case:request_bodies",
-        rewriting("if is_new else", "if True else"),
-        fails(test_normal_case.test_a_pre_prepare_made_from_a_prepare_for_the_new_view_costs_the_primary_nothing),
+        "The host may refuse a batch that a NEW-VIEW proposes again, so that no later view decides its position.",
+        "bftkit_pbft.normal_case:request_batch",
+        rewriting("if slot.pre_prepare is None", "if False"),
+        fails(test_normal_case.test_a_pre_prepare_made_from_a_prepare_for_the_new_view_is_not_a_new_proposal),
+    ),
+    Mutant(
+        "pbft: a batch is requested only once",
+        "A backup never votes for a batch whose request the host has forgotten.",
+        "bftkit_pbft.retransmission:repeat_position",
+        rewriting("request_batch(state, slot, out)", "pass"),
+        fails(test_retransmission.test_bodies_are_asked_for_again),
+    ),
+    Mutant(
+        "pbft: no time to repeat",
+        "The retransmission timer is never set.",
+        "bftkit.core.timers:set_timer",
+        never_setting(RETRANSMIT),
+        (Schedules("pbft", ROUGH),),
     ),
 )
 """All of them."""

@@ -4,8 +4,9 @@ from typing import Any
 
 import msgspec
 
-from tests.mutants.runner import Mutant, doing_nothing, starting_unarmed
-from tests.mutants.schedules import CRASHES, POWER_CUTS, ROUGH, Schedules
+from tests.mutants.runner import Mutant, doing_nothing, fails, starting_unarmed
+from tests.mutants.schedules import CRASHES, ROUGH, Schedules
+from tests.plugins.pbft import test_recovery
 
 
 def _without_proofs(original: Any) -> Any:
@@ -26,7 +27,7 @@ MUTANTS = (
         "A restarted replica does not know what it has voted for.",
         "bftkit_pbft.recovery:_replay_accepted",
         doing_nothing,
-        (Schedules("pbft", CRASHES), Schedules("pbft", ROUGH)),
+        fails(test_recovery.test_a_backup_accepts_no_other_proposal_after_a_restart),
     ),
     Mutant(
         "pbft: a prepared certificate is forgotten",
@@ -44,9 +45,9 @@ MUTANTS = (
     ),
     Mutant(
         "pbft: no timer after a restart",
-        "A restarted replica waits for others without ever giving up.",
+        "A restarted replica never repeats its votes.",
         "bftkit_pbft.engine:PbftEngine.start",
-        starting_unarmed("watch", "relay", "retransmit", "view-change"),
+        starting_unarmed("retransmit"),
         (Schedules("pbft", CRASHES), Schedules("pbft", CRASHES)),
     ),
     Mutant(
@@ -78,7 +79,7 @@ MUTANTS = (
         "A primary that restarts after a checkpoint proposes other batches for positions that it has used already.",
         "bftkit_pbft.checkpointing:snapshot",
         _without_votes,
-        (Schedules("pbft", POWER_CUTS),),
+        fails(test_recovery.test_a_snapshot_says_what_the_records_before_it_said),
     ),
 )
 """All of them."""

@@ -5,13 +5,13 @@ from typing import Any
 import msgspec
 
 from bftkit.core.outputs import Broadcast
-from bftkit_pbft import request_timers as watching, view_change
+from bftkit_pbft import view_change
 from bftkit_pbft.messages import (
     ViewChange,
 )
-from tests.mutants.runner import ConformanceHunt, GroupTest, Mutant, doing_nothing, fails
+from tests.mutants.runner import ConformanceHunt, Mutant, doing_nothing, fails, rewriting
 from tests.mutants.schedules import CRASHES, ROUGH, Schedules
-from tests.plugins.pbft import test_view_change
+from tests.plugins.pbft import test_suspicion, test_view_change
 
 
 def _leave_without_p(original: Any) -> Any:
@@ -27,16 +27,9 @@ def _leave_without_p(original: Any) -> Any:
     return leave_view
 
 
-def _take_back_all(state: Any, refs: list[Any]) -> None:
-    for ref in refs:
-        if ref.digest not in state.ordered:
-            state.pending.add(ref)
-            watching.track_request(state, ref)
-
-
 def _joins_one(original: Any) -> Any:
     def join(state: Any, out: list[Any]) -> None:
-        wanted = [view for view in view_change.highest_views(state) if view > state.view]
+        wanted = [view for view in state.reached if view > state.view]
         if wanted:
             view_change.leave_view(state, max(wanted), out)
 
@@ -44,17 +37,17 @@ def _joins_one(original: Any) -> Any:
 
 
 def _back_by_catching_up(original: Any) -> Any:
-    def on_synced(state: Any, event: Any) -> Any:
+    def on_caught_up(state: Any, event: Any) -> Any:
         out = original(state, event)
         state.active = True
         return out
 
-    return on_synced
+    return on_caught_up
 
 
 def _joins_the_farthest(original: Any) -> Any:
     def join(state: Any, out: list[Any]) -> None:
-        wanted = [view for view in view_change.highest_views(state) if view > state.view]
+        wanted = [view for view in state.reached if view > state.view]
         if len(wanted) >= state.quorum.weak:
             view_change.leave_view(state, max(wanted), out)
 
@@ -72,13 +65,6 @@ def _keeps_all(original: Any) -> Any:
 
 def _deaf_to_checkpoints(original: Any) -> Any:
     return lambda state, event: original(state, event) if state.active else []
-
-
-def _undecided_only(original: Any) -> Any:
-    def deadline(state: Any) -> int | None:
-        return state.progress_at + state.view_timer.timeout_ms if watching.has_undecided(state) else None
-
-    return deadline
 
 
 def _ask_for_many_views(to: int, message: Any) -> list[Any]:
@@ -104,7 +90,7 @@ MUTANTS = (
     Mutant(
         "pbft: suspicion changes no view",
         "A replica goes on in a view that f + 1 members suspect (PBFT §4.4, §4.5.2).",
-        "bftkit_pbft.view_change:follow_suspicion",
+        "bftkit_pbft.view_change:join_higher_view",
         doing_nothing,
         (ConformanceHunt("pbft", "without-leader", 4),),
     ),
@@ -118,7 +104,7 @@ MUTANTS = (
     Mutant(
         "pbft: catching up ends a view change",
         "A replica that has left a view votes again because it has caught up (PBFT §4.4).",
-        "bftkit_pbft.checkpointing:on_synced",
+        "bftkit_pbft.checkpointing:on_caught_up",
         _back_by_catching_up,
         (Schedules("pbft", ROUGH), Schedules("pbft", CRASHES)),
     ),
@@ -144,35 +130,46 @@ MUTANTS = (
         (Schedules("pbft", msgspec.structs.replace(ROUGH, interval=2)), Schedules("pbft", CRASHES)),
     ),
     Mutant(
-        "pbft: no replica waits for a proposal",
-        "The primary's time runs for what he has proposed only, so that he may propose nothing (PBFT §4.4).",
-        "bftkit_pbft.request_timers:deadline",
-        _undecided_only,
-        (ConformanceHunt("pbft", "without-leader", 4),),
-    ),
-    Mutant(
-        "pbft: batches for votes alone outlive their proposal",
-        "A further version that was here for a failed proposal is not proposed again.",
-        "bftkit_pbft.new_view:take_back",
-        lambda original: _take_back_all,
-        fails(
-            test_view_change.test_the_next_primary_proposes_the_batches_of_a_failed_proposal_unless_they_need_no_order,
-            True,
-        ),
-    ),
-    Mutant(
         "pbft: the next primary is waited for",
-        "A NEW-VIEW that does not come is waited for without end (PBFT §4.5.2).",
-        "bftkit_pbft.view_change:on_view_change_timeout",
-        lambda original: lambda state, event: [],
+        "A view that has not begun cannot be suspected, so its NEW-VIEW is waited for without end (PBFT §4.5.2).",
+        "bftkit_pbft.view_change:on_suspect_leader",
+        rewriting("or state.suspects", "or not state.active"),
         (ConformanceHunt("pbft", "adversary", 7, count=1, story=_two_primaries_gone),),
     ),
     Mutant(
-        "pbft: a costly primary stays",
-        "A primary that the replica finds slow or faulty is replaced.",
+        "pbft: the host's suspicion is ignored",
+        "A primary that orders nothing is never replaced.",
         "bftkit_pbft.view_change:on_suspect_leader",
         lambda original: lambda state, event: [],
-        (GroupTest(test_view_change.test_a_group_replaces_a_primary_that_its_hosts_suspect),),
+        fails(test_suspicion.test_a_group_replaces_a_primary_that_its_hosts_suspect_with_nothing_pending),
+    ),
+    Mutant(
+        "pbft: a suspicion is sent only once",
+        "A primary stays if the first suspicions are lost.",
+        "bftkit_pbft.retransmission:on_retransmit_timeout",
+        rewriting("if state.suspects", "if False"),
+        fails(test_suspicion.test_a_suspicion_is_repeated_until_the_view_ends_whatever_the_primary_orders),
+    ),
+    Mutant(
+        "pbft: a view has a leader before a quorum has reached it",
+        "A Byzantine member keeps a correct replica one view ahead of the others forever (PBFT §4.5.2).",
+        "bftkit_pbft.state:State.leader",
+        lambda original: property(lambda state: state.primary),
+        fails(test_suspicion.test_a_byzantine_member_cannot_keep_a_replica_one_view_ahead),
+    ),
+    Mutant(
+        "pbft: a replica ignores the view that it has left",
+        "A replica that is alone in the next view learns decisions only through catch-up, which slows the chain.",
+        "bftkit_pbft.normal_case:admit",
+        rewriting("state.followed_view", "state.view or not state.active"),
+        fails(test_suspicion.test_a_replica_that_is_alone_in_the_next_view_learns_each_decision_without_delay),
+    ),
+    Mutant(
+        "pbft: votes outlive a skipped view",
+        "A replica decides a position with the COMMITs of two different views (PBFT §4.2).",
+        "bftkit_pbft.view_change:leave_view",
+        rewriting("state.leave_proposals()", "pass"),
+        fails(test_view_change.test_a_replica_that_skips_a_view_does_not_mix_the_votes_of_two_views),
     ),
 )
 """All of them."""

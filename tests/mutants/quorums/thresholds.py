@@ -124,6 +124,8 @@ THRESHOLDS = [
 
     Threshold("bftkit_raft.election:on_vote", "{state.quorum}.is_quorum", raft.test_a_candidate_wins),
     Threshold("bftkit_raft.election:has_lost_quorum", "{state.quorum}.is_quorum", raft.test_a_leader_stays_in_office),
+    Threshold("bftkit_raft.election:discard_uncommitted", "{state.quorum}.reached_by_quorum",
+              raft.test_a_new_leader_keeps_an_entry),
     Threshold("bftkit_raft.commit:commit_by_counting", "{state.quorum}.reached_by_quorum", raft.test_a_leader_commits),
 
     *_in(
@@ -134,16 +136,8 @@ THRESHOLDS = [
         ("on_commit", "{slot.commits}.includes_correct", pbft.test_commits_reveal_a_missing_proposal),
         ("note_ahead", "{state.quorum}.reached_by_correct", pbft.test_votes_beyond_the_window_start_catch_up),
     ),
-    *_in(
-        "bftkit_pbft.view_change",
-        ("follow_suspicion", "{state.quorum}.includes_correct", pbft.test_suspicions_end_a_view),
-        ("join_higher_view", "{state.quorum}.reached_by_correct", pbft.test_a_replica_joins_a_higher_view),
-        ("_hears_quorum", "{state.quorum}.is_quorum", pbft.test_a_primary_receives_enough_commits),
-        ("skip_view", "{quorum}.is_quorum(present if", pbft.test_a_primary_that_is_away_is_replaced),
-        ("skip_view", "{quorum}.is_quorum(present)",
-         pbft.test_a_replica_follows_a_lone_member_if_the_next_view_can_decide),
-        ("skip_view", "{quorum}.is_quorum(staying)", pbft.test_a_replica_ignores_a_lone_member_if_the_rest_can_decide),
-    ),
+    Threshold("bftkit_pbft.view_change:join_higher_view", "{state.quorum}.reached_by_correct",
+              pbft.test_suspicions_end_a_view),
     *_in(
         "bftkit_pbft.new_view",
         ("make_new_view", "{state.quorum}.is_quorum", pbft.test_the_new_primary_starts_its_view),
@@ -161,23 +155,18 @@ THRESHOLDS = [
         ("commit_problem", "certificate_problem(certificate, {context.membership.quorum})",
          pbft.test_a_commit_proof_is_valid),
     ),
-    Threshold("bftkit_pbft.request_timers:start_view_change_timer", "{state.quorum}.is_quorum",
-              pbft.test_the_view_change_timer_starts),
-    Threshold("bftkit_pbft.engine:missing_in_view_change", "{state.quorum}.is_quorum",
+    Threshold("bftkit_pbft.state:State.leader", "{self.quorum}.reached_by_quorum",
               pbft.test_the_status_names_the_new_primary),
     Threshold("bftkit_pbft.window:window_length", "{context.membership.quorum}.max_signers",
               pbft.test_a_view_change_with_a_full_window_of_the_longest_certificates_fits_in_a_message),
 
     Threshold("bftkit_hotstuff.state:initial_state", "CertificateCollector({context.membership.quorum}",
               hotstuff.test_votes_form_a_qc),
-    Threshold("bftkit_hotstuff.voting:on_vote", "{tally}.includes_correct", hotstuff.test_votes_reveal_a_missing_block),
     *_in(
         "bftkit_hotstuff.pacemaker",
         ("count_timeouts", "{state.quorum}.includes_correct", hotstuff.test_a_replica_joins_a_timeout),
         ("count_timeouts", "{state.quorum}.is_quorum", hotstuff.test_timeouts_form_a_tc),
         ("count_timeouts", "{state.quorum}.max_signers", hotstuff.test_a_tc_holds_enough_light_members),
-        ("skip_round", "{state.quorum}.is_quorum",
-         hotstuff.test_a_replica_stays_in_a_round_whose_voters_can_form_a_qc),
     ),
     *_in(
         "bftkit_hotstuff.validation",
@@ -186,25 +175,6 @@ THRESHOLDS = [
     ),
     Threshold("bftkit_hotstuff.certificates:Ed25519Certificates.problem", "quorum_problem({context}",
               hotstuff.test_a_qc_is_valid),
-    Threshold("bftkit_hotstuff.leader_reputation:_choose", "{state.quorum}.powers, {state.quorum}.faults",
-              hotstuff.test_the_latest_authors_are_not_elected),
-    *_in(
-        "bftkit_hotstuff.engine",
-        ("_should_skip", "{state.quorum}.powers…{state.quorum}.faults",
-         hotstuff.test_any_slow_leader_is_skipped_while_faulty_leaders_explain_the_failures),
-        ("_should_skip", "failed >= rotations",
-         hotstuff.test_the_slowest_leader_is_skipped_until_several_rotations_have_failed,
-         ("failed >= rotations", "failed > rotations"), ("min(powers) == max(powers)", "True")),
-    ),
-    *_in(
-        "bftkit_hotstuff.slow_leaders",
-        ("SlowLeaderTracker.slowest", "{self._quorum}.powers, {self._quorum}.faults",
-         hotstuff.test_slow_leaders_count_as_the_slowest),
-        ("SlowLeaderTracker._knows_usual", "{self._quorum}.tolerates",
-         hotstuff.test_a_leader_is_found_slow_without_measurements_of_some_members),
-        ("SlowLeaderTracker._penalty_factor", "{quorum}.max_faulty…{quorum}.faults // {quorum}.powers",
-         hotstuff.test_a_penalty_grows_with_the_number_of_members_that_may_be_faulty),
-    ),
 
     Threshold(SIMPLEX, "CertificateCollector({context.membership.quorum}", templates.test_simplex_ends_a_view),
     Threshold(SIMPLEX, "qc_problem({context}, certificate, get_args", templates.test_simplex_accepts_a_certificate),

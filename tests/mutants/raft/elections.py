@@ -16,8 +16,9 @@ from bftkit_raft.config import RaftOptions
 from bftkit_raft.messages import RequestVote, RequestVoteReply
 from bftkit_raft.state import State, initial_state
 from tests.mutants.raft.groups import InGroup
-from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant
+from tests.mutants.runner import ConformanceHunt, DirectCheck, GroupTest, Mutant, doing_nothing, fails, rewriting
 from tests.mutants.schedules import CRASHES, ROUGH, Schedules
+from tests.plugins.raft import test_discarding, test_election, test_first_term
 
 
 def member(members: int = 3, **options: Any) -> State:
@@ -25,18 +26,6 @@ def member(members: int = 3, **options: Any) -> State:
     names = [Member(f"n{index}", bytes((index + 1,)) * 32) for index in range(members)]
     membership = Membership(tuple(names), FaultModel.CRASH)
     return initial_state(EngineContext(0, membership, RaftOptions(**options), EngineLimits()), 0)
-
-
-def _one_sided(seed: int) -> list[str]:
-    """The followers receive the leader's messages, but the leader gets no reply."""
-    return [
-        f"cluster 3 seed={seed}",
-        "submit a of 0",
-        "await 20000",
-        *(f"lose AppendAccepted of {number} to leader" for number in range(3)),
-        "submit b of 1",
-        "await 20000",
-    ]
 
 
 def _deaf(seed: int) -> list[str]:
@@ -70,7 +59,7 @@ def _away(seed: int) -> list[str]:
 
 def _late_votes(seed: int) -> list[str]:
     """Votes take as long as it takes to stand once more."""
-    return [f"cluster 3 seed={seed}", "delay 1 1500", "submit a of 0", "run 20000", "delay 1 5", "settle 20000"]
+    return [f"cluster 3 seed={seed}", "delay 1 2500", "submit a of 0", "run 40000", "delay 1 5", "settle 20000"]
 
 
 def _leader_and_followers(group: EngineGroup) -> list[int]:
@@ -111,8 +100,8 @@ def _questions_change_nothing() -> str | None:
     state = member()
     state.now = 5_000
     before = (state.term, state.vote, state.quiet_since, state.heard_at, state.leader)
-    out = election.on_request_vote(state, Received(5_000, 1, RequestVote(1, 0, 0, pre=True)))
-    if out != [Send(1, RequestVoteReply(0, 1, granted=True, pre=True))]:
+    out = election.on_request_vote(state, Received(5_000, 1, RequestVote(2, 0, 0, pre=True)))
+    if out != [Send(1, RequestVoteReply(1, 2, True, 0, 0, pre=True))]:
         return f"the answer is {out}"
     changed = before != (state.term, state.vote, state.quiet_since, state.heard_at, state.leader)
     return "its variables change" if changed else None
@@ -123,7 +112,7 @@ def _refusals_carry_the_term() -> str | None:
     state = member()
     state.term = 9
     (out,) = election.on_request_vote(state, Received(5_000, 1, RequestVote(2, 7, 1, pre=True)))
-    return None if out == Send(1, RequestVoteReply(9, 2, granted=False, pre=True)) else f"the answer is {out}"
+    return None if out == Send(1, RequestVoteReply(9, 2, False, 0, 0, pre=True)) else f"the answer is {out}"
 
 
 def _late_votes_do_not_elect() -> str | None:
@@ -132,7 +121,7 @@ def _late_votes_do_not_elect() -> str | None:
     election.start_election(state)
     election.start_election(state)
     for voter in range(3):
-        election.on_vote(state, Received(5_000, voter, RequestVoteReply(1, 1, granted=True)))
+        election.on_vote(state, Received(5_000, voter, RequestVoteReply(2, 2, True, 0, 0)))
     return f"it leads in term {state.term}" if state.leads else None
 
 
@@ -273,14 +262,63 @@ MUTANTS = (
         "A leader goes on without a quorum, and keeps others from electing one (Raft §6.2).",
         "bftkit_raft.election:has_lost_quorum",
         lambda original: lambda state: False,
-        (ConformanceHunt("raft", "adversary", 3, story=_one_sided),),
+        (GroupTest(test_election.test_a_leader_that_is_not_heard_back_steps_down_and_others_go_on),),
     ),
     Mutant(
         "raft: a second round of elections never comes",
         "A candidate that was not elected waits for ever (Raft §3.4).",
         "bftkit_raft.election:on_election_timeout",
-        lambda original: lambda state, event: [] if state.term else original(state, event),
-        (ConformanceHunt("raft", "without-leader", 3), Schedules("raft", ROUGH, 3)),
+        lambda original: lambda state, event: [] if state.term > 1 else original(state, event),
+        (InGroup(with_the_longest_log_in_a_low_term),),
+    ),
+    Mutant(
+        "raft: the first term has a free vote",
+        "A member votes for a candidate in the term that the first leader leads without an election.",
+        "bftkit_raft.state:initial_state",
+        rewriting("vote=context.leaders.leader(0)", "vote=None"),
+        fails(test_first_term.test_no_other_member_gets_a_vote_in_the_first_term),
+    ),
+    Mutant(
+        "raft: a suspected leader is followed",
+        "A leader that sends heartbeats but orders nothing stays, unless it suspects itself.",
+        "bftkit_raft.state:State.suspect",
+        lambda original: property(lambda state: None),
+        fails(test_election.test_a_suspected_leader_is_ignored_as_long_as_the_host_repeats_the_suspicion),
+    ),
+    Mutant(
+        "raft: a new leader discards nothing",
+        "Only the holder of an entry that the others refuse can be elected, and it waits for a member that is down.",
+        "bftkit_raft.election:discard_uncommitted",
+        doing_nothing,
+        (GroupTest(test_discarding.test_a_stale_batch_is_discarded_or_vouched_for, (*test_discarding.STALLS[0], 0)),),
+    ),
+    Mutant(
+        "raft: a member that has not voted lacks every entry",
+        "A new leader discards an entry that it has committed together with the members that have not voted.",
+        "bftkit_raft.election:discard_uncommitted",
+        rewriting("state.votes.get(member, log.last)", "state.votes.get(member, 0)"),
+        (ConformanceHunt("raft", "adversary", 3),),
+    ),
+    Mutant(
+        "raft: a vote reports only the commit index",
+        "A new leader discards entries that its voters have acknowledged.",
+        "bftkit_raft.election:vote_reply",
+        rewriting("granted, log.last,", "granted, state.commit,"),
+        (ConformanceHunt("raft", "adversary", 3),),
+    ),
+    Mutant(
+        "raft: a voter lacks the entries of its last term",
+        "A new leader discards committed entries of the term in which its voters' logs end.",
+        "bftkit_raft.election:on_vote",
+        rewriting("(message.last_term)", "(message.last_term - 1)"),
+        (ConformanceHunt("raft", "adversary", 3),),
+    ),
+    Mutant(
+        "raft: a voter's last term is ignored",
+        "A new leader keeps an entry that its voters lack, because their logs are longer.",
+        "bftkit_raft.election:on_vote",
+        rewriting("state.log.last_up_to_term(message.last_term)", "state.log.last"),
+        fails(test_discarding.test_a_longer_log_that_ends_in_an_earlier_term_lacks_the_entries_of_later_terms),
     ),
 )
 """All of them."""

@@ -12,9 +12,9 @@ from bftkit_raft.commit import commit_through
 from bftkit_raft.messages import AppendAccepted, AppendEntries, LogEntry
 from bftkit_raft.validation import proof_of_term
 from tests.mutants.raft.elections import member
-from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, doing_nothing, fails
-from tests.mutants.schedules import CALM, CRASHES, LOSSY, ROUGH, Schedules
-from tests.plugins.raft import test_follower
+from tests.mutants.runner import ConformanceHunt, DirectCheck, GroupTest, Mutant, doing_nothing, fails, rewriting
+from tests.mutants.schedules import CALM, CRASHES, ROUGH, Schedules
+from tests.plugins.raft import test_discarding, test_follower, test_replication
 
 
 def _electing(leader: int, members: int) -> list[str]:
@@ -73,7 +73,7 @@ def _overwritten_on_a_majority(seed: int) -> list[str]:
         "run 2000",
         # The first leader is elected again. The follower cannot append beyond the entry whose batch it lacks.
         "lose FetchBatches",
-        "lose ForwardBatches",
+        "lose Work",
         f"cut {rival}",
         # The follower must not learn of the decision.
         "on decision v3 p3 hide",
@@ -206,7 +206,7 @@ def _late_messages_truncate(original: Any) -> Any:
     def take_entries(state: Any, message: Any, out: list[Any]) -> None:
         first = message.previous_position + 1
         if message.entries and state.log.base < first <= state.log.last:
-            state.truncate(first)
+            state.log.cut(first)
             state.matched = min(state.matched, first - 1)
             state.deferred = []
         original(state, message, out)
@@ -309,9 +309,23 @@ MUTANTS = (
     Mutant(
         "raft: a stale tail counts as the leader's",
         "While its leader's entries wait for bodies, a follower acknowledges what stands in their place (Raft §3.5).",
-        "bftkit_raft.follower:log_reaches",
-        lambda original: lambda state, position, term: True,
+        "bftkit_raft.follower:append_from_leader",
+        rewriting("state.deferred and state.matched < log.last", "False"),
         (DirectCheck(_what_an_earlier_leader_left_is_not_acknowledged),),
+    ),
+    Mutant(
+        "raft: a conflicting entry stays until it is replaced",
+        "A follower that refuses the replacement keeps its branch, so no election shows that it lacks an entry.",
+        "bftkit_raft.follower:append_from_leader",
+        rewriting("state.deferred and", "state.deferred and all(map(state.has_body, state.deferred[0].refs)) and"),
+        (GroupTest(test_discarding.test_a_stale_batch_is_discarded_one_term_later_if_the_voters_have_another_branch),),
+    ),
+    Mutant(
+        "raft: a missing body is requested only with its entry",
+        "A follower waits for the answer to a request that its host has forgotten.",
+        "bftkit_raft.follower:append_from_leader",
+        rewriting("    append_complete(state, out)", "    entries and append_complete(state, out)"),
+        fails(test_follower.test_a_missing_body_is_requested_again_with_each_heartbeat),
     ),
     Mutant(
         "raft: a leader that lacks a decision is followed",
@@ -346,20 +360,13 @@ MUTANTS = (
         "What was lost on its way to a follower is never repeated.",
         "bftkit_raft.progress:Progress.tick",
         doing_nothing,
-        (ConformanceHunt("raft", "under-loss", 3), Schedules("raft", LOSSY, 3)),
-    ),
-    Mutant(
-        "raft: no batch is offered",
-        "A batch that only a follower has waits for ever.",
-        "bftkit_raft.timers:on_relay_timeout",
-        lambda original: lambda state, event: [],
-        (ConformanceHunt("raft", "catches-up", 3), Schedules("raft", ROUGH, 3)),
+        fails(test_replication.test_unacknowledged_entries_are_sent_again),
     ),
     Mutant(
         "raft: a term begins without an entry",
         "What a new leader finds in its log is committed only with the next batch (Raft §6.4).",
         "bftkit_raft.election:record",
-        lambda original: lambda state, first, entries, out: state.truncate(first),
+        lambda original: lambda state, first, entries, out: state.log.cut(first),
         (ConformanceHunt("raft", "catches-up", 3), Schedules("raft", CALM, 3)),
     ),
     Mutant(
@@ -374,21 +381,21 @@ MUTANTS = (
         "A follower that missed a batch never appends its entry, and the group stops once a majority has missed one.",
         "bftkit_raft.follower:append_complete",
         _without_fetching,
-        (Schedules("raft", LOSSY, 3),),
+        (ConformanceHunt("raft", "asks-again", 3),),
     ),
     Mutant(
         "raft: repeated entries are deferred twice",
         "A follower that waits for a body appends retransmitted entries again, so its log diverges.",
         "bftkit_raft.follower:defer_entries",
         _deferring_repeated_ones,
-        (Schedules("raft", LOSSY, 3),),
+        fails(test_follower.test_what_is_deferred_can_be_continued),
     ),
     Mutant(
         "raft: what matched the last leader matches the next",
         "A follower acknowledges and commits entries of a deposed leader as those of the new one (Raft §3.5).",
         "bftkit_raft.election:become_follower",
         _keeping("matched"),
-        (Schedules("raft", ROUGH, 3),),
+        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", ROUGH, 3)),
     ),
     Mutant(
         "raft: deferred entries outlive their leader",

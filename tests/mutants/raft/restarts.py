@@ -10,8 +10,9 @@ from bftkit.core.inputs import CaughtUp, Received
 from bftkit_raft import checkpointing, election, recovery as restart
 from bftkit_raft.messages import LogEntry, RequestVote
 from tests.mutants.raft.elections import member
-from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, doing_nothing, starting_unarmed
+from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, doing_nothing, fails, rewriting, starting_unarmed
 from tests.mutants.schedules import CRASHES, POWER_CUTS, ROUGH, Schedules
+from tests.plugins.raft import test_first_term, test_recovery
 
 
 def _without(**fields: Any) -> Any:
@@ -52,10 +53,31 @@ def _without_truncating(original: Any) -> Any:
 
 MUTANTS = (
     Mutant(
+        "raft: the first leader leads again after a restart",
+        "A restarted first leader sends other entries for the positions that it has already sent in the first term.",
+        "bftkit_raft.recovery:restore",
+        rewriting("not records and", "state.term == FIRST_TERM and"),
+        fails(test_first_term.test_a_restarted_first_leader_does_not_lead_the_first_term_again),
+    ),
+    Mutant(
+        "raft: the first term is not recorded",
+        "A first leader that restarts before its first entry is durable leads the first term again.",
+        "bftkit_raft.election:lead_first_term",
+        rewriting("Persist(HardState(state.term, state.own)), ", ""),
+        fails(test_first_term.test_a_restarted_first_leader_does_not_lead_the_first_term_again),
+    ),
+    Mutant(
+        "raft: entries overtake the record of the first term",
+        "A first leader sends an entry, loses its record in a crash, and leads the first term again.",
+        "bftkit_raft.replication:send_appends",
+        rewriting("early=state.is_term_durable", "early=True"),
+        fails(test_first_term.test_no_message_overtakes_the_record_of_the_term),
+    ),
+    Mutant(
         "raft: no timer after a restart",
         "A restarted member waits for a leader without ever giving up.",
         "bftkit_raft.engine:RaftEngine.start",
-        starting_unarmed("election", "heartbeat", "relay"),
+        starting_unarmed("election", "heartbeat"),
         (ConformanceHunt("raft", "power-cuts", 3), Schedules("raft", ROUGH, 3)),
     ),
     Mutant(
@@ -69,8 +91,8 @@ MUTANTS = (
         "raft: the record of a checkpoint lacks the term",
         "The record that replaces all earlier ones takes a restarted member back to the first term.",
         "bftkit_raft.checkpointing:snapshot",
-        _without(term=0, vote=None),
-        (ConformanceHunt("raft", "power-cuts", 3), Schedules("raft", CRASHES, 3)),
+        _without(term=1, vote=None),
+        (ConformanceHunt("raft", "adversary", 3), DirectCheck(_the_record_of_a_checkpoint_binds)),
     ),
     Mutant(
         "raft: the record of a checkpoint lacks entries",
@@ -91,21 +113,21 @@ MUTANTS = (
         "A restarted member has a deposed leader's entries again, in front of those that replaced them: logs diverge.",
         "bftkit_raft.recovery:_replay_appended",
         _without_truncating,
-        (Schedules("raft", msgspec.structs.replace(ROUGH, power_cuts=5, interval=64), 3),),
+        (ConformanceHunt("raft", "adversary", 3), *fails(test_recovery.test_records_are_replayed_in_their_order)),
     ),
     Mutant(
         "raft: recorded entries are not restored",
         "A restarted member lacks entries that it has acknowledged, so a power cut loses committed commands.",
         "bftkit_raft.recovery:_replay_appended",
         doing_nothing,
-        (Schedules("raft", POWER_CUTS, 3),),
+        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", POWER_CUTS, 3)),
     ),
     Mutant(
         "raft: the recorded term and vote are not restored",
         "A restarted member returns to an earlier term, where it may vote again or follow a deposed leader.",
         "bftkit_raft.recovery:_replay_hard_state",
         doing_nothing,
-        (Schedules("raft", POWER_CUTS, 3),),
+        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", POWER_CUTS, 3)),
     ),
 )
 """All of them."""

@@ -8,8 +8,8 @@ from typing import Any
 from bftkit.core.batch import BatchRef
 from bftkit.core.block import ChainedBlock
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.inputs import BatchesAvailable, Received, TimerFired
-from bftkit.core.outputs import Broadcast, Commit, Persist, Send
+from bftkit.core.inputs import BatchesAvailable, Received, SuspectLeader, TimerFired
+from bftkit.core.outputs import Broadcast, Commit, FetchBatches, Persist, Send
 from bftkit.core.statement import SignedMessage
 from bftkit_hotstuff.engine import SPEC, build
 from bftkit_hotstuff.messages import Certificates, TimeoutCertificate, Vote
@@ -19,7 +19,7 @@ from tests.plugins.hotstuff.parts import START, context_of, genesis_of, proposal
 class Lone:
     """An engine that hears what the test says; what it says to itself comes back to it at once."""
 
-    def __init__(self, own: int = 0, members: int = 4, *, records: Sequence[Any] = (),
+    def __init__(self, own: int = 3, members: int = 4, *, records: Sequence[Any] = (),
                  checkpoint: CheckpointCertificate = START, **options: Any) -> None:  # fmt: skip
         self.own = own
         self.context = context_of(own, members, **options)
@@ -28,10 +28,11 @@ class Lone:
         self.now = 0
         self.outputs: list[Any] = []
         self.records = list(records)
+        self.stored: set[BatchRef] = set()
         self.take(self.engine.start(0))
 
     def take(self, outputs: Iterable[Any]) -> list[Any]:
-        """Note outputs, and send back what is for itself."""
+        """Note outputs, send back what is for itself, and answer requests for stored batches."""
         outputs = list(outputs)
         self.outputs += outputs
         for output in outputs:
@@ -42,6 +43,8 @@ class Lone:
                 if isinstance(message, SignedMessage) and not message.signature:
                     message = signed(self.own, message)
                 outputs = outputs + self.step(Received(self.now, self.own, message))
+            if isinstance(output, FetchBatches) and (refs := [ref for ref in output.refs if ref in self.stored]):
+                outputs = outputs + self.answer(*refs)
         return outputs
 
     def step(self, event: Any) -> list[Any]:
@@ -75,14 +78,29 @@ class Lone:
         self.now += after
         return self.step(TimerFired(self.now, timer))
 
-    def have(self, *refs: BatchRef) -> list[Any]:
+    def store(self, *refs: BatchRef) -> None:
+        """Let the host answer later requests for these batches at once."""
+        self.stored.update(refs)
+
+    def answer(self, *refs: BatchRef) -> list[Any]:
+        """Hear from the host that these batches may be voted for."""
+        return self.step(BatchesAvailable(self.now, refs, decided=True))
+
+    def offer(self, *refs: BatchRef) -> list[Any]:
+        """Hear from the host that these batches are to be proposed."""
         return self.step(BatchesAvailable(self.now, refs))
+
+    def suspect(self) -> list[Any]:
+        """Hear from the host that the current leader is overdue."""
+        return self.step(SuspectLeader(self.now, self.state.leader))
 
     def again(self) -> Lone:
         """The same replica after a crash."""
         options = {name: getattr(self.context.options, name) for name in self.context.options.__struct_fields__}
         members = len(self.context.membership)
-        return Lone(self.own, members, records=self.records, checkpoint=self.state.stable, **options)
+        restarted = Lone(self.own, members, records=self.records, checkpoint=self.state.stable, **options)
+        restarted.stored = set(self.stored)
+        return restarted
 
 
 def sent(outputs: Iterable[Any], kind: type) -> list[Any]:

@@ -22,6 +22,9 @@ from bftkit.testing.engines.group import START, EngineGroup, GroupSettings
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.engine import SPEC
 from bftkit_hotstuff.messages import GENESIS_QC, Proposal, TimeoutCertificate, TimeoutVote, timeout_statement
+from bftkit_hotstuff.views import ROUNDS_PER_VIEW, view_of
+
+RULES = ("jolteon", "three_chain")
 
 
 def signature_of(signer: int, statement: Statement) -> bytes:
@@ -66,24 +69,33 @@ def qc_for(block: ChainedBlock, signers: Sequence[int] | None = None, members: i
     return QuorumCertificate.of(statement, votes, members)
 
 
-def tc_for(
-    round_number: int, qcs: Sequence[QuorumCertificate] = (GENESIS_QC, GENESIS_QC, GENESIS_QC)
-) -> TimeoutCertificate:
-    """The certificate of a round that members 0, 1, ... have given up, who knew these newest certificates."""
+def first_round(view: int) -> int:
+    """The round of a view's first block."""
+    return max(1, view * ROUNDS_PER_VIEW)
+
+
+def tc_for(view: int, qcs: Sequence[QuorumCertificate] = (GENESIS_QC, GENESIS_QC, GENESIS_QC)) -> TimeoutCertificate:
+    """The certificate of a view in which members 0, 1, ... have timed out, who knew these newest certificates."""
     votes = tuple(
-        TimeoutVote(who, round_of(qc), signature_of(who, timeout_statement(round_number, round_of(qc))))
+        TimeoutVote(who, round_of(qc), signature_of(who, timeout_statement(view, round_of(qc))))
         for who, qc in enumerate(qcs)
     )
-    return TimeoutCertificate(round_number, votes, max(qcs, key=round_of))
+    return TimeoutCertificate(view, votes, max(qcs, key=round_of))
 
 
 def block_on(
     parent: ChainedBlock | None, round_number: int, refs: Sequence[BatchRef] = (), *, members: int = 4, **fields: Any
 ) -> ChainedBlock:
-    """A block of whose turn the round is, on a certified parent."""
+    """A block of the round's leader, on a certified parent."""
     justify = qc_for(parent, members=members) if parent is not None else GENESIS_QC
     height = parent.height + 1 if parent is not None else 1
-    values = {"author": round_number % members, "refs": tuple(refs), "justify": justify, "height": height, **fields}
+    values = {
+        "author": view_of(round_number) % members,
+        "refs": tuple(refs),
+        "justify": justify,
+        "height": height,
+        **fields,
+    }
     return ChainedBlock(round=round_number, **values)
 
 

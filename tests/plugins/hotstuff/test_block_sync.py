@@ -1,20 +1,18 @@
 """Certified blocks that are missing."""
 
-import pytest
-
 from bftkit.core.outputs import StartCatchUp
-from bftkit.testing.engines.scenario import all_decided
-from bftkit_hotstuff.block_sync import MAX_FETCH_ATTEMPTS, MAX_WANTED, RELAYED_TIMEOUTS
-from bftkit_hotstuff.messages import MAX_BLOCKS, Blocks, FetchBlocks, Proposal, RelayedProposal
+from bftkit_hotstuff.block_sync import MAX_FETCH_ATTEMPTS, MAX_WANTED
+from bftkit_hotstuff.messages import MAX_BLOCKS, Blocks, FetchBlocks, Vote
+from bftkit_hotstuff.retransmission import REPEAT_FETCH
 from tests.plugins.hotstuff.lone import Lone, commits, receivers, sent
-from tests.plugins.hotstuff.parts import batch, block_on, chain_of, group_of, qc_for
+from tests.plugins.hotstuff.parts import batch, block_on, chain_of, qc_for
 
 
 def test_two_voters_are_asked_since_one_may_be_silent():
     replica, chain = Lone(), chain_of(3)
     out = replica.certify(chain[2])
     assert sent(out, FetchBlocks) == 2 * [FetchBlocks(chain[2].header().id, 0)]
-    assert receivers(out, FetchBlocks) == [1, 2]
+    assert receivers(out, FetchBlocks) == [0, 1]
     assert not sent(replica.certify(chain[2]), FetchBlocks), "it is asked for already"
 
 
@@ -55,10 +53,10 @@ def test_a_replica_without_the_block_replies_with_its_committed_height():
 def test_the_next_ones_are_asked_after_a_while_and_not_for_ever():
     replica, chain = Lone(), chain_of(3)
     replica.certify(chain[2])
-    asked = [receivers(replica.fire("retransmit", after=250), FetchBlocks) for _ in range(3)]
-    assert asked == [[3, 1], [2, 3], [1, 2]]
+    asked = [receivers(replica.fire(REPEAT_FETCH, after=500), FetchBlocks) for _ in range(3)]
+    assert asked == [[2, 0], [1, 2], [0, 1]]
     for _ in range(2 * MAX_FETCH_ATTEMPTS):
-        replica.fire("retransmit", after=250)
+        replica.fire(REPEAT_FETCH, after=500)
     assert not replica.state.wanted
     assert not replica.state.armed
 
@@ -83,7 +81,7 @@ def test_a_block_far_above_is_asked_for_again_where_catching_up_brings_nothing()
     above = block_on(first, 2, height=100)
     replica.see(above)
     for _ in range(2 * MAX_FETCH_ATTEMPTS):
-        replica.fire("retransmit", after=250)
+        replica.fire(REPEAT_FETCH, after=500)
     assert not replica.state.wanted
     assert sent(replica.see(above), FetchBlocks)
 
@@ -97,45 +95,9 @@ def test_only_what_lies_above_the_asker_is_sent():
     assert answer.blocks[0].justify == qc_for(chain[3])
 
 
-@pytest.mark.parametrize("leaders", ["reputation", "round_robin"])
-def test_a_cut_link_between_two_successive_leaders_costs_no_round(leaders):
-    group = group_of(4, 1, interval=64, leaders=leaders)
-    group.deliverable = lambda sender, receiver, what: {sender, receiver} != {0, 1}
-    for number in range(40):
-        group.submit(f"w{number}", number % 4)
-        group.run(2)
-    group.run_until(lambda: all_decided(group.instances), 200)
-    for instance in group.instances:
-        assert instance.engine.state.round - instance.engine.state.committed <= 3, "each round commits a block"
-
-
-def test_a_block_with_f_plus_1_votes_is_fetched_and_voted_for():
-    """Its author does not reach the collector of the votes, whose own vote is needed."""
-    collector, voter, block = Lone(own=2), Lone(own=3), block_on(None, 1, [batch("a")])
-    for replica in (collector, voter):
-        replica.have(*block.refs)
-    voter.see(block)
-    assert not sent(collector.votes_of([0], block), FetchBlocks)
-    asked = sent(collector.votes_of([3], block), FetchBlocks)
-    (relayed,) = sent(voter.hear(2, asked[0]), RelayedProposal)
-    assert sent(collector.hear(3, relayed), Proposal), "it has a quorum with its own vote, and leads the next round"
-
-
-def test_proposals_are_relayed_for_a_while_to_a_member_that_lacked_one():
-    voter, chain = Lone(own=3, leaders="round_robin", interval=64), chain_of(10)
-    voter.have(*(ref for block in chain for ref in block.refs))
-    voter.see(chain[0])
-    voter.hear(2, FetchBlocks(chain[0].header().id, 0))
-    reached = [receivers(voter.see(block), RelayedProposal) for block in chain[1:6] if block.author != 3]
-    assert reached == [[], [], [2], []], "only those of the same author"
-    voter.now += RELAYED_TIMEOUTS * 1_000
-    assert not receivers(voter.see(chain[8]), RelayedProposal)
-
-
-def test_a_refused_proposal_is_not_relayed():
-    parent = block_on(None, 1, [batch("a")])
-    for refs, relayed in (([], 1), (parent.refs, 0)):
-        voter, block = Lone(own=0), block_on(parent, 2, refs)
-        voter.see(parent)
-        voter.state.relays[block.author, 3] = voter.now + 1_000
-        assert len(sent([*voter.see(block), *voter.see(block)], RelayedProposal)) == relayed
+def test_a_proposal_that_its_child_has_overtaken_completes_the_fetch():
+    replica, (first, second) = Lone(), chain_of(2)
+    replica.store(*second.refs)
+    assert not sent(replica.see(second), Vote)
+    assert sent(replica.see(first), Vote) == [Vote(2, second.header().id)]
+    assert not replica.state.wanted

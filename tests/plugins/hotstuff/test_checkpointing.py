@@ -4,15 +4,15 @@ from bftkit.core.block import links_of, round_of
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.log import CommitProof
 from bftkit.core.outputs import Persist
-from bftkit_hotstuff.messages import CompactedState, Timeout, Vote
+from bftkit_hotstuff.messages import CompactedState, Vote
 from tests.plugins.hotstuff.lone import Lone, sent
-from tests.plugins.hotstuff.parts import GENESIS_QC, batch, block_on, chain_of, checkpoint_at, qc_for
+from tests.plugins.hotstuff.parts import batch, block_on, chain_of, checkpoint_at, qc_for
 
 
 def ordered(count: int, **options) -> tuple[Lone, list]:
     """A replica that has committed all but the last of so many blocks."""
     replica, chain = Lone(**options), chain_of(count)
-    replica.have(*(ref for block in chain for ref in block.refs))
+    replica.store(*(ref for block in chain for ref in block.refs))
     for block in chain:
         replica.see(block)
     replica.certify(chain[-1])
@@ -42,7 +42,7 @@ def test_an_older_checkpoint_changes_nothing():
 def test_votes_that_waited_for_the_window_go_when_it_moves():
     replica, chain = ordered(4, interval=2)
     fifth = block_on(chain[3], 5, [batch("fifth")])
-    replica.have(*fifth.refs)
+    replica.store(*fifth.refs)
     assert not sent(replica.see(fifth), Vote)
     assert sent(replica.step(CheckpointStable(0, checkpoint_at(2))), Vote)
 
@@ -55,12 +55,12 @@ def proof_of(chain: list, position: int) -> CommitProof:
 def test_what_others_have_proved_is_skipped_and_its_certificate_is_taken():
     replica, chain = Lone(), chain_of(4)
     refs = tuple(ref for block in chain[:3] for ref in block.refs)
-    replica.have(*refs)
+    replica.offer(*refs)
     replica.step(CaughtUp(0, 3, refs, proof_of(chain, 3)))
     assert replica.engine.status().position == 3
     assert replica.state.tree.tip == chain[2].header()
     assert (replica.state.round, round_of(replica.state.high_qc)) == (5, 4)
-    assert not replica.state.tracked
+    assert not replica.state.offers
 
 
 def test_the_past_is_not_caught_up_with():
@@ -68,13 +68,3 @@ def test_the_past_is_not_caught_up_with():
     assert replica.state.committed == 3
     replica.step(CaughtUp(0, 2, (), None))
     assert replica.state.committed == 3
-
-
-def test_catching_up_gives_no_right_to_vote_back():
-    replica = Lone(members=7)
-    for sender in (1, 2, 3):
-        replica.hear(sender, Timeout(1, GENESIS_QC, None))
-    assert replica.state.has_timed_out
-    replica.step(CaughtUp(0, 3, (), None))
-    assert replica.state.voted_round == 1
-    assert not sent(replica.see(block_on(None, 1, members=7)), Vote)

@@ -9,8 +9,10 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.invariants import load_invariants
 from bftkit_hotstuff.invariants import HotStuffInvariants, _branch_problem
-from bftkit_hotstuff.messages import TimedOutRound
-from bftkit_hotstuff.state import TrackedBatch, Wanted
+from bftkit_hotstuff.messages import TimedOutView
+from bftkit_hotstuff.retransmission import REPEAT_FETCH, REPEAT_ROUND, REPEAT_TIMEOUT
+from bftkit_hotstuff.state import Wanted
+from bftkit_hotstuff.views import last_round
 from tests.plugins.hotstuff.lone import Lone
 from tests.plugins.hotstuff.parts import GENESIS_QC, batch, block_on, chain_of, qc_for, tc_for
 
@@ -38,7 +40,7 @@ def test_one_vote_in_a_round_also_after_a_restart():
     assert watch.signs(2, statement("vote", 3, B)) is None
 
 
-def test_no_vote_and_no_proposal_in_a_round_that_was_given_up():
+def test_no_vote_and_no_proposal_up_to_the_round_of_a_timeout():
     watch = HotStuffInvariants(4)
     assert watch.signs(1, statement("timeout", 3)) is None
     assert "after it has timed out" in (watch.signs(1, statement("vote", 3)) or "")
@@ -105,7 +107,7 @@ def test_no_restart_takes_back_what_was_recorded():
     watch, replica, chain = HotStuffInvariants(4), Lone(), chain_of(3)
     state = replica.state
     replica.certify(chain[2])
-    state.voted_round, state.timed_out = 4, TimedOutRound(4, qc_for(chain[1]), None, None)
+    state.voted_round, state.timed_out = last_round(0), TimedOutView(0, qc_for(chain[1]), None, None)
     state.lock = qc_for(chain[0])
     assert watch.stepped(1, replica.engine) is None
     watch.recorded(1, replica.engine)
@@ -122,8 +124,8 @@ def test_no_restart_takes_back_what_was_recorded():
 def test_a_timeout_certificate_hides_nothing_and_is_of_a_quorum():
     watch, replica, chain = HotStuffInvariants(4), Lone(), chain_of(2)
     newest = qc_for(chain[1])
-    replica.state.tc = fine = tc_for(5, (newest, GENESIS_QC, GENESIS_QC))
-    replica.state.round = 6
+    replica.state.tc = fine = tc_for(0, (newest, GENESIS_QC, GENESIS_QC))
+    replica.state.round = fine.round + 1
     assert watch.stepped(1, replica.engine) is None
     replica.state.tc = msgspec.structs.replace(fine, high_qc=GENESIS_QC)
     assert "hides a QC from round 2" in (watch.stepped(1, replica.engine) or "")
@@ -192,11 +194,13 @@ def test_work_without_a_timer_of_its_kind_is_found():
     state = replica.state
     assert watch.forgotten(replica.engine, set()) is None
     state.wanted[A] = Wanted([1])
-    assert watch.forgotten(replica.engine, {"round", "relay"}) == "messages to be sent again"
-    assert watch.forgotten(replica.engine, {"retransmit"}) is None
-    state.tracked[A] = TrackedBatch(batch("a"), 0)
-    assert watch.forgotten(replica.engine, {"retransmit", "relay"}) == "blocks"
-    assert watch.forgotten(replica.engine, {"retransmit", "round"}) == "batches for the leader"
-    assert watch.forgotten(replica.engine, {"retransmit", "round", "relay"}) is None
-    state.timed_out = TimedOutRound(state.round, GENESIS_QC, None, None)
-    assert watch.forgotten(replica.engine, {"retransmit"}) is None
+    state.offers[A] = batch("a")
+    state.timed_out = TimedOutView(0, GENESIS_QC, None, None)
+    timers = {
+        REPEAT_ROUND: "batches to be committed",
+        REPEAT_FETCH: "missing blocks",
+        REPEAT_TIMEOUT: "the end of the view",
+    }
+    assert watch.forgotten(replica.engine, timers) is None
+    for timer, work in timers.items():
+        assert watch.forgotten(replica.engine, timers.keys() - {timer}) == work

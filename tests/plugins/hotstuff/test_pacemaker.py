@@ -1,109 +1,185 @@
-"""How rounds begin and end (Jolteon Fig. 2, Timeout and Advance Round)."""
+"""How rounds and views begin and end (Jolteon Fig. 2, Timeout and Advance Round)."""
 
 import itertools
 
+import pytest
+
 from bftkit.core.block import round_of
-from bftkit.core.inputs import CheckpointStable
-from bftkit.core.outputs import Broadcast, ForwardBatches, Persist, ReportEquivocation
-from bftkit_hotstuff.messages import GENESIS_QC, Certificates, TimedOutRound, Timeout, Vote
+from bftkit.core.inputs import CaughtUp, CheckpointStable, SuspectLeader
+from bftkit.core.outputs import Broadcast, Commit, Persist, ReportEquivocation
+from bftkit_hotstuff.engine import SPEC
+from bftkit_hotstuff.messages import (
+    GENESIS_QC,
+    Blocks,
+    Certificates,
+    FetchCertificates,
+    Proposal,
+    TimedOutView,
+    Timeout,
+    Vote,
+)
 from bftkit_hotstuff.pacemaker import make_tc
-from tests.plugins.hotstuff.lone import Lone, index_of, receivers, sent
-from tests.plugins.hotstuff.parts import batch, block_on, chain_of, checkpoint_at, qc_for, signed, tc_for
+from bftkit_hotstuff.retransmission import REPEAT_ROUND
+from tests.plugins.hotstuff.lone import Lone, commits, index_of, receivers, sent
+from tests.plugins.hotstuff.parts import (
+    RULES,
+    START,
+    batch,
+    block_on,
+    chain_of,
+    checkpoint_at,
+    first_round,
+    qc_for,
+    signed,
+    tc_for,
+)
 
-A = batch("a", 3)
+A, B = batch("a"), batch("b")
+TIMEOUT = Timeout(0, GENESIS_QC, None)
 
 
-def waiting(own: int = 0, **options) -> Lone:
-    """A replica that waits for a batch, and has offered it to the leader."""
-    replica = Lone(own, **options)
-    replica.have(A)
-    replica.fire("relay", after=250)
+@pytest.mark.parametrize("own", [0, 3])
+def test_a_suspicion_is_enough_to_time_out_and_the_record_comes_first(own):
+    replica = Lone(own)
+    out = replica.suspect()
+    assert sent(out, Timeout) == [TIMEOUT]
+    assert index_of(out, Persist, TimedOutView) < index_of(out, Broadcast, Timeout)
+    assert not replica.suspect(), "the host repeats its suspicion, which adds no record"
+
+
+def test_a_suspicion_of_another_member_than_the_leader_is_ignored():
+    assert not Lone().step(SuspectLeader(0, 1))
+
+
+def test_no_timer_ends_a_view():
+    replica = Lone()
+    replica.see(block_on(None, 1, [A]))
+    for _ in range(100):
+        for timer in list(replica.state.armed):
+            replica.fire(timer, after=60_000)
+    assert not sent(replica.outputs, Timeout)
+
+
+def unchanged(replica: Lone) -> Lone:
     return replica
 
 
-def test_a_round_is_given_up_when_it_has_had_its_time_behind_a_record():
-    replica = waiting()
-    assert not sent(replica.fire("round", after=900), Timeout)
-    out = replica.fire("round", after=100)
-    assert sent(out, Timeout) == [Timeout(1, GENESIS_QC, None)]
-    assert index_of(out, Persist, TimedOutRound) < index_of(out, Broadcast, Timeout)
-    assert {one.to for one in out if isinstance(one, ForwardBatches)} == {1, 2, 3}, "so that the others give it up too"
+def compacted_and_restarted(replica: Lone) -> Lone:
+    replica.step(CheckpointStable(0, START))
+    assert len(replica.records) == 1
+    return replica.again()
 
 
-def test_without_work_nothing_is_given_up():
-    replica = Lone()
-    assert not replica.state.armed
-    assert not replica.fire("round", after=60_000)
+def caught_up(replica: Lone) -> Lone:
+    replica.step(CaughtUp(0, 1, (), None))
+    return replica
+
+
+@pytest.mark.parametrize("rules", RULES)
+@pytest.mark.parametrize("interruption", [unchanged, Lone.again, compacted_and_restarted, caught_up])
+def test_a_member_that_has_timed_out_never_votes_in_that_view_again(rules, interruption):
+    replica, chain = Lone(rules=rules), chain_of(6)
+    replica.store(*(ref for block in chain for ref in block.refs))
+    assert sent(replica.see(chain[0]), Vote)
+    replica.suspect()
+    replica = interruption(replica)
+    out = []
+    for block in chain:
+        replica.now += 1_000
+        out += replica.see(block) + replica.see(block)
+    assert replica.state.proposal.block == chain[-1]
+    assert not sent(out, Vote)
+    after = block_on(chain[-1], first_round(1))
+    assert sent(replica.see(after, tc_for(0, [after.justify] * 3)), Vote), "it votes in the next view"
+
+
+def test_delayed_timeouts_do_not_let_the_next_leader_undo_a_commit():
+    """Members 2 and 3 time out with no QC, and then receive the leader's blocks. Member 1 is Byzantine.
+
+    If they voted for those blocks, the leader would commit one. Their TIMEOUTs would still let member 1 abandon that
+    block in the next view, and commit another one at its position.
+    """
+    leader, followers = Lone(own=0), [Lone(own=2), Lone(own=3)]
+    timeouts = {1: signed(1, TIMEOUT)}
+    for follower in followers:
+        follower.store(A, B)
+        timeouts[follower.own] = signed(follower.own, *sent(follower.suspect(), Timeout))
+    leader.offer(A)
+    for _ in range(2):
+        block = leader.state.proposal.block
+        leader.votes_of([1, *(one.own for one in followers if sent(one.see(block), Vote))], block)
+    rival = block_on(None, first_round(1), [B])
+    child = block_on(rival, rival.round + 1)
+    for block, tc in ((rival, make_tc(0, timeouts)), (child, None)):
+        assert all(sent(follower.see(block, tc), Vote) for follower in followers)
+    followers[0].certify(child)
+    outputs = leader.outputs + followers[0].outputs
+    assert [(one.position, one.refs) for one in outputs if isinstance(one, Commit)] == [(1, (B,))]
+
+
+@pytest.mark.parametrize(("rules", "committed"), [("jolteon", [1, 2, 3, 4]), ("three_chain", [1, 2, 3])])
+def test_a_member_that_has_timed_out_alone_still_commits_and_records_nothing(rules, committed):
+    replica = Lone(rules=rules)
+    replica.suspect()
+    out = [output for block in chain_of(6) for output in replica.see(block)]
+    assert commits(out) == committed
+    assert len(replica.records) == 1
 
 
 def test_f_plus_one_members_are_followed():
     replica = Lone()
-    assert not sent(replica.hear(1, Timeout(1, GENESIS_QC, None)), Timeout)
-    assert not sent(replica.hear(1, Timeout(1, GENESIS_QC, None)), Timeout), "one member twice is one"
-    assert sent(replica.hear(2, Timeout(1, GENESIS_QC, None)), Timeout)
+    assert not sent(replica.hear(1, TIMEOUT), Timeout)
+    assert not sent(replica.hear(1, TIMEOUT), Timeout), "one member twice is one"
+    assert sent(replica.hear(2, TIMEOUT), Timeout)
+
+
+def test_timeouts_from_different_rounds_of_a_view_count_together():
+    for order in itertools.permutations(zip((0, 1, 2), chain_of(3), strict=True), 2):
+        replica = Lone()
+        for sender, block in order:
+            assert replica.engine.view == 0
+            replica.hear(sender, Timeout(0, qc_for(block), None))
+        assert (replica.engine.view, replica.state.round) == (1, first_round(1)), "its own TIMEOUT is the third"
+
+
+def test_timeouts_of_an_earlier_view_do_not_count():
+    replica = Lone()
+    replica.hear(1, TIMEOUT)
+    replica.hear(2, Timeout(1, GENESIS_QC, tc_for(0)))
+    replica.hear(0, TIMEOUT)
+    assert replica.engine.view == 1
+    assert not sent(replica.outputs, Timeout)
 
 
 def test_a_replica_that_is_left_behind_records_nothing_until_its_window_moves():
-    replica, chain = Lone(leaders="round_robin"), chain_of(41)
+    replica, chain = Lone(), chain_of(41)
     for block in chain:
         replica.state.tree.add(block)
-    out = replica.see(block_on(chain[-1], 42)) + replica.fire("round", after=60_000)
-    assert replica.state.armed["round"] >= replica.now + 1_000, "its timer does not spin"
+    out = replica.see(block_on(chain[-1], 42)) + replica.suspect()
     for sender in (1, 2):
-        out += replica.hear(sender, Timeout(42, qc_for(chain[-1]), None))
+        out += replica.hear(sender, Timeout(0, qc_for(chain[-1]), None))
     assert not [one for one in out if isinstance(one, Persist)]
     assert sent(replica.step(CheckpointStable(replica.now, checkpoint_at(36))), Timeout)
-    assert replica.state.round == 43
-
-
-def test_a_quorum_of_timeouts_in_any_order_ends_the_round():
-    for order in itertools.permutations((1, 2, 3)):
-        replica = Lone()
-        for count, sender in enumerate(order, 1):
-            assert replica.state.round == 1
-            replica.hear(sender, Timeout(1, GENESIS_QC, None))
-            if count == 2:
-                assert replica.state.round == 2, "with the own one there are three"
-                break
-        assert replica.state.tc is not None
-        assert replica.state.tc.round == 1
-
-
-def test_no_single_message_moves_a_round():
-    replica = Lone()
-    chain = chain_of(3)
-    replica.hear(3, Timeout(1, GENESIS_QC, None))
-    assert replica.state.round == 1
-    replica.hear(3, Timeout(4, qc_for(chain[2]), None))
-    assert replica.state.round == 4, "the certificate in it does: a quorum stands behind that"
-    replica.hear(3, Timeout(4, qc_for(chain[2]), None))
-    assert replica.state.round == 4
+    assert replica.engine.view == 1
 
 
 def test_a_timeout_certificate_names_the_newest_certificate_of_its_signers():
     chain = chain_of(2)
     qcs = [GENESIS_QC, qc_for(chain[1]), qc_for(chain[0])]
-    timeouts = {who: signed(who, Timeout(3, qc, None)) for who, qc in enumerate(qcs)}
-    made = make_tc(3, timeouts)
+    made = make_tc(0, {who: signed(who, Timeout(0, qc, None)) for who, qc in enumerate(qcs)})
     assert [vote.high_qc_round for vote in made.votes] == [0, 2, 1]
     assert made.high_qc == qcs[1]
     assert made.high_qc_round == 2
 
 
-def test_the_newest_certificate_in_a_timeout_is_kept():
-    replica, chain = Lone(), chain_of(2)
-    replica.hear(2, Timeout(4, qc_for(chain[1]), tc_for(3, [qc_for(chain[1])] * 3)))
-    assert round_of(replica.state.high_qc) == 2
-    assert replica.state.round == 4
-
-
-def test_the_timer_runs_for_a_certified_block_that_the_proposal_does_not_extend():
-    replica, passed_over = Lone(), block_on(None, 1, [A])
-    replica.see(passed_over)  # without its batch, which is therefore not tracked
-    replica.see(block_on(None, 2, []), tc_for(1))
-    assert replica.state.proposal.round == 2
-    replica.certify(passed_over)
-    assert sent(replica.fire("round", after=2_000), Timeout)
+def test_the_certificates_in_a_timeout_bring_a_replica_into_its_view():
+    newest, later = qc_for(chain_of(2)[1]), qc_for(block_on(None, first_round(6)))
+    replica = Lone()
+    replica.hear(2, Timeout(5, newest, tc_for(4)))
+    assert (replica.state.high_qc, replica.state.round) == (newest, first_round(5))
+    replica.hear(1, Timeout(6, later, None))
+    assert (replica.engine.view, replica.engine.status().leader) == (6, 2)
+    assert not sent(replica.outputs, Timeout)
 
 
 def test_an_older_certificate_never_replaces_a_newer_one():
@@ -111,95 +187,82 @@ def test_an_older_certificate_never_replaces_a_newer_one():
     replica.certify(chain[2])
     replica.certify(chain[0])
     assert round_of(replica.state.high_qc) == 3
-    replica.hear(1, Certificates(qc_for(chain[0]), tc_for(2)))
-    assert (round_of(replica.state.high_qc), replica.state.round) == (3, 4)
+    replica.hear(1, Certificates(qc_for(chain[0]), tc_for(1)))
+    replica.hear(1, Certificates(GENESIS_QC, tc_for(0)))
+    assert (round_of(replica.state.high_qc), replica.engine.view) == (3, 2)
 
 
-def test_a_member_in_an_older_round_is_sent_certificates_at_a_limited_rate():
-    replica, chain = Lone(), chain_of(3)
-    replica.certify(chain[2])
-    assert not sent(replica.hear(3, Timeout(1, GENESIS_QC, None)), Certificates), "it may be on its way"
-    replica.now += 1_000
-    out = replica.hear(3, Timeout(1, GENESIS_QC, None))
-    assert sent(out, Certificates) == [Certificates(qc_for(chain[2]), None)]
-    assert receivers(out, Certificates) == [3]
-    assert not sent(replica.hear(3, Timeout(2, GENESIS_QC, tc_for(1))), Certificates)
-    replica.now += 1_000
-    assert sent(replica.hear(2, Certificates(qc_for(chain[0]), None)), Certificates)
+def test_a_member_in_an_older_view_is_sent_certificates_at_a_limited_rate():
+    replica, certificates = Lone(), Certificates(GENESIS_QC, tc_for(0))
+    replica.hear(1, certificates)
+    assert not replica.hear(2, TIMEOUT), "the other TIMEOUTs may be on their way to it"
+    replica.now += 500
+    out = replica.hear(2, TIMEOUT)
+    assert (sent(out, Certificates), receivers(out, Certificates)) == ([certificates], [2])
+    assert not replica.hear(2, TIMEOUT)
 
 
-def test_the_leader_of_a_round_is_told_why_it_has_begun():
+def test_only_a_member_with_older_certificates_is_sent_the_certificates_that_it_asks_for():
+    replica, block = Lone(), block_on(None, 1)
+    replica.certify(block)
+    assert not replica.hear(2, FetchCertificates(2, 1))
+    assert sent(replica.hear(2, FetchCertificates(1, 0)), Certificates) == [Certificates(qc_for(block), None)]
+
+
+def ask(replica: Lone, other: Lone) -> list:
+    """Let a replica that waits ask another one for certificates, and return its outputs for the answer."""
+    request = sent(replica.fire(REPEAT_ROUND, after=500), FetchCertificates)[0]
+    answers = sent(other.hear(replica.own, request), Certificates)
+    return [output for answer in answers for output in replica.hear(other.own, answer)]
+
+
+def test_a_deciding_certificate_that_only_the_next_leader_has_reaches_the_members_in_its_round():
+    leader, follower, first = Lone(own=1), Lone(), block_on(None, 1, [A])
+    second, tc = block_on(first, 2), tc_for(0, [qc_for(first)] * 3)
+    for replica in (leader, follower):
+        replica.see(first)
+        replica.see(second)
+    assert commits(leader.certify(second)) == [1]
+    for replica in (leader, follower):
+        replica.hear(2, Certificates(tc.high_qc, tc))
+    assert not sent(leader.outputs, Proposal)
+    assert commits(ask(follower, leader)) == [1]
+
+
+def test_a_leader_whose_certified_block_is_below_the_stable_checkpoint_gets_a_newer_one():
+    leader, follower, chain = Lone(own=1), Lone(), chain_of(5)
+    tc = tc_for(0, [qc_for(chain[3])] * 3)
+    for block in chain:
+        follower.see(block)
+    follower.certify(chain[4])
+    leader.step(CaughtUp(0, 4, (), None))
+    for replica in (leader, follower):
+        replica.step(CheckpointStable(0, checkpoint_at(4)))
+        replica.hear(2, Certificates(tc.high_qc, tc))
+    assert not sent(leader.offer(A), Proposal)
+    ask(leader, follower)
+    assert sent(leader.hear(3, Blocks(chain[4].header().id, 4, (chain[4],))), Proposal)
+
+
+def test_the_next_leader_is_sent_the_timeout_certificate():
     replica = Lone()
-    for sender in (1, 3):
-        replica.hear(sender, Timeout(1, GENESIS_QC, None))
-    assert receivers(replica.outputs, Certificates) == [2]
+    for sender in (0, 2):
+        replica.hear(sender, TIMEOUT)
+    assert receivers(replica.outputs, Certificates) == [1]
 
 
-def test_a_timeout_is_said_again_with_the_same_words():
-    replica = waiting()
-    (first,) = sent(replica.fire("round", after=1_000), Timeout)
-    out = replica.fire("retransmit", after=500)
-    assert len(sent(out, Timeout)) == 1
-    (again,) = sent(out, Timeout)
-    assert again.statement() == first.statement()
-    restarted = replica.again()
-    restarted.have(A)
-    (after,) = sent(restarted.fire("retransmit", after=1_000), Timeout)
-    assert after.statement() == first.statement()
-    assert not sent(restarted.see(block_on(None, 1, [A])), Vote)
+def test_a_leader_of_two_views_in_a_row_does_not_propose_the_offers_of_the_first():
+    leader = Lone(own=0)
+    leader.offer(A)
+    assert not sent(leader.hear(1, Certificates(GENESIS_QC, tc_for(3))), Proposal)
+    assert sent(leader.offer(A), Proposal)
 
 
-def test_a_timeout_that_comes_again_is_answered_with_the_own_one():
-    lone = Lone(own=0, members=7)
-    for sender in (1, 2, 3):
-        lone.hear(sender, Timeout(1, GENESIS_QC, None))
-    lone.now += 1_000
-    out = lone.hear(2, Timeout(1, GENESIS_QC, None))
-    assert receivers(out, Timeout) == [2]
-
-
-def test_two_different_timeouts_for_a_round_are_evidence():
-    replica, chain = Lone(own=0, members=7), chain_of(1, members=7)
-    tc = tc_for(1, [GENESIS_QC] * 5)
-    replica.hear(3, Timeout(2, GENESIS_QC, tc))
-    assert replica.state.round == 2
-    out = replica.hear(3, Timeout(2, qc_for(chain[0], range(5), 7), None))
-    assert [one.evidence.signer for one in out if isinstance(one, ReportEquivocation)] == [3]
-
-
-def test_patience_grows_by_half_with_each_failure_up_to_the_cap():
-    replica = Lone(view_timeout_ms=1_000, timeout_cap_factor=3)
-    found = []
-    for failures in range(5):
-        replica.state.failures = failures
-        found.append(replica.state.timeout_ms)
-    assert found == [1_000, 1_500, 2_250, 3_000, 3_000]
-
-
-def test_a_commit_gives_patience_back():
-    replica, chain = Lone(), chain_of(2)
-    replica.state.failures = 3
-    for block in chain:
-        replica.have(*block.refs)
-        replica.see(block)
-    replica.certify(chain[1])
-    assert replica.state.failures == 0
-
-
-def test_a_full_window_is_not_the_leaders_fault():
-    replica, chain = Lone(interval=2), chain_of(4)
-    replica.have(*(ref for block in chain for ref in block.refs), A)
-    for block in chain:
-        replica.see(block)
-    fifth = block_on(chain[3], 5)
-    sixth = block_on(fifth, 6)
-    replica.see(fifth)
-    replica.see(sixth)
-    assert replica.state.committed == 4
-    replica.certify(sixth)
-    status = replica.engine.status()
-    assert "window is full" in status.waiting_for
-    assert status.waiting_on == (), "the replica knows whose votes are missing"
-    replica.fire("relay", after=250)
-    for _ in range(20):
-        assert not sent(replica.fire("round", after=1_000), Timeout)
+def test_two_different_timeouts_for_a_view_are_evidence_and_equal_ones_are_redundant():
+    replica, first = Lone(), signed(2, TIMEOUT)
+    second = signed(2, Timeout(0, qc_for(block_on(None, 1)), None))
+    assert not SPEC.is_redundant(replica.engine, 2, first)
+    replica.hear(2, first)
+    assert SPEC.is_redundant(replica.engine, 2, first)
+    assert not SPEC.is_redundant(replica.engine, 2, second)
+    assert [one.evidence.signer for one in replica.hear(2, second) if isinstance(one, ReportEquivocation)] == [2]

@@ -1,111 +1,113 @@
 """The leader's part (Jolteon Fig. 2, Propose)."""
 
-from bftkit.core.block import round_of
+import pytest
+
+from bftkit.core.inputs import BatchesAvailable
 from bftkit.core.outputs import Broadcast, Persist
 from bftkit_hotstuff.messages import GENESIS_QC, Certificates, Proposal, Timeout, Vote, Voted
-from tests.plugins.hotstuff.lone import Lone, index_of, receivers, sent
-from tests.plugins.hotstuff.parts import batch, block_on, chain_of, qc_for
+from tests.plugins.hotstuff.lone import Lone, commits, index_of, receivers, sent
+from tests.plugins.hotstuff.parts import batch, chain_of, first_round, qc_for
 
-A, B, C = batch("a", 0), batch("b", 1), batch("c", 2)
+A, B, C = batch("a", 2), batch("b", 1), batch("c", 2)
 
 
-def test_a_leader_proposes_what_waits_behind_one_record_and_votes_for_it():
-    leader = Lone(own=1)
-    out = leader.have(A)
+def certify_own_block(leader: Lone) -> list:
+    """Give a leader the votes that its current block lacks."""
+    return leader.votes_of((2, 3), leader.state.proposal.block)
+
+
+def test_a_leader_proposes_an_offer_at_once_behind_one_record_and_votes_for_it():
+    out = Lone(own=0).offer(A)
     (message,) = sent(out, Proposal)
     assert (message.block.round, message.block.height, message.block.refs) == (1, 1, (A,))
     assert message.block.justify == GENESIS_QC
     assert index_of(out, Persist, Voted) < index_of(out, Broadcast, Proposal)
-    assert receivers(out, Vote) == [2]
+    assert receivers(out, Vote) == [0]
     assert len([one for one in out if isinstance(one, Persist)]) == 1
 
 
-def test_only_the_leader_of_the_round_proposes():
-    for own in (0, 2, 3):
-        assert not sent(Lone(own).have(A), Proposal)
+def test_only_the_leader_of_the_view_proposes():
+    for own in (1, 2, 3):
+        assert not sent(Lone(own).offer(A), Proposal)
 
 
 def test_a_leader_with_nothing_to_do_says_nothing():
-    assert Lone(own=1).outputs == []
+    assert Lone(own=0).outputs == []
 
 
 def test_a_block_is_proposed_once_in_a_round():
-    leader = Lone(own=1)
-    assert sent(leader.have(A), Proposal)
-    assert not sent(leader.have(B), Proposal)
-    assert not sent(leader.again().have(B), Proposal), "nor after a restart"
+    leader = Lone(own=0)
+    assert sent(leader.offer(A), Proposal)
+    assert not sent(leader.offer(B), Proposal)
+    assert not sent(leader.again().offer(B), Proposal), "nor after a restart"
 
 
-def test_a_leader_that_gave_its_round_up_does_not_propose_in_it():
+def test_a_leader_that_has_timed_out_proposes_no_more_but_announces_its_last_certificate():
+    leader = Lone(own=0)
+    leader.offer(A)
+    leader.suspect()
+    out = certify_own_block(leader) + leader.offer(B)
+    assert not sent(out, Proposal)
+    assert receivers(out, Certificates) == [None]
+
+
+def test_offers_are_proposed_once_each_in_their_order_and_not_too_many_at_a_time():
+    leader, refs = Lone(own=0, batches_per_block=2), (A, C, batch("d", 2), B, batch("e", 0))
+    leader.offer(*refs)
+    certify_own_block(leader)
+    certify_own_block(leader)
+    blocks = [message.block for message in sent(leader.outputs, Proposal)]
+    assert [block.refs for block in blocks] == [refs[:2], refs[2:4], refs[4:]]
+    assert blocks[1].justify == qc_for(blocks[0], (0, 2, 3))
+
+
+def test_a_withdrawn_offer_is_not_proposed():
+    leader = Lone(own=0)
+    leader.offer(A)
+    leader.offer(B, C)
+    leader.step(BatchesAvailable(0, (B,), decided=True))
+    (message,) = sent(certify_own_block(leader), Proposal)
+    assert message.block.refs == (C,)
+
+
+@pytest.mark.parametrize(("rules", "empty_blocks"), [("jolteon", 1), ("three_chain", 2)])
+def test_empty_blocks_commit_the_last_batch_and_then_there_is_silence(rules, empty_blocks):
+    leader = Lone(own=0, rules=rules)
+    leader.offer(A)
+    for _ in range(empty_blocks):
+        (message,) = sent(certify_own_block(leader), Proposal)
+        assert message.block.refs == ()
+    out = certify_own_block(leader)
+    assert commits(out) == [1]
+    assert not sent(out, Proposal)
+    assert sent(out, Certificates) == [Certificates(qc_for(message.block, (0, 2, 3)), None)]
+    assert receivers(out, Certificates) == [None]
+    assert not leader.state.armed
+    assert not leader.votes_of((1,), message.block), "the certificate is broadcast once"
+
+
+def test_the_first_block_of_a_view_shows_why_the_view_has_begun():
     leader = Lone(own=1)
     for sender in (0, 2):
-        leader.hear(sender, Timeout(1, GENESIS_QC, None))
-    assert not sent(leader.have(A), Proposal)
-
-
-def test_the_next_leader_builds_on_the_certificate_that_it_makes():
-    leader, block = Lone(own=2), block_on(None, 1, [A])
-    leader.have(A, B)
-    leader.see(block)
-    out = leader.votes_of((0, 1), block)
-    (message,) = sent(out, Proposal)
-    assert message.block.justify == qc_for(block)
-    assert message.block.refs == (B,), "what is in the branch already is left out"
-    assert message.tc is None
-
-
-def test_empty_blocks_bring_a_chain_to_its_end_and_then_there_is_silence():
-    leader, block = Lone(own=2), block_on(None, 1, [A])
-    leader.have(A)
-    leader.see(block)
-    (message,) = sent(leader.votes_of((0, 1), block), Proposal)
-    assert message.block.refs == ()
-    last = Lone(own=3)
-    last.have(A)
-    last.see(block)
-    last.see(message.block)
-    out = last.votes_of((0, 1), message.block)
-    assert not sent(out, Proposal)
-    (told,) = sent(out, Certificates)
-    assert round_of(told.high_qc) == 2
-    assert receivers(out, Certificates) == [None]
-    assert not last.state.armed
-    assert not sent(last.votes_of((2,), message.block), Certificates), "it is said once"
-
-
-def test_a_leader_takes_batches_from_each_origin_in_turn_and_not_too_many():
-    leader = Lone(own=1, batches_per_block=4)
-    refs = [batch(f"{name}{origin}", origin) for origin in range(3) for name in "xyz"]
-    leader.have(*refs)
-    (message,) = sent(leader.outputs, Proposal)
-    assert [ref.origin for ref in message.block.refs] == [0, 1, 2, 0]
-
-
-def test_after_timeouts_a_leader_shows_why_the_round_was_skipped():
-    leader = Lone(own=2)
-    leader.have(A)
-    for sender in (0, 1, 3):
-        leader.hear(sender, Timeout(1, GENESIS_QC, None))
-    (message,) = sent(leader.outputs, Proposal)
-    assert message.block.round == 2
-    assert message.tc is not None
-    assert message.tc.round == 1
+        leader.hear(sender, Timeout(0, GENESIS_QC, None))
+    (first,) = sent(leader.offer(A), Proposal)
+    assert (first.round, first.tc.view) == (first_round(1), 0)
+    (second,) = sent(certify_own_block(leader), Proposal)
+    assert (second.round, second.tc) == (first_round(1) + 1, None)
 
 
 def test_a_leader_that_lacks_a_block_of_its_branch_proposes_nothing():
     leader, chain = Lone(own=0), chain_of(3)
-    leader.have(A)
     leader.certify(chain[2])
     assert leader.state.round == 4
-    assert not sent(leader.outputs, Proposal)
+    assert not sent(leader.offer(A), Proposal)
 
 
 def test_beyond_the_window_only_empty_blocks_are_proposed():
-    leader = Lone(own=5, members=7, interval=2)
-    chain = chain_of(4, members=7)
-    leader.have(*(ref for block in chain for ref in block.refs), A)
-    for block in chain:
-        leader.see(block)
-    out = leader.certify(chain[3])
-    (message,) = [one for one in sent(out, Proposal) if one.block.round == 5]
-    assert (message.block.height, message.block.refs) == (5, ())
+    leader = Lone(own=0, interval=2, batches_per_block=1)
+    leader.offer(*(batch(name) for name in "abcde"))
+    while leader.state.proposal is not None:
+        certify_own_block(leader)
+    assert [len(message.block.refs) for message in sent(leader.outputs, Proposal)] == [1, 1, 1, 1, 0]
+    status = leader.engine.status()
+    assert (status.waiting_for, status.waiting_on) == ("a stable checkpoint above 0: the window is full", ())

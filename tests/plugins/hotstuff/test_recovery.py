@@ -5,36 +5,27 @@ from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.log import CommitProof
 from bftkit.core.outputs import Persist
 from bftkit_hotstuff.engine import SPEC
-from bftkit_hotstuff.messages import GENESIS_QC, Certificates, Proposal, TimedOutRound, Timeout, Vote
+from bftkit_hotstuff.messages import GENESIS_QC, Certificates, Proposal, Timeout, Vote
+from bftkit_hotstuff.retransmission import REPEAT_ROUND, REPEAT_TIMEOUT
 from tests.plugins.hotstuff.lone import Lone, commits, sent
-from tests.plugins.hotstuff.parts import START, batch, block_on, chain_of, checkpoint_at, qc_for, tc_for
+from tests.plugins.hotstuff.parts import START, batch, block_on, chain_of, checkpoint_at, first_round, qc_for, tc_for
 
 A, B = batch("a"), batch("b")
 
 
 def test_the_last_vote_binds():
     replica = Lone()
-    replica.have(A, B)
+    replica.store(A, B)
     (vote,) = sent(replica.see(block_on(None, 1, [A])), Vote)
     again = replica.again()
-    again.have(A, B)
     assert again.state.voted_round == 1
     assert not sent(again.see(block_on(None, 1, [B])), Vote)
-    assert sent(again.fire("retransmit", after=300), Vote) == [vote], "the same may be said again"
-
-
-def test_a_round_that_was_given_up_stays_given_up():
-    replica = Lone(members=7)
-    for sender in (1, 2, 3):
-        replica.hear(sender, Timeout(1, GENESIS_QC, None))
-    again = replica.again()
-    assert again.state.has_timed_out
-    assert not sent(again.see(block_on(None, 1, members=7)), Vote)
+    assert sent(again.see(block_on(None, 1, [A])), Vote) == [vote], "the same may be said again"
 
 
 def test_the_newest_certificate_and_the_round_come_back():
     replica, chain = Lone(), chain_of(3)
-    replica.have(*(ref for block in chain for ref in block.refs))
+    replica.store(*(ref for block in chain for ref in block.refs))
     for block in chain:
         replica.see(block)
     again = replica.again()
@@ -44,70 +35,56 @@ def test_the_newest_certificate_and_the_round_come_back():
 
 def test_a_timeout_certificate_comes_back_with_the_vote_that_rested_on_it():
     replica = Lone()
-    replica.have(A)
-    assert sent(replica.see(block_on(None, 3, [A]), tc_for(2)), Vote)
+    replica.store(A)
+    assert sent(replica.see(block_on(None, first_round(2), [A]), tc_for(1)), Vote)
     again = replica.again()
-    assert again.state.round == 3
-    assert again.state.entry_tc == tc_for(2)
+    assert (again.state.round, again.state.leader) == (first_round(2), 2)
+    assert again.state.entry_tc == tc_for(1)
 
 
 def test_a_newer_certificate_than_the_block_has_is_in_the_record():
     replica, chain = Lone(), chain_of(1)
-    replica.have(A)
+    replica.store(A)
     replica.certify(chain[0])
-    replica.see(block_on(None, 4, [A]), tc_for(3))
+    replica.see(block_on(None, first_round(1), [A]), tc_for(0))
     again = replica.again()
     assert round_of(again.state.high_qc) == 1
 
 
-def test_a_leader_says_its_own_proposal_again_and_no_other():
-    leader = Lone(own=1)
-    leader.have(A)
-    (first,) = sent(leader.outputs, Proposal)
+def test_a_leader_repeats_its_own_proposal_and_counts_its_own_vote_again():
+    leader = Lone(own=0)
+    (first,) = sent(leader.offer(A), Proposal)
     again = leader.again()
-    again.have(A, B)
-    assert not sent(again.outputs, Proposal)
-    (said,) = sent(again.fire("retransmit", after=300), Proposal)
-    assert said.statement() == first.statement()
-
-
-def test_a_proposal_that_is_said_again_still_shows_why_its_round_has_begun():
-    """Its TC is needed with it also where a newer QC has made it needless for the round itself."""
-    first = block_on(None, 1, [A])
-    second = block_on(first, 2, [B])
-    leader = Lone(own=3)
-    leader.have(A, B)
-    leader.see(first)
-    tc = tc_for(2, (qc_for(first), GENESIS_QC, GENESIS_QC))
-    leader.hear(0, Certificates(qc_for(first), tc))
-    (said,) = sent(leader.outputs, Proposal)
-    leader.certify(second)
-    leader.step(CheckpointStable(0, START))
-    assert leader.state.tc is None
-    again = leader.again()
-    again.have(A, B)
-    (repeated,) = sent(again.fire("retransmit", after=600), Proposal)
-    assert (repeated.block, repeated.tc) == (said.block, tc)
-    assert SPEC.check(again.context, 3, repeated) is None
-
-
-def test_a_replica_that_crashed_before_it_sent_its_timeout_sends_it_with_the_others():
-    replica = Lone()
-    for sender in (1, 2):
-        replica.hear(sender, Timeout(1, GENESIS_QC, None))
-    record = next(record for record in replica.records if isinstance(record, TimedOutRound))
-    again = Lone(records=[record])
-    assert not again.outputs, "it has nothing to do by itself"
-    assert not again.hear(1, Timeout(1, GENESIS_QC, None))
-    out = again.hear(2, Timeout(1, GENESIS_QC, None))
-    assert [one.statement() for one in sent(out, Timeout)] == [Timeout(1, GENESIS_QC, None).statement()]
-    assert not [one for one in out if isinstance(one, Persist)], "it is recorded"
+    assert not sent(again.outputs + again.offer(B), Proposal)
+    assert sent(again.fire(REPEAT_ROUND, after=500), Proposal) == [first] * 3
+    again.votes_of((1, 2), first.block)
     assert again.state.round == 2
+
+
+def test_a_repeated_proposal_keeps_the_timeout_certificate_that_it_had():
+    leader = Lone(own=1)
+    leader.hear(0, Certificates(GENESIS_QC, tc_for(0)))
+    (first,) = sent(leader.offer(A), Proposal)
+    leader.step(CheckpointStable(0, START))
+    again = leader.again()
+    repeated = sent(again.fire(REPEAT_ROUND, after=500), Proposal)[0]
+    assert (repeated.block, repeated.tc) == (first.block, tc_for(0))
+    assert SPEC.check(again.context, 1, repeated) is None
+
+
+def test_a_timeout_is_repeated_with_the_certificate_that_it_had():
+    replica = Lone()
+    (first,) = sent(replica.suspect(), Timeout)
+    replica.certify(block_on(None, 1))
+    replica.step(CheckpointStable(0, START))
+    out = replica.again().fire(REPEAT_TIMEOUT, after=500)
+    assert sent(out, Timeout) == [first]
+    assert not [one for one in out if isinstance(one, Persist)]
 
 
 def test_the_lock_comes_back():
     replica, chain = Lone(rules="three_chain"), chain_of(3)
-    replica.have(*(ref for block in chain for ref in block.refs))
+    replica.store(*(ref for block in chain for ref in block.refs))
     for block in chain:
         replica.see(block)
     assert replica.state.lock is not None
@@ -117,7 +94,7 @@ def test_the_lock_comes_back():
 
 def test_one_record_replaces_all_others():
     replica, chain = Lone(), chain_of(7)
-    replica.have(*(ref for block in chain for ref in block.refs))
+    replica.store(*(ref for block in chain for ref in block.refs))
     for block in chain:
         replica.see(block)
     out = replica.step(CheckpointStable(0, checkpoint_at(4)))
@@ -133,7 +110,7 @@ def test_one_record_replaces_all_others():
 
 def test_records_of_what_is_stable_by_now_are_left_behind():
     replica, chain = Lone(), chain_of(6)
-    replica.have(*(ref for block in chain for ref in block.refs))
+    replica.store(*(ref for block in chain for ref in block.refs))
     for block in chain:
         replica.see(block)
     later = Lone(records=replica.records, checkpoint=checkpoint_at(4))
@@ -145,7 +122,7 @@ def test_records_of_what_is_stable_by_now_are_left_behind():
 def test_the_block_at_the_checkpoint_is_learnt_from_the_proof_that_decided_it():
     """The record that names it may be torn off behind the checkpoint's own: then only the log knows."""
     replica, chain = Lone(), chain_of(4)
-    replica.have(*(ref for block in chain for ref in block.refs))
+    replica.store(*(ref for block in chain for ref in block.refs))
     for block in chain:
         replica.see(block)
     later = Lone(records=replica.records, checkpoint=checkpoint_at(3))
@@ -153,6 +130,5 @@ def test_the_block_at_the_checkpoint_is_learnt_from_the_proof_that_decided_it():
     links = links_of([chain[3].header(), chain[2].header()])
     later.step(CaughtUp(0, 3, (), CommitProof(qc_for(chain[3]), links)))
     assert later.state.tree.tip == later.state.tree.anchor == chain[2].header()
-    assert later.state.history[-1].height == 3
     later.step(CaughtUp(0, 3, (), None))
     assert later.state.tree.tip == chain[2].header()

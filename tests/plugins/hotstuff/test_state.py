@@ -9,7 +9,7 @@ from tests.plugins.hotstuff.parts import signature_of
 
 
 def test_each_equivocation_is_reported_once_with_its_proof():
-    replica = Lone(own=2)
+    replica = Lone(own=0)
     reported = []
     for _ in range(2):
         for content in (b"a" * 32, b"b" * 32):

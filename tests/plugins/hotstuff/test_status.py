@@ -4,7 +4,7 @@ from bftkit_hotstuff.messages import GENESIS_QC, Timeout
 from tests.plugins.hotstuff.lone import Lone
 from tests.plugins.hotstuff.parts import batch, block_on, chain_of
 
-A = batch("a")
+A, B = batch("a"), batch("b")
 
 
 def said(replica: Lone) -> tuple[str, tuple[int, ...]]:
@@ -12,43 +12,40 @@ def said(replica: Lone) -> tuple[str, tuple[int, ...]]:
     return status.waiting_for, status.waiting_on
 
 
-def test_who_has_nothing_to_do_waits_for_nothing():
+def test_an_idle_replica_knows_its_leader_and_waits_for_nothing():
     replica = Lone()
     status = replica.engine.status()
-    assert (status.view, status.leader, status.mode, status.position) == (1, 1, "normal", 0)
+    assert (status.view, status.leader, status.mode, status.position) == (0, 0, "normal", 0)
     assert said(replica) == ("", ())
 
 
 def test_each_thing_that_may_be_missing_is_named():
-    replica = Lone()
-    replica.have(A)
-    assert said(replica) == ("a block of round 1", (1,))
-    block = block_on(None, 1, [A, batch("b")])
+    replica, block = Lone(), block_on(None, 1, [A, B])
     replica.see(block)
-    assert said(replica) == ("bodies of 1 batches of the block of round 1", (1, 2, 3))
-    replica.have(batch("b"))
-    assert said(replica) == ("a certificate for the block of round 1", (2,))
+    assert said(replica) == ("2 batches of the block of round 1", (0,))
+    replica.answer(A, B)
+    assert said(replica) == ("a certificate for the block of round 1", (0,))
+    replica.certify(block)
+    assert said(replica) == ("a block of round 2", (0,))
 
 
-def test_a_collector_says_whose_votes_are_missing():
-    replica, block = Lone(own=2), block_on(None, 1, [A])
-    replica.have(A)
-    replica.see(block)
-    replica.votes_of((3,), block)
-    assert said(replica) == ("votes for the block of round 1", (0, 1))
+def test_a_leader_says_whose_votes_are_missing():
+    leader = Lone(own=0)
+    leader.offer(A)
+    leader.votes_of((3,), block_on(None, 1, [A]))
+    assert said(leader) == ("votes for the block of round 1", (1, 2))
 
 
 def test_an_unknown_parent_is_named():
-    replica, chain = Lone(), chain_of(2)
-    replica.have(*chain[1].refs)
-    replica.see(chain[1])
-    assert said(replica) == ("the certified block of round 1", (1, 2, 3))
+    replica = Lone()
+    replica.see(chain_of(2)[1])
+    assert said(replica) == ("the certified block of round 1", (0, 1, 2))
 
 
-def test_who_has_given_up_says_for_whom_it_waits():
+def test_a_replica_that_has_timed_out_says_whose_timeouts_are_missing():
     replica = Lone(members=7)
-    replica.have(A)
-    for sender in (1, 2, 3):
-        replica.hear(sender, Timeout(1, GENESIS_QC, None))
-    assert replica.engine.status().mode == "timed out"
-    assert said(replica) == ("a quorum of timeouts of round 1", (4, 5, 6))
+    replica.suspect()
+    replica.hear(1, Timeout(0, GENESIS_QC, None))
+    status = replica.engine.status()
+    assert (status.view, status.leader, status.mode) == (0, 0, "timed out")
+    assert said(replica) == ("a quorum of timeouts of view 0", (0, 2, 4, 5, 6))

@@ -3,153 +3,132 @@
 import pytest
 
 from bftkit.core import block_tree
+from bftkit.core.block import ChainedBlock, headers_of, round_of
 from bftkit.core.outputs import Reject, StartCatchUp
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.scenario import all_decided
 from bftkit_hotstuff import state
-from bftkit_hotstuff.messages import Proposal, Vote
-from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING
+from bftkit_hotstuff.messages import Certificates, Proposal, Vote
+from bftkit_hotstuff.views import ROUNDS_PER_VIEW
 from tests.plugins.hotstuff.lone import Lone, commits, sent
-from tests.plugins.hotstuff.parts import batch, block_on, chain_of, group_of
+from tests.plugins.hotstuff.parts import RULES, batch, block_on, chain_of, first_round, group_of, tc_for
 
 A = batch("a")
 
 
-def gaps_in(group: EngineGroup, length: int, rounds: int) -> None:
-    """Let no proposal through in each round of so many, so that no chain of this length comes about; then heal."""
-    group.deliverable = lambda sender, receiver, what: not (isinstance(what, Proposal) and what.round % length == 0)
-    for number in (0, 1, 3):
-        group.submit(f"w{number}", number, (0, 1, 3))
-    while group.instances[0].engine.state.round < rounds:
-        group.run(1_000)
-    assert not any(instance.engine.state.committed for instance in group.instances)
+def is_last_vote_of_a_chain(group: EngineGroup, what: object) -> bool:
+    """Return whether a payload is a vote that could complete the first commit of a view."""
+    return isinstance(what, Vote) and what.round - first_round(what.view) >= group.options.chain_length - 1
+
+
+def without_commits(group: EngineGroup, views: int) -> None:
+    """Let each of so many leaders certify one block less than a commit takes, and then heal the network."""
+    group.deliverable = lambda sender, receiver, what: not is_last_vote_of_a_chain(group, what)
+    group.submit("a", 0)
+    group.run_until(lambda: group.instances[0].engine.view == views, 2_000 * views**2)
+    assert not any(instance.log for instance in group.instances)
+    assert round_of(group.instances[0].engine.state.high_qc) // ROUNDS_PER_VIEW == views - 1
     group.deliverable = None
 
 
-@pytest.mark.full
-@pytest.mark.parametrize(("interval", "rounds"), [(1, 14), (1, 60), (4, 40), (16, 80)])
-@pytest.mark.parametrize(("rules", "length"), [("jolteon", 2), ("three_chain", 3)])
-@pytest.mark.quick("*-14", "*-40")
-def test_a_group_decides_again_however_many_blocks_wait(interval, rounds, rules, length):
-    group = group_of(4, 1, interval=interval, rules=rules)
-    gaps_in(group, length, rounds)
-    group.run_until(lambda: all_decided(group.instances), 16_000)
-    assert all(instance.engine.state.committed > rounds // 2 - 4 for instance in group.instances)
+@pytest.mark.parametrize(("interval", "views"), [(1, 7), (4, 20)])
+@pytest.mark.parametrize("rules", RULES)
+def test_one_correct_leader_commits_however_many_blocks_wait(interval, views, rules):
+    group = group_of(4, 1, interval=interval, rules=rules, retransmit_ms=2_000)
+    without_commits(group, views)
+    group.run_until(lambda: all_decided(group.instances), 100)
+    assert all(instance.position > views and instance.engine.view == views for instance in group.instances)
 
 
 def test_it_decides_again_also_with_a_dead_member_and_one_that_comes_late():
     group = group_of(4, 1, interval=1)
     group.crash(2)
-    gaps_in(group, 2, 30)
+    without_commits(group, 16)
     group.crash(1)
     group.restart(2)
     live = [group.instances[number] for number in (0, 2, 3)]
-    assert group.run_until(lambda: all_decided(live), 30_000) <= 30_000
-    assert live[1].engine.state.committed > 12
+    group.run_until(lambda: all_decided(live), 5_000)
+    assert live[1].position > 12
 
 
-@pytest.mark.slow
-def test_more_than_ever_wait_in_the_window_of_a_usual_interval(monkeypatch):
-    """1,070 rounds: more blocks than twice the window of 256; with patience as it usually is, that takes ten years."""
-    monkeypatch.setattr(state, "BLOCKS_PER_DOUBLING", 1 << 20)
-    group = group_of(4, 1, interval=128, timeout_cap_factor=1, retransmit_ms=1_000)
-    gaps_in(group, 2, 1_070)
-    assert group.run_until(lambda: all_decided(group.instances), 16_000) <= 16_000
-    assert group.instances[0].engine.state.committed > 520
-
-
-@pytest.mark.full
 def test_the_newest_branch_is_kept_however_little_is_kept_aside(monkeypatch):
     monkeypatch.setattr(block_tree, "MAX_SIDE_BLOCKS", 4)
-    group = group_of(4, 1)
-    gaps_in(group, 2, 60)
-    assert group.run_until(lambda: all_decided(group.instances), 16_000) <= 16_000
+    group = group_of(4, 1, retransmit_ms=2_000)
+    without_commits(group, 12)
+    group.run_until(lambda: all_decided(group.instances), 100)
 
 
-def grown(rounds: range, **options) -> tuple[Lone, list]:
-    """A replica with a branch of certified blocks none of which is decided: each is two rounds after the one before."""
-    replica = Lone(own=0, leaders="round_robin", **options)
-    blocks: list = []
-    for number in rounds:
-        parent = blocks[-1] if blocks else None
-        blocks.append(block_on(parent, number))
-        replica.state.tree.add(blocks[-1])
-    replica.certify(blocks[-1])
-    return replica, blocks
+@pytest.mark.parametrize("rules", RULES)
+def test_faulty_leaders_lengthen_a_proof_only_until_a_correct_member_leads(rules):
+    """Two of seven members lead one after the other, and each certifies as much as it can without a commit."""
+    group = group_of(7, 1, rules=rules)
+    group.deliverable = lambda sender, receiver, what: receiver > 1 or not is_last_vote_of_a_chain(group, what)
+    group.submit("a", 0)
+    group.run_until(lambda: all_decided(group.instances), 3_100)
+    length = group.options.chain_length
+    assert (
+        max(len(headers_of(entry.proof.links) or ()) for entry in group.instances[2].log) == 2 * (length - 1) + length
+    )
+
+
+def grown(views: int, own: int = 3, **options) -> tuple[Lone, ChainedBlock]:
+    """Return a replica in the view after so many that have each certified one block, and the newest of those blocks."""
+    replica, block = Lone(own, **options), None
+    for view in range(views):
+        block = block_on(block, first_round(view))
+        replica.state.tree.add(block)
+    assert block is not None
+    replica.certify(block)
+    replica.hear(2, Certificates(replica.state.high_qc, tc_for(views - 1)))
+    return replica, block
 
 
 def test_a_block_on_one_that_is_here_is_voted_for_high_above_the_window():
-    replica, blocks = grown(range(1, 60, 2), interval=1)
-    out = replica.see(block_on(blocks[-1], 60))
+    replica, newest = grown(30, interval=1)
+    out = replica.see(block_on(newest, first_round(30)), tc_for(29))
     assert sent(out, Vote)
     assert not [one for one in out if isinstance(one, StartCatchUp)]
 
 
-def test_nothing_rises_higher_than_a_proof_reaches(monkeypatch):
-    monkeypatch.setattr(state, "MAX_LINKS", 20)
-    replica, blocks = grown(range(1, 42, 2), interval=1)
-    assert blocks[-2].height == 20
-    assert not sent(replica.see(block_on(blocks[-1], 42)), Vote)
-    lower, blocks = grown(range(1, 40, 2), interval=1)
-    assert not sent(lower.see(block_on(blocks[-1], 40)), Vote)
-    lowest, blocks = grown(range(1, 38, 2), interval=1)
-    assert sent(lowest.see(block_on(blocks[-1], 38)), Vote)
-    assert commits(lowest.certify(block_on(blocks[-1], 38))) == list(range(1, 20))
+def test_nothing_rises_higher_than_a_proof_reaches():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(state, "MAX_LINKS", 18)
+        replica, newest = grown(18, interval=1)
+        assert not sent(replica.see(block_on(newest, first_round(18)), tc_for(17)), Vote)
+        replica, newest = grown(16, interval=1)
+        first = block_on(newest, first_round(16))
+        second = block_on(first, first.round + 1)
+        assert sent(replica.see(first, tc_for(15)), Vote)
+        assert sent(replica.see(second), Vote)
+        assert commits(replica.certify(second)) == list(range(1, 18))
 
 
 def test_a_leader_at_the_limit_proposes_nothing(monkeypatch):
     monkeypatch.setattr(state, "MAX_LINKS", 20)
-    for length, expected in ((19, True), (20, False)):
-        leader = Lone(own=2 * length % 4, leaders="round_robin")
-        blocks: list = []
-        for number in range(1, 2 * length, 2):
-            blocks.append(block_on(blocks[-1] if blocks else None, number, [A] if number == 1 else ()))
-            leader.state.tree.add(blocks[-1])
-        leader.certify(blocks[-1])
-        assert leader.state.round == 2 * length
-        assert bool(sent(leader.outputs, Proposal)) is expected
-
-
-def test_patience_doubles_with_what_waits_for_a_decision():
-    """So a phase without decisions adds blocks with the logarithm of its length only."""
-    found = {}
-    for length in (1, BLOCKS_PER_DOUBLING, 3 * BLOCKS_PER_DOUBLING):
-        replica, _ = grown(range(1, 2 * length, 2))
-        found[length] = replica.state.timeout_ms
-    assert list(found.values()) == [1_000, 2_000, 8_000]
-
-
-def test_a_branch_that_does_not_reach_down_takes_no_patience():
-    replica, blocks = grown(range(1, 4 * BLOCKS_PER_DOUBLING, 2))
-    del replica.state.tree.nodes[blocks[0].header().id]
-    assert replica.state.timeout_ms == 1_000
+    for views, expected in ((19, True), (20, False)):
+        leader, _ = grown(views, own=views % 4)
+        assert bool(sent(leader.offer(A), Proposal)) is expected
 
 
 def test_a_height_that_does_not_follow_the_parents_is_rejected_and_not_caught_up_with():
     replica, first = Lone(), chain_of(1)[0]
-    replica.have(*first.refs)
     replica.see(first)
     out = replica.see(block_on(first, 2, height=10**12))
-    assert [one.sender for one in out if isinstance(one, Reject)] == [2]
+    assert [one.sender for one in out if isinstance(one, Reject)] == [0]
     assert not [one for one in out if isinstance(one, StartCatchUp)]
 
 
 def test_empty_blocks_that_fill_the_window_are_brought_to_a_decision_for_what_waits():
-    replica, blocks = grown(range(1, 23, 2), interval=1)
-    leader = Lone(own=2, records=replica.records, leaders="round_robin", interval=1)
-    for block in blocks:
-        leader.state.tree.add(block)
-    leader.certify(blocks[-1])
-    assert leader.state.round == 22
+    leader, _ = grown(11, own=3, interval=1)
     assert not sent(leader.outputs, Proposal), "nothing waits"
-    (message,) = sent(leader.have(A), Proposal)
+    (message,) = sent(leader.offer(A), Proposal)
     assert message.block.refs == ()
 
 
 @pytest.mark.parametrize("interval", [1, 2, 3])
-@pytest.mark.parametrize("rules", ["jolteon", "three_chain"])
+@pytest.mark.parametrize("rules", RULES)
 def test_the_shortest_window_has_room_above_the_end_of_a_chain(interval, rules):
     group = group_of(4, 1, interval=interval, rules=rules)
     for number in range(8):
         group.submit(f"w{number}", number % 4)
-        assert group.run_until(lambda: all_decided(group.instances), 4_000) <= 4_000
+        group.run_until(lambda: all_decided(group.instances), 100)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from bftkit.core.block import MAX_LINKS, ChainedBlock, ChainedHeader, headers_of, links_of
+from bftkit.core.block import MAX_LINKS, ChainedBlock, headers_of, links_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
@@ -16,18 +16,21 @@ from bftkit_hotstuff.messages import (
     Blocks,
     Certificates,
     FetchBlocks,
+    FetchCertificates,
     Proposal,
     Timeout,
     TimeoutCertificate,
     Vote,
 )
 from bftkit_hotstuff.validation import check, claims, routing_key
+from bftkit_hotstuff.views import LAST_VIEW, last_round
 from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.hotstuff.parts import (
     batch,
     block_on,
     chain_of,
     context_of,
+    first_round,
     proposal,
     qc_for,
     signature_of,
@@ -35,13 +38,13 @@ from tests.plugins.hotstuff.parts import (
     tc_for,
 )
 
-CONTEXT = context_of(0, 4, batches_per_block=2, leaders="round_robin")
+CONTEXT = context_of(0, 4, batches_per_block=2)
 A, B, C = batch("a"), batch("b"), batch("c")
 CHAIN = chain_of(3)
 FIRST, SECOND = CHAIN[:2]
 QC = qc_for(FIRST)
-TC = tc_for(2, [GENESIS_QC, QC, GENESIS_QC])
-AFTER = block_on(FIRST, 3, [A])
+TC = tc_for(0, [GENESIS_QC, QC, GENESIS_QC])
+AFTER = block_on(FIRST, first_round(1), [A])
 
 
 def changed(value, **fields):
@@ -49,15 +52,17 @@ def changed(value, **fields):
 
 
 GOOD = [
-    (1, proposal(block_on(None, 1, [A, B]))),
-    (2, proposal(SECOND)),
-    (3, proposal(AFTER, TC)),
+    (0, proposal(block_on(None, 1, [A, B]))),
+    (0, proposal(SECOND)),
+    (1, proposal(AFTER, TC)),
     (3, signed(3, Vote(1, FIRST.header().id))),
-    (0, signed(0, Timeout(1, GENESIS_QC, None))),
-    (0, signed(0, Timeout(2, QC, None))),
-    (0, signed(0, Timeout(3, QC, TC))),
+    (0, signed(0, Timeout(0, GENESIS_QC, None))),
+    (0, signed(0, Timeout(0, QC, None))),
+    (0, signed(0, Timeout(1, qc_for(AFTER), None))),
+    (0, signed(0, Timeout(1, QC, TC))),
     (1, Certificates(QC, None)),
     (1, Certificates(GENESIS_QC, TC)),
+    (1, FetchCertificates(2, 1)),
     (1, FetchBlocks(FIRST.header().id, 0)),
     (1, Blocks(SECOND.header().id, 0, (SECOND, FIRST))),
     (1, Blocks(SECOND.header().id, 7, ())),
@@ -93,6 +98,10 @@ BAD = [
     ("same batch twice", *proposed(changed(FIRST, refs=(A, A)))),
     ("why the previous round was skipped", *proposed(AFTER)),
     ("why the previous round was skipped", *proposed(AFTER, tc_for(1))),
+    ("why the previous round was skipped", *proposed(block_on(FIRST, first_round(2)), TC)),
+    ("why the previous round was skipped", *proposed(block_on(FIRST, 3))),
+    ("why the previous round was skipped", *proposed(block_on(FIRST, first_round(1) + 1), TC)),
+    ("reserved for timeouts", *proposed(block_on(block_on(None, last_round(0) - 1), last_round(0)))),
     ("that is not needed", *proposed(SECOND, tc_for(1))),
     ("epoch's first block", *proposed(changed(FIRST, justify=changed(GENESIS_QC, bitmap=b"\x01")))),
     ("something other than votes", *proposed(changed(SECOND, justify=stated(kind="timeout")))),
@@ -104,23 +113,24 @@ BAD = [
     ("not a member", *proposed(changed(SECOND, justify=changed(QC, bitmap=b"\x13")))),
     (OUT_OF_BOUNDS, 0, Vote(0, bytes(32))),
     (OUT_OF_BOUNDS, 0, Vote(1, bytes(31))),
-    (OUT_OF_BOUNDS, 0, Timeout(0, GENESIS_QC, None)),
-    ("not from an earlier round", 0, Timeout(1, QC, None)),
-    ("why the previous round was skipped", 0, Timeout(3, QC, None)),
-    ("that is not needed", 0, Timeout(2, QC, tc_for(1))),
-    ("too few signers", 0, Timeout(3, QC, tc_for(2, [QC, QC]))),
-    ("distinct members", 0, Timeout(3, QC, changed(TC, votes=(*TC.votes[:2], TC.votes[1])))),
-    ("distinct members", 0, Timeout(3, QC, changed(TC, votes=TC.votes[::-1]))),
-    ("distinct members", 0, Timeout(3, QC, changed(TC, votes=(*TC.votes[:2], changed(TC.votes[2], signer=7))))),
-    (OUT_OF_BOUNDS, 0, Timeout(3, QC, changed(TC, votes=(changed(TC.votes[0], signature=bytes(65)), *TC.votes[1:])))),
+    (OUT_OF_BOUNDS, 0, Timeout(LAST_VIEW, GENESIS_QC, tc_for(LAST_VIEW - 1))),
+    ("not from an earlier round", 0, Timeout(1, qc_for(AFTER), TC)),
+    ("not for the view that its certificates show", 0, Timeout(1, QC, None)),
+    ("not for the view that its certificates show", 0, Timeout(0, QC, TC)),
+    ("not for the view that its certificates show", 0, Timeout(2, QC, TC)),
+    ("too few signers", 0, Timeout(1, QC, tc_for(0, [QC, QC]))),
+    ("distinct members", 0, Timeout(1, QC, changed(TC, votes=(*TC.votes[:2], TC.votes[1])))),
+    ("distinct members", 0, Timeout(1, QC, changed(TC, votes=TC.votes[::-1]))),
+    ("distinct members", 0, Timeout(1, QC, changed(TC, votes=(*TC.votes[:2], changed(TC.votes[2], signer=7))))),
+    (OUT_OF_BOUNDS, 0, Timeout(1, QC, changed(TC, votes=(changed(TC.votes[0], signature=bytes(65)), *TC.votes[1:])))),
     (
         "own round or a newer",
         0,
-        Timeout(3, QC, changed(TC, votes=(changed(TC.votes[0], high_qc_round=2), *TC.votes[1:]))),
+        Timeout(1, QC, changed(TC, votes=(changed(TC.votes[0], high_qc_round=last_round(0)), *TC.votes[1:]))),
     ),
-    ("does not hold the newest", 0, Timeout(3, QC, changed(TC, high_qc=GENESIS_QC))),
+    ("does not hold the newest", 0, Timeout(1, QC, changed(TC, high_qc=GENESIS_QC))),
     ("does not hold the newest", 0, Certificates(QC, changed(TC, high_qc=GENESIS_QC))),
-    (OUT_OF_BOUNDS, 0, Certificates(QC, changed(TC, round=0))),
+    (OUT_OF_BOUNDS, 0, Certificates(QC, changed(TC, view=2**52))),
     ("2 signatures, but needs 3", 0, Certificates(qc_for(FIRST, (0, 1)), None)),
     (OUT_OF_BOUNDS, 0, FetchBlocks(b"", 0)),
     (OUT_OF_BOUNDS, 0, FetchBlocks(bytes(32), -1)),
@@ -137,16 +147,11 @@ def test_what_they_would_not_say_is_refused(problem, sender, message):
     assert problem in (decoding_problem(message) or check(CONTEXT, sender, message) or "")
 
 
-def test_by_reputation_any_member_may_lead():
-    context = context_of(0, 4, leaders="reputation")
-    assert check(context, 3, signed(3, Proposal(changed(FIRST, author=3), None))) is None
-
-
 def test_every_message_type_is_looked_at():
     from bftkit_hotstuff.engine import MESSAGE_HANDLERS
     from bftkit_hotstuff.validation import _CHECKS
 
-    assert {*_CHECKS, FetchBlocks} == set(MESSAGE_HANDLERS) == set(SPEC.messages.__args__)
+    assert {*_CHECKS, FetchBlocks, FetchCertificates} == set(MESSAGE_HANDLERS) == set(SPEC.messages.__args__)
 
 
 def test_the_batches_of_a_message_are_named():
@@ -157,8 +162,6 @@ def test_the_batches_of_a_message_are_named():
 
 def test_an_id_says_everything_but_signatures():
     block = SECOND
-    other = changed(block, justify=qc_for(FIRST, (1, 2, 3)))
-    assert other.header().id != block.header().id, "who certified the parent"
     forged = changed(block, justify=changed(block.justify, signatures=(bytes(64),) * 3))
     assert forged.header().id == block.header().id
     for fields in ({"round": 9}, {"height": 9}, {"author": 3}, {"refs": ()}, {"justify": GENESIS_QC}):
@@ -221,7 +224,7 @@ def test_nothing_else_proves_it(problem, claimed):
 
 
 def test_a_chain_that_is_not_linked_proves_nothing():
-    other = ChainedHeader(1, 1, GENESIS.id, 0, b"", 3, FIRST.header().content)
+    other = changed(FIRST.header(), author=3)
     claimed = CommitEntry(1, FIRST.refs, CommitProof(qc_for(SECOND), links_of([SECOND.header(), other])))
     assert "commit rule" in str(commit_problem(CONTEXT, claimed))
     lower = CommitEntry(

@@ -8,8 +8,8 @@ from typing import Any
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.inputs import BatchesAvailable, Received, TimerFired
-from bftkit.core.outputs import Broadcast, Commit, Persist, Send
+from bftkit.core.inputs import BatchesAvailable, Received, SuspectLeader, TimerFired
+from bftkit.core.outputs import Broadcast, Commit, FetchBatches, Persist, Send
 from bftkit.core.statement import SignedMessage, Statement
 from bftkit_pbft.engine import SPEC, build
 from bftkit_pbft.messages import (
@@ -60,12 +60,14 @@ class Lone:
         self.state = self.engine.state
         self.now = 0
         self.echo = echo
+        self.accepted: set[BatchRef] = set()
+        self.requested: set[BatchRef] = set()
         self.outputs: list[Any] = []
         self.records = list(records)
         self.take(self.engine.start(0))
 
     def take(self, outputs: Iterable[Any]) -> list[Any]:
-        """Note outputs, and send own broadcasts back."""
+        """Note outputs, send own broadcasts back, and answer the requests for accepted batches."""
         outputs = list(outputs)
         self.outputs += outputs
         for output in outputs:
@@ -76,6 +78,9 @@ class Lone:
                 if isinstance(message, SignedMessage):
                     message = signed(self.own, message)
                 outputs = outputs + self.step(Received(self.now, self.own, message))
+            if isinstance(output, FetchBatches):
+                self.requested.update(output.refs)
+                outputs = outputs + self.have(*(ref for ref in output.refs if ref in self.accepted))
         return outputs
 
     def step(self, event: Any) -> list[Any]:
@@ -95,14 +100,30 @@ class Lone:
         return self.step(TimerFired(self.now, timer))
 
     def have(self, *refs: BatchRef) -> list[Any]:
+        """Let the host accept batches. It reports them only in answer to a request, now or later."""
+        self.accepted.update(refs)
+        answered = tuple(ref for ref in refs if ref in self.requested)
+        self.requested.difference_update(answered)
+        return self.step(BatchesAvailable(self.now, answered, decided=True)) if answered else []
+
+    def offer(self, *refs: BatchRef) -> list[Any]:
+        """Give new batches to the engine, which must be the leader."""
+        assert self.engine.status().leader == self.own
+        self.accepted.update(refs)
         return self.step(BatchesAvailable(self.now, refs))
+
+    def suspect(self) -> list[Any]:
+        """Let the host suspect the primary."""
+        return self.step(SuspectLeader(self.now, self.state.primary))
 
     def order(self, position: int, *refs: BatchRef, view: int = 0) -> list[Any]:
         """Let all members vote for a proposal until it is decided."""
         members = len(self.context.membership)
         digest = proposal_digest(refs)
         out = self.have(*refs)
-        if view % members != self.own:
+        if view % members == self.own and position == self.state.next_position:
+            out += self.offer(*refs)
+        elif view % members != self.own:
             out += self.hear(view % members, PrePrepare(view, position, refs))
         others = [index for index in range(members) if index != self.own]
         for index in others:

@@ -13,10 +13,9 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import EngineLimits, EpochStart
 from bftkit.core.ids import ZERO_DIGEST, canonical
-from bftkit.core.log import CommitEntry
 from bftkit.core.statement import Statement
 from bftkit.testing.engines import instance as group_instance
-from bftkit.testing.engines.group import START, EngineGroup, GroupSettings, Instance
+from bftkit.testing.engines.group import START, EngineGroup, GroupSettings
 from bftkit_pbft.config import PbftOptions
 from bftkit_pbft.engine import SPEC
 
@@ -55,15 +54,9 @@ def checkpoint_at(position: int, signers: list[int], members: int, root: bytes =
 
 
 def group_of(members: int, seed: int = 0, *, interval: int = 4, **options: Any) -> EngineGroup:
-    """A group of PBFT's engines, started: messages and records are encoded, and a commit names held bodies only."""
-    settings = GroupSettings(options=PbftOptions(**options), interval=interval, thorough=True)
-    group = EngineGroup(SPEC, members, seed, settings=settings)
-    group.on_commit = names_held_bodies
-    return group.start()
-
-
-def names_held_bodies(instance: Instance, entry: CommitEntry) -> None:
-    assert instance.holds(entry.refs), f"{instance.name} commits a batch that it does not hold"
+    """A group of PBFT's engines, started, whose messages and records are encoded."""
+    settings = GroupSettings(options=PbftOptions(**options), interval=interval, thorough=True, invariants=True)
+    return EngineGroup(SPEC, members, seed, settings=settings).start()
 
 
 __all__ = ["START", "batch", "checkpoint_at", "context_of", "genesis_of", "group_of", "signature_of", "signed"]

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, TimerFired
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, SuspectLeader, TimerFired
 from bftkit_pbft.engine import MESSAGE_HANDLERS, SPEC, TIMER_HANDLERS, build
 from bftkit_pbft.messages import (
     CommitVote,
@@ -43,7 +43,7 @@ def test_the_plugin_offers_the_engine():
 
 small = st.integers(0, 6)
 positions = st.integers(1, 15)
-refs = st.lists(st.sampled_from(BATCHES), unique=True, max_size=2).map(tuple)
+refs = st.lists(st.sampled_from(BATCHES), max_size=1).map(tuple)
 proofs = st.builds(prepared_at, small, positions, refs)
 
 
@@ -90,6 +90,7 @@ inputs = st.one_of(
     messages(),
     st.sampled_from(sorted(TIMER_HANDLERS)),
     refs,
+    st.builds(SuspectLeader, st.just(0), st.integers(0, 3)),
     st.sampled_from([CaughtUp(0, 3, (), None), CaughtUp(0, 9, (BATCHES[0],), None)]),
     st.sampled_from([4, 8]),
 )
@@ -108,7 +109,7 @@ def test_nothing_that_is_well_formed_makes_it_raise(things):
             case int():
                 replica.step(CaughtUp(replica.now, thing, (), None))
                 replica.step(CheckpointStable(replica.now, checkpoint_at(thing, [0, 1, 2], 4)))
-            case CaughtUp():
+            case CaughtUp() | SuspectLeader():
                 replica.step(thing)
             case (int() as sender, message) if not isinstance(message, int):
                 if check(CONTEXT, sender, message) is None:
@@ -118,7 +119,7 @@ def test_nothing_that_is_well_formed_makes_it_raise(things):
         replica.engine.status()
         state = replica.state
         assert all(state.low < position <= state.window_end for position in state.slots)
-        assert len(state.held) <= len(BATCHES)
+        assert len(state.offers) <= len(BATCHES)
     rebuilt = build(replica.context, genesis_of(replica.context), state_checkpoint(replica), replica.records)
     assert (rebuilt.state.view, rebuilt.state.active) == (replica.state.view, replica.state.active)
 
@@ -137,8 +138,16 @@ def test_members_commit_what_they_are_given(members):
     group = group_of(members)
     for number in range(20):
         group.submit(f"b{number}", number % members)
-    group.run(100)
+    group.run(200)
     assert all(len(one.decided) == 20 for one in group.instances)
     assert all(one.engine.status().waiting_for == "" for one in group.instances)
     group.run(1_000)
     assert all(not one.timers for one in group.instances)
+
+
+@pytest.mark.parametrize("members", [4, 7])
+def test_a_new_engine_sends_nothing_and_names_the_first_primary(members):
+    group = group_of(members)
+    assert [one.engine.status().leader for one in group.instances] == [0] * members
+    group.run(5_000)
+    assert group.sent == 0

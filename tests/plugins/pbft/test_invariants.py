@@ -7,13 +7,12 @@ from collections import deque
 import msgspec
 import pytest
 
-from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.invariants import load_invariants
 from bftkit_pbft.invariants import PbftInvariants
 from bftkit_pbft.messages import NewView, PreparedProof, proposal_digest
-from bftkit_pbft.state import PendingNewView, TrackedBatch
+from bftkit_pbft.state import PendingNewView
 from tests.plugins.pbft.lone import Lone, view_change
 
 A, B = b"a" * 32, b"b" * 32
@@ -84,9 +83,6 @@ def test_marks_only_rise_and_tables_are_bounded():
     state.slot(state.window_end + 1)
     assert "positions outside" in (watch.stepped(1, replica.engine) or "")
     state.slots.clear()
-    state.waiting[A] = [1]
-    assert "has discarded" in (watch.stepped(1, replica.engine) or "")
-    state.waiting.clear()
     state.view_changes[2] = {view: view_change(2, view) for view in range(3, 9)}
     assert "too many view changes" in (watch.stepped(1, replica.engine) or "")
     state.view_changes[2] = {}
@@ -140,22 +136,10 @@ def test_a_view_change_proves_what_it_stands_for(spoil):
         assert (watch.stepped(1, replica.engine) is None) is ok
 
 
-def test_work_without_a_timer_of_its_kind_is_found():
+@pytest.mark.parametrize(("field", "value"), [("top", 1), ("active", False), ("suspected", [0] * 4)])
+def test_work_without_a_timer_is_found(field, value):
     watch, replica = PbftInvariants(4), Lone(own=1)
-    state = replica.state
     assert watch.forgotten(replica.engine, set()) is None
-    waiting = BatchRef(A, 2, 1, 10)
-    state.tracked[2][A] = state.unforwarded[A] = TrackedBatch(waiting, 0)
-    assert watch.forgotten(replica.engine, {"relay", "retransmit"}) == "batches for the primary"
-    assert watch.forgotten(replica.engine, {"watch"}) == "batches to be offered"
-    assert watch.forgotten(replica.engine, {"watch", "relay"}) is None
-    state.tracked[2][A].since = 0
-    assert watch.forgotten(replica.engine, {"watch", "relay"}) == "messages to be sent again"
-    state.tracked[2][A].since = None
-    state.top = 1
-    assert watch.forgotten(replica.engine, {"watch", "relay"}) == "messages to be sent again"
-    state.active, state.view = False, 1
-    assert watch.forgotten(replica.engine, {"retransmit"}) is None, "the others have not left the views below"
-    state.seen_view = [1, 1, 1, 0]
-    assert watch.forgotten(replica.engine, {"retransmit", "watch"}) == "members for a new view"
-    assert watch.forgotten(replica.engine, {"retransmit", "view-change"}) is None
+    setattr(replica.state, field, value)
+    assert watch.forgotten(replica.engine, set()) == "messages to be sent again"
+    assert watch.forgotten(replica.engine, {"retransmit"}) is None

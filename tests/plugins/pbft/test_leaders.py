@@ -1,4 +1,4 @@
-"""The primary of a view is whom the epoch's leader schedule names, wherever the protocol asks for him."""
+"""The primary of a view is whom the epoch's leader schedule names, wherever the protocol needs it."""
 
 import msgspec
 

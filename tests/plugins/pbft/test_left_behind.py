@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from bftkit.core.outputs import Broadcast, Send, StartCatchUp
-from bftkit_pbft.messages import CompactedState, FetchNewView, FetchViewChange, NewViewCopy, ViewChangeCopy
-from bftkit_pbft.request_timers import RETRANSMIT, WATCH
+from bftkit_pbft.messages import CompactedState, FetchNewView, FetchViewChange, NewViewCopy, Suspect, ViewChangeCopy
+from bftkit_pbft.state import RETRANSMIT
 from tests.plugins.pbft.lone import Lone, prepared_at, sent, view_change
 from tests.plugins.pbft.parts import checkpoint_at
 from tests.plugins.pbft.test_checkpointing import stable
@@ -29,11 +29,16 @@ def behind_by(positions: int) -> Lone:
     return backup
 
 
-@pytest.mark.parametrize("timer", [RETRANSMIT, WATCH])
 @pytest.mark.parametrize(("positions", "sends"), [(WINDOW, True), (TOO_FAR, False)])
-def test_it_draws_no_replies_that_it_would_ignore(timer, positions, sends):
-    out = behind_by(positions).fire(timer, after=MINUTE_MS)
+def test_it_draws_no_replies_that_it_would_ignore(positions, sends):
+    out = behind_by(positions).fire(RETRANSMIT, after=MINUTE_MS)
     assert any(isinstance(one, Broadcast | Send) for one in out) == sends
+
+
+def test_it_still_suspects_the_primary():
+    backup = behind_by(TOO_FAR)
+    assert sent(backup.suspect(), Suspect) == [Suspect(1)]
+    assert sent(backup.fire(RETRANSMIT, after=MINUTE_MS), Suspect) == [Suspect(1)]
 
 
 def test_it_keeps_asking_for_the_state():

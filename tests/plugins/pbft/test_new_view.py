@@ -7,7 +7,6 @@ from hypothesis import given, strategies as st
 
 from bftkit.core.outputs import (
     Broadcast,
-    CancelTimer,
     FetchBatches,
     Persist,
     Reject,
@@ -24,6 +23,7 @@ from bftkit_pbft.messages import (
     Prepare,
     PrePrepare,
     Reproposal,
+    Suspect,
     ViewChange,
     ViewChangeCopy,
     ViewEntered,
@@ -123,8 +123,7 @@ def test_gaps_become_null_proposals():
 
 def test_the_new_primary_begins_with_a_quorum_of_view_changes():
     """ "When the primary p of view v + 1 receives 2f valid view-change messages ... from other replicas" (§4.4)."""
-    primary = Lone(own=1, in_flight=1)
-    primary.have(A)
+    primary = Lone(own=1)
     assert not sent(primary.hear(2, view_change(2, 1, prepared_at(0, 1, [B]))), NewView)
     out = primary.hear(3, view_change(3, 1))  # f + 1 others: it joins, and has a quorum with its own
     (message,) = sent(out, NewView)
@@ -133,17 +132,26 @@ def test_the_new_primary_begins_with_a_quorum_of_view_changes():
     assert message.proposals == (Reproposal(1, (B,)),)
     assert index_of(out, Persist, ViewEntered) < index_of(out, Broadcast, NewView)
     fetched = [(one.refs, one.proposer) for one in out if isinstance(one, FetchBatches)]
-    assert fetched == [((B,), None)], "a batch of an earlier view must not wait for a place"
+    assert fetched == [((B,), None)], "the host must not refuse a batch that may be decided"
     assert not sent(out, Prepare)
     assert sent(primary.have(B), Prepare)
 
 
-def test_the_new_primary_proposes_behind_what_it_began_with():
+def test_the_new_primary_proposes_after_what_it_began_with():
     primary = Lone(own=1)
-    primary.have(A, B)
     primary.hear(2, view_change(2, 1, prepared_at(0, 2, [B])))
+    primary.hear(3, view_change(3, 1))
+    assert sent(primary.offer(A), PrePrepare) == [PrePrepare(1, 3, (A,))]
+
+
+def test_an_offer_that_precedes_the_new_view_is_proposed_with_it():
+    primary = Lone(own=1)
+    primary.hear(2, view_change(2, 1))
+    primary.hear(3, Suspect(0))
+    primary.hear(0, Prepare(1, 1, bytes(32)))
+    assert not sent(primary.offer(A), PrePrepare)
     out = primary.hear(3, view_change(3, 1))
-    assert [(one.position, one.refs) for one in sent(out, PrePrepare)] == [(3, (A,))]
+    assert index_of(out, Broadcast, NewView) < index_of(out, Broadcast, PrePrepare)
 
 
 def test_the_new_primary_counts_for_itself_only_once_its_own_view_change_is_durable():
@@ -267,14 +275,22 @@ def test_a_committed_position_is_voted_for_again_and_committed_once():
     assert not commits(out)
 
 
-def test_batches_whose_proposal_did_not_survive_wait_again():
-    backup = Lone(own=2)
-    backup.have(A, B)
+def test_the_next_primary_does_not_propose_the_batch_of_a_failed_proposal():
+    primary = Lone(own=1)
+    primary.have(A)
+    primary.hear(0, PrePrepare(0, 1, (A,)))
+    out = primary.hear(2, view_change(2, 1)) + primary.hear(3, view_change(3, 1))
+    assert sent(out, NewView)
+    assert not sent(out, PrePrepare)
+
+
+def test_the_batch_of_an_earlier_view_does_not_stand_in_for_another_one_at_its_position():
+    backup = Lone(own=3)
+    backup.have(A)
     backup.hear(0, PrePrepare(0, 1, (A,)))
-    assert A.digest not in backup.state.pending
-    votes = {index: view_change(index, 1) for index in (0, 1, 3)}
-    told(backup, 1, votes)
-    assert {ref.digest for ref in backup.state.pending} == {A.digest, B.digest}
+    told(backup, 1, {index: view_change(index, 1) for index in (0, 1, 2)})
+    assert not sent(backup.hear(1, PrePrepare(1, 1, (B,))), Prepare)
+    assert sent(backup.have(B), Prepare)
 
 
 def test_messages_that_came_before_the_new_view_count():
@@ -289,12 +305,6 @@ def test_messages_that_came_before_the_new_view_count():
         backup.hear(index, Prepare(1, 1, digest))
         backup.hear(index, CommitVote(1, 1, digest))
     assert commits(backup.hear(1, new_view(1, votes))) == [1]
-
-
-def test_the_timer_of_the_view_change_stops_with_the_new_view():
-    backup = Lone(own=3)
-    out = told(backup, 1, {index: view_change(index, 1) for index in (0, 1, 2)})
-    assert CancelTimer("view-change") in out
 
 
 def test_a_byzantine_new_view_does_not_displace_that_of_another_primary():

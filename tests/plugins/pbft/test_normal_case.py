@@ -2,10 +2,9 @@
 
 import itertools
 
-import msgspec
 import pytest
 
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, Received
+from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Broadcast, Commit, FetchBatches, Persist, Reject, ReportEquivocation, StartCatchUp
 from bftkit_pbft.engine import SPEC
 from bftkit_pbft.messages import (
@@ -28,43 +27,33 @@ DA, DB = proposal_digest((A,)), proposal_digest((B,))
 def test_a_primary_assigns_a_position_and_multicasts_a_pre_prepare():
     """ "the primary assigns a sequence number n to the request and multicasts a pre-prepare message" (§4.2)."""
     primary = Lone(own=0)
-    out = primary.have(A)
+    out = primary.offer(A)
     assert [(one.position, one.refs) for one in sent(out, PrePrepare)] == [(1, (A,))]
 
 
 def test_a_primary_persists_its_proposal_before_it_is_sent():
-    out = Lone(own=0).have(A)
+    out = Lone(own=0).offer(A)
     assert index_of(out, Persist, Accepted) < index_of(out, Broadcast, PrePrepare)
 
 
 def test_a_primary_sends_no_prepare_beside_its_pre_prepare():
     """ "a pre-prepare for m ... and 2f prepares from different backups" (§4.2)."""
     primary = Lone(own=0)
-    out = primary.have(A) + primary.hear(1, Prepare(0, 1, DA))
+    out = primary.offer(A) + primary.hear(1, Prepare(0, 1, DA))
     assert not sent(out, Prepare | CommitVote)
     assert sent(primary.hear(2, Prepare(0, 1, DA)), CommitVote)
 
 
-def test_a_primary_keeps_a_bounded_number_of_proposals_outstanding():
-    primary = Lone(own=0, in_flight=2, batches_per_proposal=3)
-    out = primary.have(*(batch(f"b{i}", i % 4) for i in range(20)))
-    assert [len(one.refs) for one in sent(out, PrePrepare)] == [3, 3]
-    out = primary.order(1, *sent(out, PrePrepare)[0].refs)
-    assert [one.position for one in sent(out, PrePrepare)] == [3]
-
-
-def test_a_primary_takes_batches_from_each_origin_in_turn():
-    primary = Lone(own=0, in_flight=1, batches_per_proposal=2)
-    first = sent(primary.have(batch("first")), PrePrepare)[0]
-    primary.have(*(batch(f"greedy {i}", 0) for i in range(9)), batch("modest", 3))
-    out = primary.order(1, *first.refs)
-    assert {ref.origin for ref in sent(out, PrePrepare)[0].refs} == {0, 3}
+def test_a_primary_proposes_each_offer_at_once_and_in_the_order_of_the_offers():
+    primary, refs = Lone(own=0, interval=16), [batch(f"b{i}", -i % 4) for i in range(16)]
+    out = primary.offer(*refs[:15]) + primary.offer(refs[15])
+    assert sent(out, PrePrepare) == [PrePrepare(0, position, (ref,)) for position, ref in enumerate(refs, 1)]
 
 
 def test_a_primary_stays_below_the_high_water_mark():
     """ "h < n <= H" (§4.2): nothing above it is proposed."""
-    primary = Lone(own=0, interval=2, window_factor=2, in_flight=16, batches_per_proposal=1)
-    out = primary.have(*(batch(f"b{i}") for i in range(9)))
+    primary = Lone(own=0, interval=2, window_factor=2)
+    out = primary.offer(*(batch(f"b{i}") for i in range(9)))
     assert [one.position for one in sent(out, PrePrepare)] == [1, 2, 3, 4]
 
 
@@ -93,20 +82,19 @@ def test_a_backup_accepts_one_pre_prepare_for_a_view_and_position():
 def test_a_backup_does_not_vote_for_what_it_does_not_hold():
     backup = Lone()
     backup.have(A)
-    out = backup.hear(0, PrePrepare(0, 1, (A, B)))
+    out = backup.hear(0, PrePrepare(0, 1, (B,)))
     assert not sent(out, Prepare)
     (fetch,) = [one for one in out if isinstance(one, FetchBatches)]
     assert (fetch.refs, fetch.proposer, fetch.sources[0], set(fetch.sources)) == ((B,), 0, 0, {0, 2, 3})
     assert sent(backup.have(B), Prepare)
 
 
-def test_a_backup_does_not_vote_for_a_batch_at_a_second_position():
+def test_a_backup_leaves_it_to_the_host_to_judge_a_batch_at_a_second_position():
     backup = Lone()
-    backup.have(A, B)
-    assert sent(backup.hear(0, PrePrepare(0, 1, (A,))), Prepare)
-    out = backup.hear(0, PrePrepare(0, 2, (B, A)))
-    assert (sent(out, Prepare), sent(out, Suspect)) == ([], [Suspect(0)])
-    assert sent(backup.hear(0, PrePrepare(0, 3, (B,))), Prepare)
+    backup.order(1, A)
+    out = backup.hear(0, PrePrepare(0, 2, (A,)))
+    assert [one.proposer for one in out if isinstance(one, FetchBatches)] == [0]
+    assert (sent(out, Prepare), sent(out, Suspect)) == ([Prepare(0, 2, DA)], [])
 
 
 def test_a_reference_that_lies_about_its_body_is_never_voted_for():
@@ -114,7 +102,7 @@ def test_a_reference_that_lies_about_its_body_is_never_voted_for():
     backup.have(A)
     lie = batch("a", size=11)
     assert not sent(backup.hear(0, PrePrepare(0, 1, (lie,))), Prepare)
-    assert not sent(backup.have(A), Prepare)
+    assert not sent(backup.step(BatchesAvailable(0, (A,), decided=True)), Prepare)
 
 
 @pytest.mark.parametrize("sender", [0, 3])
@@ -151,7 +139,7 @@ def test_a_repeated_pre_prepare_counts_again_after_a_restart():
     assert sent(backup.hear(0, PrePrepare(0, 1, (A,))), CommitVote)
 
 
-def test_a_pre_prepare_made_from_a_prepare_for_the_new_view_costs_the_primary_nothing():
+def test_a_pre_prepare_made_from_a_prepare_for_the_new_view_is_not_a_new_proposal():
     backup = Lone(own=2)
     votes = {signer: view_change(signer, 1, prepared_at(0, 1, (A,))) for signer in (0, 1, 3)}
     for signer, vote in votes.items():
@@ -220,7 +208,7 @@ def test_every_order_of_the_messages_of_one_position_commits_it():
     messages += [(index, vote) for index, vote in zip((0, 2, 3, 0, 2, 3), votes, strict=True)]
     for order in itertools.permutations(messages):
         backup = Lone(echo=False)
-        out = backup.step(BatchesAvailable(0, (A,)))
+        out = backup.have(A)
         for sender, message in order:
             out += backup.step(Received(0, sender, message))
         assert commits(out) == [1]
@@ -250,7 +238,7 @@ def test_votes_beyond_the_window_are_not_kept_but_noticed():
     assert not backup.hear(2, CommitVote(0, far, DA))
     out = backup.hear(3, CommitVote(0, far + 3, DA))
     (behind,) = [one for one in out if isinstance(one, StartCatchUp)]
-    assert behind.position == far - 8
+    assert behind.position == far - backup.state.window
     assert behind.sources == (2, 3)
     assert not backup.state.slots
 
@@ -281,8 +269,6 @@ def test_a_copy_of_a_proposal_is_as_good_as_the_proposal():
 
 
 def test_a_pre_prepare_that_contradicts_a_new_view_is_rejected():
-    from tests.plugins.pbft.lone import new_view, prepared_at, view_change
-
     backup = Lone(own=2)
     backup.have(A, B)
     votes = {index: view_change(index, 1, prepared_at(0, 1, [A])) for index in (0, 1, 3)}
@@ -294,39 +280,17 @@ def test_a_pre_prepare_that_contradicts_a_new_view_is_rejected():
     assert not sent(out, Prepare)
 
 
-def test_a_late_body_of_a_committed_batch_is_not_a_new_batch():
-    backup = Lone(own=0)
-    backup.hear(0, PrePrepare(0, 1, (A,)))
-    backup.step(CaughtUp(backup.now, 1, (A,), None))
-    backup.state.drop_through(1)
-    assert not sent(backup.step(BatchesAvailable(backup.now, (A,), decided=True)), PrePrepare)
-    assert not backup.state.tracked_count
-
-
-def test_a_batch_that_is_announced_again_after_it_was_forgotten_is_ordered_again():
+def test_a_batch_that_is_available_for_votes_is_never_proposed():
     primary = Lone(own=0)
-    primary.order(1, A)
-    primary.state.drop_through(1)
-    assert [one.refs for one in sent(primary.have(A), PrePrepare)] == [(A,)]
+    assert not primary.step(BatchesAvailable(0, (A,), decided=True))
 
 
-def test_a_batch_that_a_byzantine_primary_named_with_another_size_is_proposed_by_the_next_primary():
-    """No member has such a body, so none votes; but the batch itself must not be lost with the proposal."""
-    from tests.plugins.pbft.lone import view_change
-
-    primary = Lone(own=1)
-    primary.have(A)
-    assert not sent(primary.hear(0, PrePrepare(0, 1, (msgspec.structs.replace(A, size=A.size + 1),))), Prepare)
-    out = [one for signer in (0, 2, 3) for one in primary.hear(signer, view_change(signer, 1))]
-    assert [one.refs for one in sent(out, PrePrepare)] == [(A,)]
-
-
-def test_a_batch_that_a_byzantine_primary_named_with_another_size_waits_where_something_else_was_decided():
-    backup = Lone(own=1)
-    backup.have(A)
-    backup.hear(0, PrePrepare(0, 1, (msgspec.structs.replace(A, size=A.size + 1),)))
-    backup.step(CaughtUp(backup.now, 1, (B,), None))
-    assert list(backup.state.pending) == [A]
+def test_a_quorum_of_commits_decides_a_batch_that_the_host_has_not_accepted():
+    backup = Lone()
+    backup.hear(0, PrePrepare(0, 1, (A,)))
+    out = [output for sender in (0, 2, 3) for output in backup.hear(sender, CommitVote(0, 1, DA))]
+    assert commits(out) == [1]
+    assert not sent(backup.outputs, Prepare | CommitVote)
 
 
 # --- Redundant votes -------------------------------------------------------------------------------
@@ -385,13 +349,3 @@ def test_who_repeats_a_prepare_that_was_surplus_is_helped_one_repetition_later()
     assert not SPEC.is_redundant(backup.engine, 3, P)
     assert backup.hear(3, P) == []
     assert sent(backup.hear(3, P), CommitVote) == [C]
-
-
-@pytest.mark.parametrize("is_proposed", [False, True])
-def test_a_pending_batch_that_has_become_void_is_neither_watched_nor_proposed(is_proposed):
-    backup = Lone()
-    backup.have(A, B)
-    if is_proposed:
-        backup.hear(0, PrePrepare(0, 1, (A,)))
-    backup.step(BatchesAvailable(backup.now, (A,), decided=True))
-    assert (list(backup.state.pending), backup.state.tracked_count) == ([B], 1)

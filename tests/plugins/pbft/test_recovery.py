@@ -53,10 +53,10 @@ def test_a_backup_accepts_no_other_proposal_after_a_restart():
 
 def test_a_primary_repeats_its_proposal_after_a_restart_and_goes_on_behind_it():
     before = Lone(own=0)
-    before.have(A)
+    before.offer(A)
     after = again(before)
     assert sent(after.fire("retransmit", after=250), PrePrepare) == [PrePrepare(0, 1, (A,))]
-    assert [one.position for one in sent(after.have(A, B), PrePrepare)] == [2]
+    assert [one.position for one in sent(after.offer(A, B), PrePrepare)] == [2]
 
 
 def test_a_commit_vote_survives_with_its_proof():

@@ -42,9 +42,18 @@ def test_own_votes_are_repeated_until_the_position_is_decided():
     assert "retransmit" not in replica.state.armed
 
 
+def test_a_recent_position_is_not_repeated_with_the_timer_of_an_earlier_one():
+    primary = Lone(own=0)
+    primary.order(1, A)
+    primary.now += 249
+    primary.offer(batch("b"))
+    assert not sent(primary.fire("retransmit", after=1), PrePrepare)
+    assert [one.position for one in sent(primary.fire("retransmit", after=250), PrePrepare)] == [2]
+
+
 def test_a_primary_repeats_its_proposal():
     primary = Lone(own=0)
-    primary.have(A)
+    primary.offer(A)
     out = primary.fire("retransmit", after=250)
     assert sent(out, PrePrepare) == [PrePrepare(0, 1, (A,))]
 
@@ -72,7 +81,7 @@ def test_a_replica_forwards_a_proposal_with_its_own_votes():
 
 def test_a_primary_hands_out_its_proposal_as_it_was():
     primary = Lone(own=0)
-    primary.have(A)
+    primary.offer(A)
     assert sent(primary.hear(2, FetchProposal(0, 1)), PrePrepare) == [PrePrepare(0, 1, (A,))]
 
 
@@ -146,5 +155,6 @@ def test_what_is_repeated_at_once_is_bounded():
         ref = batch(f"b{position}")
         replica.have(ref)
         replica.hear(0, PrePrepare(0, position, (ref,)))
+    replica.fire("retransmit", after=250)
     out = replica.fire("retransmit", after=250)
     assert len([one for one in out if isinstance(one, Broadcast)]) == 32

@@ -1,7 +1,6 @@
 """Random schedules: all members agree despite faults; once the network is repaired, all work gets done."""
 
 import random
-from typing import Any
 
 import pytest
 
@@ -10,8 +9,8 @@ from tests.plugins.pbft.byzantine import LIES
 from tests.plugins.pbft.parts import group_of
 from tests.portions import one_in
 
-OPTIONS: dict[str, Any] = {"in_flight": 4, "batches_per_proposal": 2, "view_timeout_ms": 1_000}
-CAP_MS = 8_000
+VIEW_MS = 8_000
+"""Generous time for one view, including the timeout that the host has lengthened during the faults."""
 
 
 def partition(group: EngineGroup, chance: random.Random) -> None:
@@ -74,11 +73,11 @@ def all_is_done(group: EngineGroup, correct: list[int]) -> bool:
 
 
 def bound_ms(group: EngineGroup) -> int:
-    return (2 * group.quorum.faults + 4) * CAP_MS
+    return (2 * group.quorum.faults + 4) * VIEW_MS
 
 
 def run_schedule(members: int, seed: int) -> EngineGroup:
-    group = group_of(members, seed, **OPTIONS)
+    group = group_of(members, seed)
     trouble(group, seed * 31 + members, crashes=True)
     heal(group)
     group.submit("after all", seed % members)
@@ -105,7 +104,7 @@ def test_members_agree_and_go_on_in_many_more_schedules(members):
 
 def run_with_byzantine_members(members: int, seed: int) -> None:
     chance = random.Random(seed)
-    group = group_of(members, seed, **OPTIONS)
+    group = group_of(members, seed)
     faults = group.quorum.faults
     faulty = chance.sample(range(members), faults)
     correct = [index for index in range(members) if index not in faulty]
@@ -134,28 +133,28 @@ def test_byzantine_members_neither_divide_nor_stop_the_others_in_many_more_sched
 
 
 def test_a_member_that_was_cut_off_does_not_leave_its_view():
-    group = group_of(4, **OPTIONS)
+    group = group_of(4)
     group.deliverable = lambda sender, receiver, what: 3 not in (sender, receiver)
     group.submit("here", 3, (3,))
     group.run(20_000)
     assert group.instances[3].engine.status().mode == "normal"
     still(group)
-    took = group.run_until(lambda: len(group.instances[3].log) == 1, 2_000)
-    assert took < CAP_MS
+    group.run_until(lambda: len(group.instances[3].log) == 1, 2_000)
     assert [instance.engine.status().view for instance in group.instances] == [0, 0, 0, 0]
 
 
-def test_a_cluster_with_nothing_to_do_is_quiet():
-    group = run_schedule(4, 1)
-    group.run(10_000)
-    idle = [instance for instance in group.instances if instance.engine.status().mode == "normal"]
-    assert len(idle) >= 3
-    assert all(not instance.timers for instance in idle)
+def test_a_cluster_with_nothing_to_do_is_quiet_after_a_view_change():
+    group = group_of(4)
+    group.crash(0)
+    group.submit("work", 1)
+    group.run_until(lambda: all_is_done(group, [1, 2, 3]), VIEW_MS)
+    group.run(1_000)
+    assert all(not instance.timers for instance in group.instances)
 
 
 def time_to_heal(members: int, duration: int) -> int:
     """How long a cluster takes whose members could not hear each other for so long."""
-    group = group_of(members, 3, **OPTIONS)
+    group = group_of(members, 3)
     group.deliverable = lambda sender, receiver, what: False
     group.submit("before", 1)
     group.run(duration)
@@ -166,12 +165,12 @@ def time_to_heal(members: int, duration: int) -> int:
 @pytest.mark.full
 @pytest.mark.parametrize("members", [4, 7])
 def test_the_bound_after_healing_does_not_depend_on_how_long_the_fault_lasted(members):
-    assert max(time_to_heal(members, duration) for duration in (5_000, 500_000)) <= CAP_MS
+    assert max(time_to_heal(members, duration) for duration in (5_000, 500_000)) <= VIEW_MS
 
 
 def test_a_member_far_ahead_in_views_is_joined():
     """PBFT §4.5.2: no member starts a view change too late, however far another one is."""
-    group = group_of(4, 5, **OPTIONS)
+    group = group_of(4, 5)
     group.deliverable = lambda sender, receiver, what: receiver not in (2, 3)  # they speak, and hear nothing
     group.submit("work", 0)
     group.run(120_000)

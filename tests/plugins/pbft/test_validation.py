@@ -32,8 +32,8 @@ from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.pbft.lone import new_view, prepared_at, signed, view_change
 from tests.plugins.pbft.parts import START, batch, checkpoint_at, context_of, signature_of
 
-CONTEXT = context_of(0, 4, batches_per_proposal=2)
-A, B, C = batch("a"), batch("b"), batch("c")
+CONTEXT = context_of(0, 4, window_factor=2)
+A, B = batch("a"), batch("b")
 DA = proposal_digest((A,))
 VOTES = {index: view_change(index, 1, prepared_at(0, 1, [A])) for index in (0, 1, 2)}
 NEW_VIEW = new_view(1, VOTES)
@@ -51,7 +51,7 @@ def stated(**fields) -> PreparedProof:
 
 
 GOOD = [
-    (0, PrePrepare(0, 1, (A, B))),
+    (0, PrePrepare(0, 1, (B,))),
     (3, PrePrepare(7, 1, (A,))),
     (2, Prepare(0, 1, DA)),
     (2, CommitVote(0, 1, DA)),
@@ -73,8 +73,7 @@ BAD = [
     (0, PrePrepare(0, 0, (A,)), OUT_OF_BOUNDS),
     (0, PrePrepare(-4, 1, (A,)), OUT_OF_BOUNDS),
     (0, PrePrepare(0, 2**60, (A,)), OUT_OF_BOUNDS),
-    (0, PrePrepare(0, 1, (A, A)), "twice"),
-    (0, PrePrepare(0, 1, (A, B, C)), "too many"),
+    (0, PrePrepare(0, 1, (A, B)), "too many"),
     (0, PrePrepare(0, 1, (batch("x", origin=4),)), "not a member|no member"),
     (2, Prepare(0, 1, b"short"), OUT_OF_BOUNDS),
     (2, Prepare(0, -1, DA), OUT_OF_BOUNDS),
@@ -167,7 +166,7 @@ def test_every_field_of_a_signed_message_that_is_used_is_signed():
 
 
 def test_the_batches_that_a_message_names_are_listed():
-    assert list(SPEC.references(PrePrepare(0, 1, (A, B)))) == [A, B]
+    assert list(SPEC.references(PrePrepare(0, 1, (B,)))) == [B]
     assert list(SPEC.references(NewViewCopy(1, NEW_VIEW))) == [A]
     assert list(SPEC.references(ViewChangeCopy(1, VOTES[1]))) == [A]
     assert list(SPEC.references(Prepare(0, 1, DA))) == []

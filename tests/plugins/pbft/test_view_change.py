@@ -1,28 +1,20 @@
 """Leaving a view (PBFT §4.4), and bringing all replicas into the next one (§4.5.2)."""
 
-import pytest
-
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, SuspectLeader
-from bftkit.core.outputs import Broadcast, FetchBatches, ForwardBatches, Persist, ReportEquivocation, Send, SetTimer
+from bftkit.core.inputs import CaughtUp, CheckpointStable, SuspectLeader
+from bftkit.core.outputs import FetchBatches, ReportEquivocation, Send
 from bftkit_pbft.messages import (
     CommitVote,
-    FetchNewView,
+    FetchProposal,
     NewViewCopy,
     Prepare,
     PrePrepare,
-    Suspect,
     ViewChange,
-    ViewLeft,
     proposal_digest,
 )
-from tests.plugins.pbft.lone import Lone, batch, commits, index_of, new_view, prepared_at, sent, view_change
+from tests.plugins.pbft.lone import Lone, batch, commits, new_view, prepared_at, sent, view_change
 from tests.plugins.pbft.parts import checkpoint_at, group_of
 
 A, B = batch("a"), batch("b")
-
-
-def timers(outputs, name):
-    return [one.delay_ms for one in outputs if isinstance(one, SetTimer) and one.timer == name]
 
 
 def in_view_change(own=3, view=1, **options):
@@ -33,79 +25,6 @@ def in_view_change(own=3, view=1, **options):
         backup.hear(index, view_change(index, view))
     assert backup.engine.status().mode == "view change"
     return backup
-
-
-def suspecting(**options):
-    backup = Lone(own=3, **options)
-    backup.have(A)
-    backup.fire("relay", after=250)
-    backup.fire("watch", after=1_000)
-    return backup
-
-
-# --- Suspicion ------------------------------------------------------------------------------------------------------
-
-
-def test_a_backup_suspects_a_primary_that_does_not_serve_a_batch():
-    backup = Lone(own=3)
-    backup.have(A)
-    out = backup.fire("relay", after=250)
-    assert [(one.refs, one.to) for one in out if isinstance(one, ForwardBatches)] == [((A,), 0)]
-    out = backup.fire("watch", after=1_000)
-    assert [one.view for one in sent(out, Suspect)] == [0]
-    assert [one.to for one in out if isinstance(one, ForwardBatches)] == [0, 1, 2], "so that the others watch it too"
-    assert not sent(out, ViewChange), "alone it goes on voting"
-    assert sent(backup.hear(0, PrePrepare(0, 1, (A,))), Prepare)
-
-
-def test_a_backup_suspects_a_primary_that_its_host_suspects():
-    backup = Lone(own=3)
-    assert not sent(backup.step(SuspectLeader(backup.now, 1)), Suspect), "that member does not lead"
-    out = backup.step(SuspectLeader(backup.now, 0))
-    assert [one.view for one in sent(out, Suspect)] == [0]
-    assert not sent(out, ViewChange), "alone it goes on voting"
-    backup.hear(3, Suspect(0))
-    assert not sent(backup.step(SuspectLeader(backup.now, 0)), Suspect), "not again at once"
-
-
-def test_a_view_that_enough_members_suspect_is_left():
-    backup = suspecting()
-    out = backup.hear(2, Suspect(0))
-    (message,) = sent(out, ViewChange)
-    assert message.view == 1
-    assert index_of(out, Persist, ViewLeft) < index_of(out, Broadcast, ViewChange)
-
-
-@pytest.mark.parametrize("decided", [False, True])
-def test_the_next_primary_proposes_the_batches_of_a_failed_proposal_unless_they_need_no_order(decided):
-    backup = Lone(own=1)
-    backup.hear(0, PrePrepare(0, 1, (A,)))
-    assert sent(backup.step(BatchesAvailable(backup.now, (A,), decided=decided)), Prepare)
-    out = [output for index in (2, 3) for output in backup.hear(index, view_change(index, 1))]
-    assert backup.engine.status().leader == 1
-    assert [one.refs for one in sent(out, PrePrepare)] == ([] if decided else [(A,)])
-
-
-def test_suspicion_that_is_not_repeated_is_forgotten():
-    backup = Lone(own=3)
-    backup.hear(2, Suspect(0))
-    backup.have(A)
-    backup.fire("relay", after=250)
-    backup.now += 5_000
-    out = backup.fire("watch")
-    assert sent(out, Suspect)
-    assert not sent(out, ViewChange)
-
-
-def test_suspicion_of_another_view_does_not_count():
-    backup = suspecting()
-    assert [one.view for one in sent(backup.hear(2, Suspect(4)), FetchNewView)] == [4]
-    assert backup.engine.status().mode == "normal"
-
-
-def test_a_member_that_has_left_counts_as_one_that_suspects():
-    backup = suspecting()
-    assert sent(backup.hear(2, view_change(2, 1)), ViewChange)
 
 
 # --- VIEW-CHANGE ----------------------------------------------------------------------------------------------------
@@ -132,9 +51,48 @@ def test_a_replica_never_votes_in_a_view_that_it_has_left():
     for index in (0, 1, 2):
         out += backup.hear(index, Prepare(0, 1, digest))
         out += backup.hear(index, CommitVote(0, 1, digest))
-    assert not sent(out, Prepare)
-    assert not sent(out, CommitVote)
-    assert not commits(out)
+    assert not sent(out + backup.fire("retransmit", after=250), Prepare | CommitVote)
+    assert not sent(backup.hear(1, FetchProposal(0, 1)) + backup.hear(0, PrePrepare(0, 1, (A,))), Prepare | CommitVote)
+
+
+def test_a_replica_casts_no_commit_for_a_proposal_that_prepares_after_it_has_left():
+    backup = Lone(own=3)
+    backup.have(A)
+    backup.hear(0, PrePrepare(0, 1, (A,)))
+    for index in (0, 1):
+        backup.hear(index, view_change(index, 1))
+    assert not sent(backup.hear(2, Prepare(0, 1, proposal_digest((A,)))), CommitVote)
+    assert backup.state.slots[1].prepared is None
+
+
+def test_a_replica_learns_the_decisions_of_the_view_that_it_has_left():
+    backup = Lone(own=3)
+    backup.hear(0, PrePrepare(0, 1, (A,)))
+    backup.hear(0, CommitVote(0, 1, proposal_digest((A,))))
+    for index in (0, 1):
+        backup.hear(index, view_change(index, 1))
+    backup.hear(1, CommitVote(0, 1, proposal_digest((A,))))
+    assert commits(backup.hear(2, CommitVote(0, 1, proposal_digest((A,))))) == [1]
+    assert commits(backup.order(2, B)) == [2]
+
+
+def test_a_replica_that_skips_a_view_does_not_mix_the_votes_of_two_views():
+    backup, digest = Lone(own=3), proposal_digest((A,))
+    backup.hear(0, PrePrepare(0, 1, (A,)))
+    for index in (0, 1):
+        backup.hear(index, CommitVote(0, 1, digest))
+    for index in (0, 1):
+        backup.hear(index, view_change(index, 2))
+    assert not commits(backup.hear(1, PrePrepare(1, 1, (A,))) + backup.hear(2, CommitVote(1, 1, digest)))
+    assert commits(backup.hear(0, CommitVote(1, 1, digest)) + backup.hear(1, CommitVote(1, 1, digest))) == [1]
+
+
+def test_a_replica_asks_for_a_missing_proposal_of_the_view_that_it_has_left():
+    backup = in_view_change()
+    for index in (1, 2):
+        backup.hear(index, CommitVote(0, 1, proposal_digest((A,))))
+    out = backup.fire("retransmit", after=250) + backup.fire("retransmit", after=250)
+    assert set(sent(out, FetchProposal)) == {FetchProposal(0, 1)}
 
 
 def test_catching_up_does_not_end_a_view_change():
@@ -164,7 +122,7 @@ def test_the_own_view_change_is_repeated_until_the_view_begins():
     backup = in_view_change()
     (first,) = sent(backup.outputs, ViewChange)
     assert sent(backup.fire("retransmit", after=250), ViewChange) == [first]
-    assert timers(backup.outputs, "retransmit")
+    assert "retransmit" in backup.state.armed
 
 
 def test_two_view_changes_of_one_member_for_one_view_are_evidence():
@@ -200,41 +158,23 @@ def test_a_view_that_f_plus_1_members_have_passed_is_joined_at_once():
     assert [one.view for one in sent(backup.hear(4, view_change(4, 9)), ViewChange)] == [9]
 
 
-def test_the_timer_starts_when_a_quorum_has_left():
-    """It "waits for 2f + 1 view-change messages for view v + 1 before starting" its timer (§4.5.2)."""
+def test_a_view_has_no_leader_until_a_quorum_has_reached_it():
+    """A replica "waits for 2f + 1 view-change messages for view v + 1 before starting" its timer (§4.5.2)."""
     backup = Lone(own=2, echo=False)
     backup.hear(0, view_change(0, 1))
-    out = backup.hear(1, view_change(1, 1))
-    (own,) = sent(out, ViewChange)
-    assert not timers(out, "view-change")
-    assert timers(backup.hear(2, own), "view-change") == [2_000]
+    (own,) = sent(backup.hear(1, view_change(1, 1)), ViewChange)
+    assert (backup.engine.view, backup.engine.status().leader) == (1, None)
+    backup.hear(2, own)
+    assert backup.engine.status().leader == 1
 
 
-def test_the_timeout_doubles_up_to_a_cap_and_is_reset_by_a_commit():
-    backup = Lone(own=3, view_timeout_ms=100)
-    waits = []
-    for view in range(1, 8):
-        for index in (0, 1, 2):
-            if view % 4 != 3:
-                backup.hear(index, view_change(index, view))
-        waits += timers(backup.outputs, "view-change")
-        backup.outputs.clear()
-        backup.fire("view-change", after=waits[-1])
-    assert waits == sorted(waits)
-    assert waits[0] == 200
-    assert max(waits) == 800
-    assert backup.state.view_timer.timeout_ms == 800
-    backup.state.view_timer.progressed()
-    assert backup.state.view_timer.timeout_ms == 100
-
-
-def test_members_further_on_count_for_the_timer():
+def test_members_further_on_count_for_the_quorum():
     """Their VIEW-CHANGE for this view may have been lost; no replica may wait for it for ever."""
     backup = Lone(own=2)
     backup.hear(0, view_change(0, 5))
-    out = backup.hear(1, view_change(1, 3))
+    backup.hear(1, view_change(1, 3))
     assert backup.state.view == 3
-    assert timers(out, "view-change")
+    assert backup.engine.status().leader == 3
 
 
 def test_a_member_that_asks_for_a_view_that_has_begun_is_sent_its_new_view():
@@ -253,12 +193,8 @@ def test_a_member_that_asks_for_a_view_that_has_begun_is_sent_its_new_view():
 def test_a_lone_replica_does_not_shout():
     """While no other member follows, it is sent less and less often, but never stops."""
     backup = in_view_change()
-    backup.outputs.clear()
-    for _ in range(6):
-        backup.fire("retransmit", after=2_000)
-    waits = timers(backup.outputs, "retransmit")
-    assert waits == sorted(waits)
-    assert waits[-1] == 2_000
+    times = [backup.now for _ in range(32) if sent(backup.fire("retransmit", after=250), ViewChange)]
+    assert times == [250, 750, 1_750, 3_750, 5_750, 7_750]
 
 
 def test_a_member_that_comes_to_the_same_view_is_told_at_once():
@@ -276,34 +212,10 @@ def test_a_view_whose_new_view_cannot_be_judged_is_left_too():
     backup.hear(0, view_change(0, 1))
     backup = Lone(own=2, records=backup.records)
     assert backup.engine.status().mode == "view change"
-    assert timers(backup.hear(0, view_change(0, 1)), "view-change") == []
-    assert backup.engine.status().waiting_on == (1, 3)
-    assert timers(backup.hear(1, PrePrepare(1, 1, (A,))), "view-change") == [1_000]
-    assert backup.engine.status().waiting_for == "the new view 1"
-    assert [one.view for one in sent(backup.fire("view-change", after=1_000), ViewChange)] == [2]
-
-
-# --- A primary that learns its decisions from peers -----------------------------------------------------------------
-
-
-@pytest.mark.parametrize(("late_voters", "view"), [((1, 2), 0), ((1,), 1), ((), 1)])
-def test_a_backup_that_sends_decisions_before_the_votes_arrive_does_not_depose_the_primary(late_voters, view):
-    primary = Lone(own=0)
-    for position, ref in enumerate((A, B), 1):
-        assert sent(primary.have(ref), PrePrepare)
-        primary.step(CaughtUp(primary.now, position, (ref,), None))
-        for voter in late_voters:
-            primary.hear(voter, CommitVote(0, position, proposal_digest((ref,))))
-        primary.now += primary.state.options.view_timeout_ms
-    assert primary.engine.status().view == view
-
-
-def test_a_group_replaces_a_primary_that_its_hosts_suspect():
-    group = group_of(4)
-    for instance in group.instances[1:]:
-        group.step(instance, SuspectLeader(group.now, 0))
-    group.run(100)
-    assert [instance.engine.view for instance in group.instances] == [1] * 4
+    backup.hear(0, view_change(0, 1))
+    assert (backup.engine.status().leader, backup.engine.status().waiting_on) == (None, (1, 3))
+    backup.hear(1, PrePrepare(1, 1, (A,)))
+    assert (backup.engine.status().leader, backup.engine.status().waiting_for) == (1, "the new view 1")
 
 
 def test_a_new_primary_names_no_proposer_for_the_batches_that_it_has_missed():

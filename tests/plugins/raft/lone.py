@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, TimerFired
-from bftkit.core.outputs import Broadcast, CancelTimer, Commit, Persist, Send, SetTimer
+from bftkit.core.outputs import Broadcast, CancelTimer, Commit, FetchBatches, Persist, Send, SetTimer
 from bftkit_raft.engine import SPEC, build
 from bftkit_raft.messages import (
     AppendAccepted,
@@ -23,13 +23,17 @@ from tests.plugins.raft.parts import START, batch, checkpoint_at, context_of, en
 
 
 class Lone:
-    """An engine that hears what the test says; what it says to itself comes back to it at once."""
+    """An engine that hears what the test says; what it says to itself comes back to it at once.
+
+    Unless `first` names the first leader, that is member 1, or member 2 if the engine is member 1.
+    """
 
     def __init__(self, own: int = 0, members: int = 3, *, records: Sequence[Any] = (), echo: bool = True,
                  checkpoint: CheckpointCertificate = START, now: int = 10_000, **options: Any) -> None:  # fmt: skip
         self.own = own
         self.members = members
-        self.context = context_of(own, members, **options)
+        self.first = options.pop("first", (2 if own == 1 else 1) % members)
+        self.context = context_of(own, members, first=self.first, **options)
         self.engine = build(self.context, genesis_of(self.context), checkpoint, records)
         self.state = self.engine.state
         self.now = now
@@ -81,6 +85,7 @@ class Lone:
 
     def again(self, checkpoint: CheckpointCertificate = START, **options: Any) -> Lone:
         """The same member after a crash: what it had persisted is all that it knows."""
+        options.setdefault("first", self.first)
         return Lone(self.own, self.members, records=self.records, checkpoint=checkpoint, now=self.now, **options)
 
     # --- What others say ---
@@ -88,24 +93,29 @@ class Lone:
     def append(self, previous: int, previous_term: int, *entries: LogEntry, term: int = 1, commit: int = 0,
                leader: int = 1, round_: int = 1) -> list[Any]:  # fmt: skip
         """AppendEntries of a leader, whose bodies are all here."""
-        refs = tuple(ref for one in entries for ref in one.refs if ref.digest not in self.state.held)
-        if refs:
-            self.have(*refs)
-        return self.hear(leader, AppendEntries(term, previous, previous_term, entries, commit, round_))
+        out = self.hear(leader, AppendEntries(term, previous, previous_term, entries, commit, round_))
+        while requests := [one for one in out if isinstance(one, FetchBatches)]:
+            out = [one for one in out if not isinstance(one, FetchBatches)]
+            out += self.have(*requests[-1].refs, decided=True)
+        return out
 
     def accept(self, position: int, *, by: Iterable[int] = (1,)) -> list[Any]:
         """Acknowledgements of the current term."""
         return [out for peer in by for out in self.hear(peer, AppendAccepted(self.state.term, position))]
 
-    def win(self, *, voters: Iterable[int] = (1,)) -> list[Any]:
-        """Let it stand, and be elected by these."""
+    def grant(self, voter: int, *, pre: bool = False, ends: tuple[int, int] | None = None) -> list[Any]:
+        """The vote of a member whose log ends at this position and term, or else where the engine's log ends."""
+        state = self.state
+        last, last_term = ends or (state.log.last, state.log.last_term)
+        return self.hear(voter, RequestVoteReply(state.term, state.term + pre, True, last, last_term, pre))
+
+    def win(self, *, voters: Iterable[int] = (1,), ends: Mapping[int, tuple[int, int]] | None = None) -> list[Any]:
+        """Let it stand, and be elected by these. `ends` has the voters whose logs end elsewhere."""
         voters = tuple(voters)
         out = self.fire("election", 2 * self.state.options.election_timeout_ms)
         for pre in (True, False):
-            term = self.state.term + 1 if pre else self.state.term
-            voter_term = term - 1 if pre else term
             for voter in voters:
-                out = out + self.hear(voter, RequestVoteReply(voter_term, term, granted=True, pre=pre))
+                out = out + self.grant(voter, pre=pre, ends=(ends or {}).get(voter))
         assert self.state.role is Role.LEADER
         return out
 

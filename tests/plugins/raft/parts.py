@@ -9,6 +9,9 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import EngineLimits, EpochStart
 from bftkit.core.ids import ZERO_DIGEST
+from bftkit.core.leader_schedule import FirstLeaders
+from bftkit.core.membership import Membership
+from bftkit.core.quorum import FaultModel
 from bftkit.testing.engines import instance as group_instance
 from bftkit.testing.engines.group import START, EngineGroup, GroupSettings, Instance
 from bftkit_raft.config import RaftOptions
@@ -25,10 +28,21 @@ def entry(term: int, *refs: BatchRef) -> LogEntry:
 
 
 def context_of(
-    own: int, members: int, *, interval: int = 8, powers: tuple[int, ...] | None = None, **options
+    own: int,
+    members: int,
+    *,
+    first: int = 0,
+    interval: int = 8,
+    powers: tuple[int, ...] | None = None,
+    two_thirds: bool = False,
+    **options,
 ) -> EngineContext:
+    """The context of a member in an epoch whose first leader is `first`."""
     membership = group_instance.membership_of(SPEC, members, powers)
-    return EngineContext(own, membership, RaftOptions(**options), EngineLimits(checkpoint_interval=interval))
+    if two_thirds:
+        membership = Membership(membership.members, FaultModel.BYZANTINE)
+    leaders = FirstLeaders((first,), membership.leaders())
+    return EngineContext(own, membership, RaftOptions(**options), EngineLimits(checkpoint_interval=interval), leaders)
 
 
 def genesis_of(context: EngineContext) -> EpochStart:
@@ -58,11 +72,11 @@ def leader_of(group: EngineGroup) -> Instance | None:
 
 
 def elected(group: EngineGroup, limit: int = 20_000) -> Instance:
-    """Run until a member leads and has committed an entry of its term."""
+    """Run until a member leads and has committed its whole log."""
 
     def settled() -> bool:
         one = leader_of(group)
-        return one is not None and one.engine.state.log.term_at(one.engine.state.commit) == one.engine.state.term
+        return one is not None and one.engine.state.commit == one.engine.state.log.last
 
     group.run_until(settled, limit)
     leader = leader_of(group)

@@ -34,8 +34,6 @@ def test_a_stable_checkpoint_compacts_the_log():
     (persist,) = [one for one in lone.stable(2) if isinstance(one, Persist)]
     assert persist == Persist(CompactedState(2, None, 2, 1, 2, (entry(2, B), entry(2, C))), replaces_earlier=True)
     assert lone.again(checkpoint_at(2)).state.log.base == 2
-    assert A.digest not in lone.state.held
-    assert A.digest not in lone.state.ordered
     assert lone.append(4, 2, entry(2), term=2)
     assert lone.state.log.last == 5
 
@@ -47,7 +45,6 @@ def test_in_memory_a_window_of_entries_stays_for_those_who_lag():
         if number % 2:
             lone.stable(number + 1)
     assert (lone.state.low, lone.state.log.base, lone.state.log.last) == (12, 8, 12)
-    assert (lone.state.held, lone.state.ordered) == ({}, {}), "but their batches are let go"
 
 
 def test_the_record_holds_the_vote_too():
@@ -93,7 +90,7 @@ def test_what_contradicts_a_decision_is_dropped_with_all_behind_it():
     lone.synced(2, term=3, refs=(D,))
     assert (lone.state.log.base, lone.state.log.base_term, log_of(lone)) == (2, 3, [])
     assert lone.state.term == 3, "no log holds an entry of a term that its owner has not reached"
-    assert list(lone.state.pending) == [B, C, A], "they wait for another entry"
+    assert not lone.state.pending, "the host builds new blocks"
     lone.append(2, 3, entry(4, A), term=4, leader=2)
     assert (lone.again().state.log.base, log_of(lone.again())) == (2, [4])
 
@@ -171,8 +168,7 @@ def test_what_is_decided_waits_no_longer():
     lone = Lone()
     lone.have(A, B)
     lone.synced(1, term=1, refs=(A,))
-    assert list(lone.state.pending) == [B]
-    assert A.digest not in lone.state.held
+    assert list(lone.state.pending.values()) == [B]
 
 
 # --- A transferred state says nothing of terms ------------------------------------------------------------------------

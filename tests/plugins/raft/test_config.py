@@ -10,12 +10,6 @@ from bftkit_raft.config import RaftOptions
 from bftkit_raft.messages import MAX_ENTRIES, AppendEntries, LogEntry
 
 
-def test_delays_follow_the_election_timeout_unless_set():
-    assert RaftOptions(election_timeout_ms=400, heartbeat_ms=40).relay_after_ms == 100
-    assert RaftOptions(relay_delay_ms=70).relay_after_ms == 70
-    assert RaftOptions(relay_delay_ms=7, heartbeat_ms=50).relay_after_ms == 50, "a heartbeat at least"
-
-
 def test_an_election_timeout_is_ten_heartbeats_at_least():
     """ "broadcastTime << electionTimeout" (§3.9)."""
     RaftOptions(election_timeout_ms=500, heartbeat_ms=50)
@@ -31,7 +25,6 @@ def test_an_election_timeout_is_ten_heartbeats_at_least():
         {"election_timeout_ms": 9},
         {"heartbeat_ms": 0},
         {"uncommitted_bytes": 0},
-        {"relay_delay_ms": -1},
         {"window_factor": 1},
     ],
 )
@@ -50,7 +43,7 @@ def test_unknown_options_are_refused():
 @pytest.mark.parametrize("batches", [1, 16, 64])
 def test_a_full_message_fits_the_limit_with_any_options(batches):
     options = RaftOptions(batches_per_entry=batches)
-    ref = BatchRef(bytes(32), 1 << 15, 1 << 30, 1 << 30, 1 << 62, bytes(32))
+    ref = BatchRef(bytes(32), 1 << 15, 1 << 30, 1 << 30, 1 << 62, bytes(32), bytes(32))
     entries = (LogEntry(1 << 40, (ref,) * batches),) * options.entries_per_message
     assert len(canonical(AppendEntries(1 << 40, 1 << 40, 1 << 40, entries, 1 << 40, 1 << 40))) < MESSAGE_BYTES
     assert RaftOptions().entries_per_message == MAX_ENTRIES

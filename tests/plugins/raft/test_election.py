@@ -6,12 +6,12 @@ import pytest
 
 from bftkit.core.inputs import SuspectLeader
 from bftkit.core.outputs import Persist, Send, SetTimer
-from bftkit_raft.messages import AppendEntries, AppendRejected, HardState, RequestVote, RequestVoteReply
+from bftkit_raft.messages import AppendAccepted, AppendEntries, AppendRejected, HardState, RequestVote, RequestVoteReply
 from bftkit_raft.state import Role
 from tests.plugins.raft.lone import Lone, entry, index_of, log_of, sent
 from tests.plugins.raft.parts import elected, group_of, leader_of
 
-T = 600
+T = 1_000
 
 
 # --- "If a follower receives no communication over a period of time called the election timeout" (§3.4) -------------
@@ -30,23 +30,23 @@ def test_a_follower_waits_between_one_and_two_timeouts():
 def test_it_first_asks_and_then_stands():
     lone = Lone(echo=False)
     (request,) = sent(lone.fire("election", 2 * T), RequestVote)
-    assert request == RequestVote(1, 0, 0, pre=True)
-    assert (lone.state.term, lone.state.vote, lone.records) == (0, None, []), "asking changes nothing"
-    lone.hear(0, RequestVoteReply(0, 1, granted=True, pre=True))
-    out = lone.hear(1, RequestVoteReply(0, 1, granted=True, pre=True))
-    assert lone.records == [HardState(1, 0)], "term and vote are one record"
-    assert sent(out, RequestVote) == [RequestVote(1, 0, 0)]
-    lone.hear(0, RequestVoteReply(1, 1, granted=True))
+    assert request == RequestVote(2, 0, 0, pre=True)
+    assert (lone.state.term, lone.records) == (1, []), "asking changes nothing"
+    lone.grant(0, pre=True)
+    out = lone.grant(1, pre=True)
+    assert lone.records == [HardState(2, 0)], "term and vote are one record"
+    assert sent(out, RequestVote) == [RequestVote(2, 0, 0)]
+    lone.grant(0)
     assert lone.state.role is Role.CANDIDATE
-    lone.hear(2, RequestVoteReply(1, 1, granted=True))
+    lone.grant(2)
     assert lone.state.role is Role.LEADER
 
 
 def test_the_request_for_a_vote_is_behind_the_record_of_the_own_vote():
     lone = Lone(echo=False)
     lone.fire("election", 2 * T)
-    lone.hear(0, RequestVoteReply(0, 1, granted=True, pre=True))
-    out = lone.hear(1, RequestVoteReply(0, 1, granted=True, pre=True))
+    lone.grant(0, pre=True)
+    out = lone.grant(1, pre=True)
     assert isinstance(out[0], Persist)
     assert not any(getattr(one, "early", False) for one in out)
 
@@ -55,32 +55,33 @@ def test_votes_of_one_member_count_once_and_only_for_what_was_asked():
     lone = Lone(members=5)
     lone.fire("election", 2 * T)
     for _ in range(3):
-        lone.hear(1, RequestVoteReply(0, 1, granted=True, pre=True))
+        lone.grant(1, pre=True)
+    lone.hear(2, RequestVoteReply(1, 2, False, 0, 0, pre=True))
+    lone.hear(3, RequestVoteReply(1, 7, True, 0, 0, pre=True))
+    lone.hear(3, RequestVoteReply(1, 2, True, 0, 0))
     assert lone.state.role is Role.PRE_CANDIDATE
-    lone.hear(2, RequestVoteReply(0, 1, granted=False, pre=True))
-    lone.hear(3, RequestVoteReply(0, 7, granted=True, pre=True))
-    lone.hear(3, RequestVoteReply(1, 1, granted=True))
-    assert lone.state.role is not Role.LEADER
 
 
 def test_votes_of_an_earlier_term_do_not_count():
     lone = Lone()
     for _ in range(2):
         lone.fire("election", 2 * T)
-        lone.hear(1, RequestVoteReply(lone.state.term, lone.state.term + 1, granted=True, pre=True))
-    assert (lone.state.term, lone.state.role) == (2, Role.CANDIDATE)
+        lone.grant(1, pre=True)
+    assert (lone.state.term, lone.state.role) == (3, Role.CANDIDATE)
     for voter in (1, 2, 1):
-        lone.hear(voter, RequestVoteReply(1, 1, granted=True))
+        lone.hear(voter, RequestVoteReply(2, 2, True, 0, 0))
     assert lone.state.role is Role.CANDIDATE
-    lone.hear(1, RequestVoteReply(2, 2, granted=True))
+    lone.grant(1)
     assert lone.state.role is Role.LEADER
 
 
-def test_a_member_alone_leads_by_itself():
+def test_a_member_alone_leads_by_itself_also_after_a_restart():
     lone = Lone(members=1)
-    assert lone.state.role is Role.LEADER
-    assert lone.state.commit == 1, "with the entry that begins its term"
+    assert (lone.state.role, lone.state.term) == (Role.LEADER, 1)
     assert "heartbeat" not in lone.timers
+    again = lone.again()
+    assert (again.state.role, again.state.term) == (Role.LEADER, 2)
+    assert again.state.commit == 1, "with the entry that begins its term"
 
 
 # --- "each server will vote for at most one candidate in a given term, on a first-come-first-served basis" (§3.4) -----
@@ -88,10 +89,11 @@ def test_a_member_alone_leads_by_itself():
 
 def test_one_vote_in_a_term():
     lone = Lone()
-    assert lone.ask(1, 1, 0, 0).granted
-    assert not lone.ask(2, 1, 0, 0).granted
-    assert lone.ask(1, 1, 0, 0).granted, "the answer may have been lost"
-    assert lone.ask(2, 2, 0, 0).granted, "in another term there is another vote"
+    lone.now += T
+    assert lone.ask(1, 2, 0, 0).granted
+    assert not lone.ask(2, 2, 0, 0).granted
+    assert lone.ask(1, 2, 0, 0).granted, "the answer may have been lost"
+    assert lone.ask(2, 3, 0, 0).granted, "in another term there is another vote"
 
 
 def test_the_vote_is_durable_before_it_is_heard_of():
@@ -136,21 +138,21 @@ def test_granting_a_question_changes_nothing():
     lone.now += 2 * T
     before = (lone.state.term, lone.state.vote, lone.state.quiet_since, dict(lone.timers), list(lone.records))
     out = lone.hear(2, RequestVote(2, 5, 1, pre=True))
-    assert out == [Send(2, RequestVoteReply(1, 2, granted=True, pre=True))]
+    assert out == [Send(2, RequestVoteReply(1, 2, True, 1, 1, pre=True))]
     assert before == (lone.state.term, lone.state.vote, lone.state.quiet_since, dict(lone.timers), list(lone.records))
     assert lone.ask(0, 2, 5, 1, pre=True).granted, "one may be granted to each"
 
 
 def test_a_refusal_carries_the_own_term_and_the_candidate_takes_it_over():
     """The longest log at a low term, a short one at a high term: neither may wait for the other for ever."""
-    longest, other = Lone(0), Lone(1)
+    longest, other = Lone(0, first=2), Lone(1)
     longest.append(0, 0, entry(1), entry(1), term=1, leader=2)
     other.append(0, 0, entry(1), term=1, leader=2)
     other.now += 2 * T
     other.ask(2, 9, 5, 1)
     longest.fire("election", 2 * T)
     refusal = other.ask(0, 2, 2, 1, pre=True)
-    assert refusal == RequestVoteReply(9, 2, granted=False, pre=True)
+    assert refusal == RequestVoteReply(9, 2, False, 1, 1, pre=True)
     longest.hear(1, refusal)
     assert longest.state.term == 9
     (request,) = sent(longest.fire("election", 2 * T), RequestVote)
@@ -180,8 +182,8 @@ def test_a_member_with_a_live_leader_ignores_candidates():
     lone.append(0, 0, entry(1))
     lone.now += T - 1
     for pre in (True, False):
-        assert lone.ask(2, 7, 9, 6, pre=pre) == RequestVoteReply(1, 7, granted=False, pre=pre)
-    assert (lone.state.term, lone.records[0]) == (1, HardState(1, None))
+        assert lone.ask(2, 7, 9, 6, pre=pre) == RequestVoteReply(1, 7, False, 1, 1, pre)
+    assert lone.state.term == lone.again().state.term == 1
 
 
 def test_a_later_term_ends_the_refusal_of_votes():
@@ -220,11 +222,11 @@ def test_a_leader_that_hears_no_quorum_steps_down():
     lone.win(voters=(1, 2))
     for _ in range(20):
         lone.accept(0, by=(1, 2))
-        lone.fire("heartbeat", 50)
+        lone.fire("heartbeat", 100)
     assert lone.state.role is Role.LEADER
     for _ in range(13):
         lone.accept(0, by=(1,))
-        lone.fire("heartbeat", 50)
+        lone.fire("heartbeat", 100)
     assert lone.state.role is Role.FOLLOWER
     assert "heartbeat" not in lone.timers
     assert "election" in lone.timers
@@ -261,9 +263,9 @@ def test_a_leader_steps_down_for_a_later_term():
 def test_a_candidate_follows_who_was_elected():
     lone = Lone()
     lone.fire("election", 2 * T)
-    lone.hear(1, RequestVoteReply(0, 1, granted=True, pre=True))
+    lone.grant(1, pre=True)
     assert lone.state.role is Role.CANDIDATE
-    lone.append(0, 0, term=1, leader=2)
+    lone.append(0, 0, term=2, leader=2)
     assert (lone.state.role, lone.state.leader) == (Role.FOLLOWER, 2)
 
 
@@ -278,6 +280,8 @@ def test_the_second_leader_of_a_term_is_reported():
 @pytest.mark.parametrize("members", [2, 3, 4, 5, 7])
 def test_a_group_of_any_size_elects_one(members):
     group = group_of(members, seed=members)
+    group.crash(0)
+    group.restart(0)
     leader = elected(group)
     group.run(300)
     assert {one.engine.state.leader for one in group.instances} == {leader.number}
@@ -296,24 +300,61 @@ def test_the_next_is_elected_soon_after_a_crash(members):
 # --- A leader that the host suspects -------------------------------------------------------------------------------
 
 
-def test_a_suspected_leader_is_neither_followed_nor_elected_for_a_while():
+def suspect(lone: Lone, member: int) -> list:
+    return lone.step(SuspectLeader(lone.now, member))
+
+
+def test_a_suspected_leader_is_ignored_as_long_as_the_host_repeats_the_suspicion():
     lone = Lone()
-    lone.append(0, 0)
     assert not lone.ask(2, 2, 0, 0, pre=True).granted, "the leader is alive"
-    lone.step(SuspectLeader(lone.now, 1))
-    assert lone.append(0, 0, round_=2) == []
-    assert lone.hear(1, RequestVote(2, 0, 0, pre=True)) == []
+    for round_ in range(1, 20):
+        assert lone.engine.status().leader == 1, "or the host would stop suspecting it"
+        suspect(lone, 1)
+        lone.now += 250
+        assert lone.append(0, 0, round_=round_) == []
     assert lone.ask(2, 2, 0, 0, pre=True).granted
-    lone.now += 4 * T
-    lone.append(0, 0, round_=3)
-    assert lone.state.leader == 1
+    lone.now += 2 * T
+    assert sent(lone.append(0, 0, round_=20), AppendAccepted)
 
 
-def test_suspecting_a_follower_or_oneself_changes_nothing():
+def test_a_suspected_leader_may_win_the_next_term():
     lone = Lone()
-    lone.append(0, 0)
-    lone.step(SuspectLeader(lone.now, 2))
+    suspect(lone, 1)
+    assert lone.ask(1, 2, 0, 0).granted
+    assert lone.engine.status().leader is None
+    assert sent(lone.append(0, 0, entry(2), term=2), AppendAccepted)
+
+
+def test_a_leader_that_suspects_itself_steps_down_and_lets_the_others_campaign_first():
+    lone = Lone(first=0)
+    assert sent(suspect(lone, 0), RequestVote) == []
+    assert lone.engine.status().leader is None
+    assert lone.timers == {"election": (lone.now + T, T)}
+
+
+def test_suspecting_a_follower_changes_nothing():
+    lone = Lone()
+    suspect(lone, 2)
     assert lone.state.leader == 1
-    lone.win()
-    lone.step(SuspectLeader(lone.now, 0))
-    assert lone.state.role is Role.LEADER
+
+
+def test_only_the_scheduled_successor_campaigns_at_once_and_no_timer_is_postponed():
+    successor, other = Lone(1, 4, first=0), Lone(2, 4, first=0)
+    due = dict(other.timers)
+    for _ in range(3):
+        assert sent(suspect(successor, 0), RequestVote) == [RequestVote(2, 0, 0, pre=True)]
+        assert suspect(other, 0) == []
+        other.now += 250
+    assert other.timers == due
+    assert sent(other.fire("election", 250), RequestVote)
+
+
+@pytest.mark.parametrize("delay", [1, 200])
+def test_a_leader_that_all_suspect_is_replaced_in_two_round_trips(delay):
+    group = group_of(5)
+    group.delay_ms = (delay, delay)
+    group.crash(0)
+    for one in group.instances:
+        group.step(one, SuspectLeader(group.now, 0))
+    group.run(4 * delay)
+    assert leader_of(group) is group.instances[1]

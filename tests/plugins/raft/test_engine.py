@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, TimerFired
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, Received, SuspectLeader, TimerFired
 from bftkit.core.quorum import FaultModel
 from bftkit_raft.engine import MESSAGE_HANDLERS, SPEC, TIMER_HANDLERS
 from bftkit_raft.messages import (
@@ -55,8 +55,8 @@ def messages(draw: st.DrawFn):
                 AppendAccepted(term, position),
                 AppendRejected(term, position, draw(small), draw(positions)),
                 RequestVote(term, position, term - 1, draw(st.booleans())),
-                RequestVoteReply(term, term, draw(st.booleans()), False),
-                RequestVoteReply(term - 1, term, True, True),
+                RequestVoteReply(term, term, draw(st.booleans()), position, before),
+                RequestVoteReply(term, term + 1, True, position, before, pre=True),
                 SnapshotNeeded(term, position, draw(small)),
             ]
         )
@@ -78,14 +78,15 @@ inputs = st.one_of(
         ]
     ),
     st.sampled_from([3, 4, 8]),
+    st.builds(SuspectLeader, st.just(0), st.integers(0, 2)),
 )
 
 
 @pytest.mark.full
 @settings(max_examples=300)
-@given(st.lists(inputs, max_size=40))
-def test_nothing_that_is_well_formed_makes_it_raise(things):
-    lone = Lone(interval=4)
+@given(st.lists(inputs, max_size=40), st.integers(0, 1))
+def test_nothing_that_is_well_formed_makes_it_raise(things, first):
+    lone = Lone(interval=4, first=first)
     for thing in things:
         lone.now += 250
         match thing:
@@ -95,6 +96,8 @@ def test_nothing_that_is_well_formed_makes_it_raise(things):
                 lone.step(CheckpointStable(lone.now, checkpoint_at(thing)))
             case CaughtUp():
                 lone.step(CaughtUp(lone.now, thing.position, thing.refs, thing.proof))
+            case SuspectLeader():
+                lone.step(SuspectLeader(lone.now, thing.member))
             case (int(sender), message):
                 if check(lone.context, sender, message) is None:
                     lone.step(Received(lone.now, sender, message))
@@ -103,9 +106,8 @@ def test_nothing_that_is_well_formed_makes_it_raise(things):
         lone.engine.status()
         state, log = lone.state, lone.state.log
         assert log.base <= state.commit <= log.last
-        assert all(state.held.get(ref.digest) == ref for one in log.entries for ref in one.refs)
-        assert all(state.ordered[ref.digest] > log.base for one in log.entries for ref in one.refs)
-        assert not any(ref.digest in state.ordered for ref in state.pending)
+        assert not state.deferred or state.matched == log.last
+        assert set(state.fetched.values()) <= {ref for one in state.deferred for ref in one.refs}
     again = lone.again(checkpoint_at(lone.state.low))
     assert (again.state.term, again.state.vote) == (lone.state.term, lone.state.vote)
     assert again.state.log.last <= max(lone.state.log.last, lone.state.low)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from bftkit.core.outputs import FetchBatches, Persist, Send, StartCatchUp
+from bftkit_raft.follower import MAX_REQUESTED
 from bftkit_raft.messages import AppendAccepted, Appended, AppendEntries, AppendRejected, SnapshotNeeded
+from bftkit_raft.progress import STALLED_TICKS
 from tests.plugins.raft.lone import Lone, batch, commits, entry, index_of, log_of, sent
 
 A, B, C = batch("a"), batch("b"), batch("c")
@@ -49,7 +51,7 @@ def test_a_conflicting_entry_goes_with_all_that_follow_it():
     lone.append(0, 0, entry(1), entry(1, A), entry(1, B))
     lone.append(1, 1, entry(2, C), term=2, leader=2)
     assert log_of(lone) == [1, 2]
-    assert [ref.digest for ref in lone.state.pending] == [A.digest, B.digest], "they wait for another entry"
+    assert not lone.state.pending, "the host builds new blocks"
     assert log_of(lone.again()) == [1, 2]
 
 
@@ -111,9 +113,8 @@ def test_the_followers_of_the_figure_become_like_their_leader(terms):
     leader, follower = Lone(0, interval=16), Lone(1, interval=16)
     leader.append(0, 0, *map(entry, theirs), term=7, leader=2)
     follower.append(0, 0, *map(entry, terms), term=7, leader=2)
-    leader.win()
+    outputs = leader.win()
     assert leader.state.term == 8
-    outputs = leader.fire("heartbeat", 50)
     for _ in range(30):
         answers = []
         for message in [one.message for one in outputs if isinstance(one, Send) and one.to == 1]:
@@ -154,13 +155,39 @@ def test_what_is_deferred_can_be_continued():
     assert log_of(lone) == [1, 1, 1, 1]
 
 
-def test_nothing_is_truncated_for_an_entry_that_still_waits():
+def test_a_conflicting_entry_is_deleted_before_its_replacement_has_its_body():
     lone = Lone()
     lone.append(0, 0, entry(1), entry(1, A))
     lone.hear(2, AppendEntries(2, 1, 1, (entry(2, B),), 0, 1))
-    assert log_of(lone) == [1, 1]
-    lone.have(B)
-    assert log_of(lone) == [1, 2]
+    assert log_of(lone) == log_of(lone.again()) == [1]
+    lone.have(B, decided=True)
+    assert log_of(lone) == log_of(lone.again()) == [1, 2]
+
+
+def test_an_entry_is_acknowledged_once():
+    lone = Lone()
+    out = lone.hear(1, AppendEntries(1, 0, 0, (entry(1, A),), 0, 0)) + lone.have(A, decided=True)
+    assert sent(out, AppendAccepted) == [AppendAccepted(1, 1)]
+
+
+def requested(outputs) -> list:
+    return [ref for one in outputs if isinstance(one, FetchBatches) for ref in one.refs]
+
+
+def test_a_missing_body_is_requested_again_with_each_heartbeat():
+    lone = Lone()
+    lone.hear(1, AppendEntries(1, 0, 0, (entry(1, A), entry(1, B), entry(1, C)), 0, 0))
+    lone.have(B, decided=True)
+    for round_ in (1, 2):
+        assert requested(lone.hear(1, AppendEntries(1, 0, 0, (), 0, round_))) == [A, C]
+
+
+def test_the_first_missing_bodies_are_requested_first():
+    lone = Lone(interval=64)
+    many = [batch(f"m{number}") for number in range(MAX_REQUESTED + 5)]
+    out = lone.hear(1, AppendEntries(1, 0, 0, tuple(entry(1, ref) for ref in many), 0, 0))
+    assert requested(out) == many[:MAX_REQUESTED]
+    assert requested(lone.have(*many[:MAX_REQUESTED], decided=True)) == many[MAX_REQUESTED:]
 
 
 def test_a_tail_of_an_earlier_leader_is_not_taken_for_what_is_deferred_in_its_place():
@@ -184,7 +211,6 @@ def test_what_is_deferred_dies_with_its_leader():
     lone.append(1, 1, entry(2, A), term=2, leader=2)
     lone.have(B)
     assert [one.refs for one in lone.state.log.entries] == [(), (A,)]
-    assert B.digest in lone.state.pending
 
 
 def test_a_late_body_appends_no_entry_of_an_earlier_leader():
@@ -201,8 +227,7 @@ def test_a_batch_that_was_decided_before_is_nothing_to_append_again():
     lone.have(B, decided=True)
     assert log_of(lone) == [1]
     lone.have(A, decided=True)
-    assert A.digest not in lone.state.pending
-    assert A.digest not in lone.state.held
+    assert (lone.state.pending, lone.state.fetched) == ({}, {})
 
 
 def test_batches_beyond_the_window_are_left_for_later():
@@ -237,11 +262,11 @@ def test_a_slow_follower_with_a_full_window_is_left_alone_between_heartbeats(mon
             outputs = [out for answer in answers for out in leader.hear(1, answer.message)]
         return count
 
-    assert entries_sent(leader.fire("heartbeat", 50)) == 31
+    assert sum(entries_sent(leader.fire("heartbeat", 50)) for _ in range(STALLED_TICKS + 1)) == 31
     assert slow.state.log.last == 16
     assert entries_sent(leader.fire("heartbeat", 50)) == 0
     slow.stable(8)
-    for _ in range(2):
+    for _ in range(STALLED_TICKS):
         entries_sent(leader.fire("heartbeat", 50))
     assert slow.state.log.last == 24
 
@@ -258,15 +283,6 @@ def test_a_follower_too_far_behind_asks_for_what_was_decided():
     assert sent(out, AppendAccepted) == [AppendAccepted(3, 40)]
     out = lone.hear(1, SnapshotNeeded(3, 40, 8))
     assert not any(isinstance(one, StartCatchUp) for one in out)
-
-
-def test_a_pending_batch_that_has_become_void_is_neither_forwarded_nor_appended():
-    lone = Lone()
-    lone.append(0, 0)
-    lone.have(A, B)
-    lone.have(A, decided=True)
-    assert list(lone.state.pending) == [B]
-    assert A.digest not in lone.state.forward_at
 
 
 def test_a_false_leader_cannot_fill_the_log_with_empty_entries(monkeypatch):

@@ -22,13 +22,13 @@ def test_one_leader_in_a_term():
     one.win()
     other.win(voters=(2,))
     assert watch.stepped(0, one.engine) is None
-    assert "two members lead term 1" in (watch.stepped(1, other.engine) or "")
+    assert "two members lead term 2" in (watch.stepped(1, other.engine) or "")
 
 
 def test_one_vote_in_a_term():
     watch, one, other = RaftInvariants(5), Lone(0, 5), Lone(1, 5)
     for lone in (one, other):
-        lone.state.role, lone.state.term, lone.state.votes = Role.CANDIDATE, 3, 1 << 4 | 1 << lone.own
+        lone.state.role, lone.state.term, lone.state.votes = Role.CANDIDATE, 3, {4: 0, lone.own: 0}
     assert watch.stepped(0, one.engine) is None
     watch.restarted(4)
     assert "n4 has voted twice in term 3" in (watch.stepped(1, other.engine) or "")
@@ -39,7 +39,7 @@ def test_a_leader_only_appends():
     lone.win()
     lone.have(A)
     assert watch.stepped(0, lone.engine) is None
-    lone.state.truncate(2)
+    lone.state.log.cut(2)
     assert "dropped entries" in (watch.stepped(0, lone.engine) or "")
 
 
@@ -93,6 +93,13 @@ def test_too_much_is_not_deferred():
     assert "defers" in (watch.stepped(0, lone.engine) or "")
 
 
+def test_no_entry_stays_in_the_place_of_a_deferred_one():
+    watch, lone = RaftInvariants(3), Lone()
+    lone.state.append(entry(1))
+    lone.state.deferred = [entry(1, A)]
+    assert "in the place of deferred" in (watch.stepped(0, lone.engine) or "")
+
+
 def test_raft_signs_nothing_and_proves_nothing_by_votes():
     watch = RaftInvariants(3)
     statement = Statement("commit", 0, 3, b"c" * 32)
@@ -107,9 +114,9 @@ def test_a_new_leader_holds_what_is_committed():
     old.have(A)
     old.state.commit = old.state.log.last
     assert watch.stepped(0, old.engine) is None
-    new.state.term = 1
+    new.state.term = 2
     new.win(voters=(2,))
-    assert "the leader of term 2 lacks the entry committed at position 1" in (watch.stepped(1, new.engine) or "")
+    assert "the leader of term 3 lacks the entry committed at position 1" in (watch.stepped(1, new.engine) or "")
     new.state.log.base = new.state.commit = 2
     assert watch._incomplete(new.state) is None, "a state holds it"
 
@@ -131,13 +138,8 @@ def test_a_leader_commits_what_is_of_its_term():
 def test_work_without_a_timer_of_its_kind_is_found():
     watch, lone = RaftInvariants(3), Lone()
     state = lone.state
-    assert watch.forgotten(lone.engine, {"heartbeat", "relay"}) == "elections"
+    assert watch.forgotten(lone.engine, {"heartbeat"}) == "elections"
     assert watch.forgotten(lone.engine, {"election"}) is None
-    lone.have(A)
-    assert watch.forgotten(lone.engine, {"election"}) is None, "no leader is known"
-    state.leader = 1
-    assert watch.forgotten(lone.engine, {"election"}) == "batches for the leader"
-    assert watch.forgotten(lone.engine, {"election", "relay"}) is None
     state.role = Role.LEADER
-    assert watch.forgotten(lone.engine, {"election", "relay"}) == "followers"
+    assert watch.forgotten(lone.engine, {"election"}) == "followers"
     assert watch.forgotten(lone.engine, {"heartbeat"}) is None

@@ -38,12 +38,11 @@ def test_where_terms_begin_and_end(listed, term):
 def test_cutting_and_beginning_anew(listed, at):
     log = made(0, listed)
     keep = min(at, len(listed))
-    gone = log.cut(keep + 1)
-    assert [one.term for one in gone] == listed[keep:]
+    log.cut(keep + 1)
+    assert [one.term for one in log.entries] == listed[:keep]
     assert log.last == keep
     log = made(0, listed)
-    gone = log.compact_through(at, 9)
-    assert [one.term for one in gone] == listed[:at]
+    log.compact_through(at, 9)
     assert (log.base, log.base_term, log.last) == (at, 9, max(at, len(listed)))
     assert log.entries_after(at, 99) == tuple(map(entry, listed[at:]))
 

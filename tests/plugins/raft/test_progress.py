@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bftkit_raft.progress import Mode, Progress, size_of
+from bftkit_raft.progress import STALLED_TICKS, Mode, Progress, size_of
 from tests.plugins.raft.parts import batch, entry
 
 
@@ -14,7 +14,7 @@ def replicating() -> Progress:
 
 def test_a_probe_that_is_accepted_begins_replication():
     progress = Progress(6, 0)
-    assert progress.mode is Mode.PROBE
+    progress.probe(6)
     assert progress.accepted(5)
     assert (progress.mode, progress.match, progress.next) == (Mode.REPLICATE, 5, 6)
 
@@ -39,13 +39,13 @@ def test_what_is_on_its_way_is_bounded_in_messages_and_bytes():
     assert not progress.is_full(2, 101)
 
 
-def test_what_is_not_acknowledged_for_two_heartbeats_is_sent_again():
+def test_what_is_not_acknowledged_for_some_heartbeats_is_sent_again():
     progress = replicating()
     progress.tick()
     progress.sent(9, 100)
-    progress.tick()
-    assert progress.mode is Mode.REPLICATE
-    progress.tick()
+    for _ in range(STALLED_TICKS):
+        assert progress.mode is Mode.REPLICATE
+        progress.tick()
     assert (progress.mode, progress.next) == (Mode.PROBE, 6)
     assert not progress.is_full(1, 1)
 
@@ -53,7 +53,7 @@ def test_what_is_not_acknowledged_for_two_heartbeats_is_sent_again():
 def test_progress_puts_that_off():
     progress = replicating()
     progress.tick()
-    for last in range(6, 12):
+    for last in range(6, 6 + 2 * STALLED_TICKS):
         progress.sent(last + 1, 10)
         progress.accepted(last)
         progress.tick()
@@ -67,4 +67,4 @@ def test_a_probe_never_goes_below_what_is_known():
 
 
 def test_sizes_count_references_not_bodies():
-    assert size_of((entry(1), entry(1, batch("a", size=200_000)))) < 200
+    assert size_of((entry(1), entry(1, batch("a", size=200_000)))) < 300

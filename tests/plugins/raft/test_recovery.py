@@ -21,8 +21,6 @@ def test_term_vote_and_log_come_back():
     assert (again.state.term, again.state.vote, log_of(again)) == (6, 2, [1, 1, 2])
     assert again.state.role is Role.FOLLOWER
     assert again.state.commit == 0, "what is committed is learnt anew"
-    assert again.state.held == {A.digest: A, B.digest: B}
-    assert again.state.ordered == {A.digest: 2, B.digest: 3}
 
 
 def test_records_are_replayed_in_their_order():
@@ -69,10 +67,10 @@ def test_what_it_had_decided_is_told_by_its_replica():
 
 
 def test_a_restarted_member_starts_a_pre_vote_soon():
-    lone = Lone()
+    lone = Lone(records=[HardState(2, None)])
     due, jitter = lone.timers["election"]
-    assert due - lone.now == 100
-    assert jitter == 600
+    assert due - lone.now == 200
+    assert jitter == 1_000
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -7,7 +7,7 @@ import pytest
 from bftkit.core.batch import REF_BYTES
 from bftkit.core.outputs import Persist, Reject, Send
 from bftkit_raft.messages import AppendAccepted, Appended, AppendEntries, AppendRejected, SnapshotNeeded
-from bftkit_raft.progress import Mode
+from bftkit_raft.progress import STALLED_TICKS, Mode
 from tests.plugins.raft.lone import Lone, batch, commits, entry, log_of, sent, sent_to
 from tests.plugins.raft.parts import elected, group_of
 
@@ -25,7 +25,7 @@ def leading(**options) -> Lone:
 # --- Commitment (§3.6.2) ---------------------------------------------------------------------------------------------
 
 
-def test_a_term_begins_with_an_entry_that_names_no_batch():
+def test_an_elected_leader_begins_with_an_entry_that_names_no_batch():
     lone = Lone()
     lone.win()
     assert [one.refs for one in lone.state.log.entries] == [()]
@@ -59,7 +59,7 @@ def test_the_leader_counts_its_own_write_when_it_is_durable():
     lone.echo = False
     out = lone.have(A)
     own = [one for one in out if isinstance(one, Send) and one.to == 0]
-    assert own == [Send(0, AppendAccepted(1, 2))]
+    assert own == [Send(0, AppendAccepted(2, 2))]
     assert out.index(own[0]) > next(i for i, one in enumerate(out) if isinstance(one, Persist))
     assert not own[0].early
     early = [one for one in out if isinstance(one, Send) and one.early]
@@ -80,12 +80,12 @@ def test_an_acknowledgement_of_an_earlier_term_counts_for_nothing():
     lone = leading()
     lone.have(A)
     before = lone.state.log.last
-    lone.hear(2, AppendRejected(2, 0, 0, 0))
+    lone.hear(2, AppendRejected(3, 0, 0, 0))
     lone.win(voters=(2,))
-    assert lone.state.term == 3
-    lone.hear(1, AppendAccepted(1, before))
+    assert lone.state.term == 4
+    lone.hear(1, AppendAccepted(2, before))
     assert lone.state.progress[1].match == 0
-    lone.hear(1, AppendAccepted(3, before))
+    lone.hear(1, AppendAccepted(4, before))
     assert lone.state.progress[1].match == before
 
 
@@ -112,7 +112,7 @@ def test_one_message_for_each_follower_and_step():
     out = lone.have(A, B)
     assert [len(sent_to(out, peer, AppendEntries)) for peer in (1, 2)] == [1, 1]
     (record,) = [one.record for one in out if isinstance(one, Persist)]
-    assert record == Appended(2, 1, (entry(1, A, B),))
+    assert record == Appended(2, 2, (entry(2, A, B),))
 
 
 def test_uncommitted_bytes_are_bounded():
@@ -144,14 +144,35 @@ def test_a_new_leader_begins_its_term_behind_a_full_window():
     assert commits(lone.accept(5)) == [1, 2, 3, 4, 5]
 
 
-def test_what_was_appended_once_is_not_appended_again():
+def appended(lone: Lone) -> list:
+    return [ref for one in lone.state.log.entries for ref in one.refs]
+
+
+def test_offers_are_appended_in_their_order_unless_they_are_withdrawn():
+    lone = leading(in_flight=1, batches_per_entry=1)
+    refs = [batch(f"m{number}", origin) for number, origin in enumerate((2, 2, 0, 1, 0))]
+    lone.have(*refs)
+    lone.have(refs[2], decided=True)
+    for _ in refs:
+        lone.accept(lone.state.log.last)
+    assert appended(lone) == [*refs[:2], *refs[3:]]
+
+
+def test_overwritten_batches_are_not_appended_again():
     lone = leading()
     lone.have(A)
-    lone.have(A)
-    assert lone.state.log.last == 2
-    lone.accept(2)
-    lone.have(A)
-    assert lone.state.log.last == 2
+    lone.append(1, 2, entry(3, B), term=3, leader=2)
+    lone.win()
+    assert appended(lone) == [B]
+
+
+def test_a_new_leader_sends_sixteen_blocks_at_once_after_sixteen_inherited_ones():
+    lone = Lone(interval=16)
+    lone.append(0, 0, *(entry(1, batch(f"old{number}")) for number in range(16)))
+    lone.win()
+    for number in range(16):
+        ref = batch(f"new{number}")
+        assert [one.entries for one in sent_to(lone.have(ref), 2, AppendEntries)] == [(entry(2, ref),)]
 
 
 # --- Followers one by one (§3.5, §10.2.1) ---------------------------------------------------------------------------
@@ -159,7 +180,9 @@ def test_what_was_appended_once_is_not_appended_again():
 
 def test_a_probe_waits_for_its_answer():
     lone = Lone()
-    out = lone.win()
+    lone.append(0, 0, entry(1))
+    lone.win()
+    out = lone.hear(2, AppendRejected(2, 1, 0, 1))
     assert len(sent_to(out, 2, AppendEntries)) == 1
     assert lone.state.progress[2].mode is Mode.PROBE
     assert sent_to(lone.have(A), 2, AppendEntries) == []
@@ -171,9 +194,8 @@ def test_a_probe_waits_for_its_answer():
 def test_a_rejection_goes_back_by_whole_terms():
     lone = Lone(members=3)
     lone.append(0, 0, *map(entry, [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]), term=7)
-    lone.win()
-    (probe,) = sent_to(lone.fire("heartbeat", 50), 2, AppendEntries)
-    assert probe.previous_position == 10
+    (first,) = sent_to(lone.win(), 2, AppendEntries)
+    assert first.previous_position == 10
     out = lone.hear(2, AppendRejected(8, 10, 3, 7))
     assert sent_to(out, 2, AppendEntries)[0].previous_position == 6, "no entry of term 3 here: before its first one"
     out = lone.hear(2, AppendRejected(8, 6, 4, 4))
@@ -194,16 +216,24 @@ def test_a_stale_rejection_is_ignored():
     lone = leading()
     lone.have(A, B)
     lone.accept(2, by=(2,))
-    lone.hear(2, AppendRejected(1, 1, 0, 1))
-    lone.hear(2, AppendRejected(1, 2, 0, 1))
+    lone.hear(2, AppendRejected(2, 1, 0, 1))
+    lone.hear(2, AppendRejected(2, 2, 0, 1))
     assert lone.state.progress[2].mode is Mode.REPLICATE
     assert lone.state.progress[2].next == 3
+
+
+def test_the_next_heartbeat_reveals_a_lost_entry():
+    leader, follower = Lone(0, first=0), Lone(1, first=0)
+    leader.have(A)
+    (heartbeat,) = sent_to(leader.fire("heartbeat", 100), 1, AppendEntries)
+    (rejection,) = sent(follower.hear(0, heartbeat), AppendRejected)
+    assert [one.entries for one in sent_to(leader.hear(1, rejection), 1, AppendEntries)] == [(entry(1, A),)]
 
 
 def test_unacknowledged_entries_are_sent_again():
     lone = leading()
     lone.have(A)
-    for _ in range(2):
+    for _ in range(STALLED_TICKS):
         assert sent_to(lone.fire("heartbeat", 50), 2, AppendEntries)[0].entries == ()
     again = sent_to(lone.fire("heartbeat", 50), 2, AppendEntries)
     assert [len(one.entries) for one in again] == [1]
@@ -230,25 +260,12 @@ def commit_indices(out: list) -> dict[int, list[int]]:
     return {peer: [one.commit for one in sent_to(out, peer, AppendEntries)] for peer in (1, 2)}
 
 
-def test_a_follower_with_entries_in_flight_gets_the_commit_index_with_the_next_entry():
+def test_all_followers_get_a_new_commit_index_at_once_also_with_entries_in_flight():
     lone = leading()
     lone.have(A)
-    lone.accept(2, by=(1,))
-    assert commit_indices(lone.have(B)) == {1: [2], 2: [2]}
-
-
-def test_each_follower_gets_the_commit_index_as_soon_as_it_has_acknowledged_all_entries():
-    lone = leading()
-    lone.have(A)
-    assert commit_indices(lone.accept(2, by=(1,))) == {1: [2], 2: []}
-    assert commit_indices(lone.accept(2, by=(2,))) == {1: [], 2: [2]}
+    lone.have(B)
+    assert commit_indices(lone.accept(2, by=(1,))) == {1: [2], 2: [2]}
     assert sent(lone.accept(2, by=(2,)), AppendEntries) == [], "once"
-
-
-def test_all_followers_get_the_commit_index_at_once_at_the_start_of_a_term():
-    lone = Lone()
-    lone.win()
-    assert commit_indices(lone.accept(1, by=(1, 2))) == {1: [1], 2: [1]}
 
 
 def test_a_follower_that_lacks_what_was_compacted_is_told_so():
@@ -258,9 +275,9 @@ def test_a_follower_that_lacks_what_was_compacted_is_told_so():
         lone.accept(position, by=(1,))
         if position % 2 == 0:
             lone.stable(position)
-    for _ in range(3):
+    for _ in range(STALLED_TICKS + 1):
         out = lone.fire("heartbeat", 50)
-    assert sent_to(out, 2, SnapshotNeeded) == [SnapshotNeeded(1, 4, lone.state.round)]
+    assert sent_to(out, 2, SnapshotNeeded) == [SnapshotNeeded(2, 4, lone.state.round)]
     assert lone.state.progress[2].mode is Mode.SNAPSHOT
     assert sent_to(lone.have(B), 2, AppendEntries) == [], "entries would not help"
     out = lone.accept(4, by=(2,))

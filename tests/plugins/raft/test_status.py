@@ -18,11 +18,11 @@ def test_with_nothing_to_do_nothing_is_waited_for():
 
 
 def test_without_a_leader():
-    lone = Lone()
-    lone.have(A)
+    lone = Lone(first=0).again()
     assert said(lone) == ("follower", "a leader", (1, 2))
-    lone.fire("election", 1_200)
-    assert said(lone) == ("pre-candidate", "votes for term 1", (1, 2))
+    assert lone.engine.status().leader is None
+    lone.fire("election", 2_000)
+    assert said(lone) == ("pre-candidate", "votes for term 2", (1, 2))
 
 
 def test_a_leader_names_who_has_not_acknowledged():
@@ -41,8 +41,6 @@ def test_a_follower_names_what_it_lacks():
     lone.have(A)
     assert said(lone) == ("follower", "the commit of position 1", (1,))
     lone.append(2, 1, commit=2)
-    lone.have(B)
-    assert said(lone) == ("follower", "entries for 1 waiting batches", (1,))
     lone.append(2, 1, entry(1, B), commit=3)
     status = lone.engine.status()
     assert (status.view, status.leader, status.position) == (1, 1, 3)

@@ -47,7 +47,7 @@ def test_a_run_becomes_one_page_with_all_its_events(tmp_path):
 @pytest.mark.slow
 def test_a_schedule_of_five_thousand_events_stays_below_two_megabytes():
     journal = Journal()
-    outcome = ChainSchedule(Choices(0), profile_of("all", 0), "pbft", 7, journal=journal).finish()
+    outcome = ChainSchedule(Choices(0), Profile(duration_ms=5_000, loss=0.1), "pbft", 7, journal=journal).finish()
     assert outcome.events > 5_000
     assert len(journal.entries) > 5_000
     journal.entries = journal.entries[:5_000]

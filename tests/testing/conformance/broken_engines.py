@@ -10,12 +10,13 @@ import msgspec
 
 from bftkit.core.bounds import Number, Signature
 from bftkit.core.engine import ConsensusEngine, EngineSpec, EngineStatus, SigningRule
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, Received, TimerFired
-from bftkit.core.outputs import Broadcast, Commit, Persist, Reject, ReportEquivocation, SetTimer
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, Received, SuspectLeader, TimerFired
+from bftkit.core.outputs import Broadcast, Commit, FetchBatches, Persist, Reject, ReportEquivocation, SetTimer
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement
 from bftkit.plugins import load_engine
 from bftkit.testing.solo import solo_spec
+from tests.testing.template.simplex import simplex_spec
 
 PBFT, SOLO = load_engine("pbft"), solo_spec()
 KINDS = {kind.__name__: kind for kind in PBFT.messages.__args__}
@@ -294,6 +295,52 @@ class Chatty(Wrapped):
         return self.inner.step(event)
 
 
+# --- Leaders --------------------------------------------------------------------------------------------------------
+
+
+class Greedy(Wrapped):
+    """An engine that takes every batch for an offer."""
+
+    def step(self, event: Any) -> list[Any]:
+        return self.inner.step(BatchesAvailable(event.now, event.refs) if type(event) is BatchesAvailable else event)
+
+
+class AskingOnce(Wrapped):
+    """An engine that never repeats a request for batches."""
+
+    def __init__(self, inner: ConsensusEngine[Any]) -> None:
+        super().__init__(inner)
+        self.asked: set[Any] = set()
+
+    def step(self, event: Any) -> list[Any]:
+        out = [one for one in self.inner.step(event) if type(one) is not FetchBatches or one.refs not in self.asked]
+        self.asked.update(one.refs for one in out if type(one) is FetchBatches)
+        return out
+
+
+class Restless(Wrapped):
+    """An engine that suspects its leader every five seconds, even without work."""
+
+    def start(self, now: int) -> list[Any]:
+        return [*self.inner.start(now), SetTimer("view", 5_000)]
+
+    def step(self, event: Any) -> list[Any]:
+        if isinstance(event, TimerFired) and event.timer == "view":
+            return [SetTimer("view", 5_000), *self.inner.step(SuspectLeader(event.now, self.inner.status().leader))]
+        return self.inner.step(event)
+
+
+class Presuming(Wrapped):
+    """An engine that reports the leader of a view as soon as it has entered the view."""
+
+    def status(self) -> EngineStatus:
+        return msgspec.structs.replace(self.inner.status(), leader=self.inner.view % 4)
+
+
+OWN_TIMEOUT = ("self.ticks += 1\n", "self.ticks += 1\n                    self.ticks < 8 or self.time_out()\n")
+"""The edit that gives Simplex a timer for its leader, as in the paper."""
+
+
 # --- Liveness -------------------------------------------------------------------------------------------------------
 
 
@@ -440,6 +487,13 @@ BROKEN: dict[str, EngineSpec] = {
     "bounded": broken(PBFT, Hoarding),
     "window": broken(PBFT, Remembering),
     "quiet": broken(PBFT, Chatty),
+    "first-leader": simplex_spec(("leader(view - 1)", "leader(view)")),
+    "offers": broken(PBFT, Greedy),
+    "asks-again": broken(PBFT, AskingOnce),
+    "silent-leader": simplex_spec(("if member == self.leader(self.view):", "if self.pending:")),
+    "idle-leader": broken(PBFT, Restless),
+    "one-clock": simplex_spec(OWN_TIMEOUT),
+    "leader-of-quorum": broken(PBFT, Presuming),
     "armed": altering(PBFT, without(SetTimer, timer="retransmit")),
     "under-loss": altering(PBFT, without(SetTimer, timer="retransmit")),
     "without-leader": altering(PBFT, without(Broadcast, message="Suspect")),

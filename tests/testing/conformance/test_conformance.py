@@ -29,6 +29,7 @@ from tests.testing.conformance.broken_engines import (
     build_modern,
     forgetting,
 )
+from tests.testing.template.simplex import simplex_spec
 
 NAMES = [each.name for each in PROPERTIES]
 SEEDS = range(1, 9)
@@ -65,6 +66,12 @@ def test_an_engine_with_an_empty_waiting_on_is_found():
     (result,) = run_cases(conformance_cases(broken(PBFT, Vague), properties=["explains"], seeds=[1]))
     assert result.failure is not None
     assert "names no other member" in result.failure.problem
+
+
+def test_an_engine_that_reorders_its_offers_is_found():
+    spec = simplex_spec(("self.tree.batches_in_branch(parent.id)))", "self.tree.batches_in_branch(parent.id)))[::-1]"))
+    with pytest.raises(NotConforming, match="not ordered in the order in which they were made"):
+        check_engine(spec, properties=["offers"], members=[4])
 
 
 # --- Other interpreters ---------------------------------------------------------------------------------------------
@@ -194,10 +201,15 @@ def test_keep_going_reports_all_broken_promises_at_once():
 def test_a_promise_is_not_tried_further_once_it_is_broken():
     seen: list[str] = []
     report = examine_engine(
-        forgetting(), properties=["restarts", "early"], keep_going=True, progress=lambda case: seen.append(str(case))
+        forgetting(),
+        properties=["restarts", "calm"],
+        members=[4],
+        seeds=[1, 2],
+        keep_going=True,
+        progress=lambda case: seen.append(str(case)),
     )
-    assert [(result.name, result.cases) for result in report.results] == [("restarts", 1), ("early", 2)]
-    assert seen == ["restarts-4-1", "early-4-1", "early-4-2"]
+    assert [(result.name, result.cases) for result in report.results] == [("restarts", 1), ("calm", 2)]
+    assert seen == ["restarts-4-1", "calm-4-1", "calm-4-2"]
     assert [one.property for one in report.failures] == ["restarts"]
     assert (report.engine, report.fault_model) == ("broken", "byzantine")
 

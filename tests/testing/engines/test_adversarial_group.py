@@ -47,13 +47,16 @@ def test_without_moves_the_phases_follow_the_protocol_and_no_timer_fires():
         ("on commit v0 p1 withhold from 1 2", [1, 0, 0, 1]),
         ("on commit v1 p1 withhold from 1 2", [1, 1, 1, 1]),
         ("on commit v0 p2 withhold from 1 2", [1, 1, 1, 1]),
-        ("on bodies v0 p0 withhold from 3", [1, 1, 1, 0]),
         ("on commit v0 p1 mute 1", [1, 1, 1, 1]),
         ("on commit v0 p1 mute 1 2", [0, 1, 1, 0]),  # a muted member still receives its own vote
     ],
 )
 def test_a_move_affects_only_its_phase_and_members(move, expected):
     assert positions(play(move, "attack 4")) == expected
+
+
+def test_a_member_from_which_the_bodies_are_withheld_does_not_vote_for_them():
+    assert members_with(play("on bodies v0 p0 withhold from 3", "attack 4"), " Prepare v0") == [1, 2]
 
 
 def test_thinning_affects_only_the_listed_members_and_depends_on_the_variant():
@@ -141,7 +144,7 @@ def test_the_others_decide_again_without_the_member_whose_decision_is_hidden():
 def test_a_forgotten_proof_counts_as_a_decision():
     group = play("on decision v0 p1 forget", "attack 4")
     assert (positions(group), list(group.decided)) == ([0, 0, 0, 0], [1])
-    assert events(group, "n0")[-3:] == ["PROVES", "crashes", "restarts"]
+    assert "PROVES crashes restarts" in " ".join(events(group, "n0"))
     assert group.has_hidden_decision()
 
 
@@ -171,7 +174,7 @@ OLD_POLKA = (
 
 
 def test_an_old_polka_forks_only_the_engine_that_unlocks_for_it():
-    cluster = "cluster 4 first_leaders=0,1,2,0"
+    cluster = "cluster 4 first_leaders=1,2,0"
     with pytest.raises(Violation, match="at position 1, but another instance decided"):
         play(*OLD_POLKA, spec=tendermint_spec(*FORKING["any polka unlocks"]), cluster=cluster)
     group = play(*OLD_POLKA, "settle 20000", spec=tendermint_spec(), cluster=cluster)

@@ -7,14 +7,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from bftkit.core.engine import EngineContext, SigningRule
-from bftkit.core.inputs import BatchesAvailable, Received
+from bftkit.core.engine import EngineContext, EngineStatus, SigningRule
+from bftkit.core.inputs import BatchesAvailable, Received, SuspectLeader, TimerFired
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.outputs import (
     Broadcast,
     Commit,
     FetchBatches,
-    ForwardBatches,
     Persist,
     Reject,
     ReportEquivocation,
@@ -25,6 +24,7 @@ from bftkit.core.statement import MemberSignature, Statement
 from bftkit.core.votes import EquivocationProof
 from bftkit.plugins import load_engine
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Instance
+from bftkit.testing.engines.supervisor import MAX_OFFERS, Work
 from bftkit.testing.solo import solo_spec
 from bftkit.testing.violation import Violation
 from bftkit_pbft.messages import PrePrepare
@@ -117,16 +117,13 @@ def test_hooks_see_each_step_and_each_decision():
 
 
 def test_contexts_can_be_made_by_a_subclass():
-    class Impatient(EngineGroup):
+    class Uneven(EngineGroup):
         def make_context(self, number: int, identity: int) -> EngineContext:
             context = super().make_context(number, identity)
-            return msgspec.structs.replace(context, options=self.spec.options_type(view_timeout_ms=40 + number))
+            return msgspec.structs.replace(context, options=self.spec.options_type(retransmit_ms=40 + number))
 
-    group = Impatient(PBFT, 4).start()
-    assert [one.context.options.view_timeout_ms for one in group.instances] == [40, 41, 42, 43]
-    group.crash(0)
-    group.submit("a", 1)
-    group.run_until(lambda: lengths(group)[1:] == [1, 1, 1], 200)
+    group = Uneven(PBFT, 4).start()
+    assert [one.engine.state.context.options.retransmit_ms for one in group.instances] == [40, 41, 42, 43]
 
 
 def test_a_batch_is_known_by_its_name_and_its_origin():
@@ -198,14 +195,17 @@ def test_the_filter_knows_instances_and_what_passes():
     assert lengths(group) == [5, 5, 5, 5, 0]
     assert all(sender != receiver for sender, receiver, _ in seen)
     names = {what for _, _, what in seen}
-    assert {"PrePrepare", "Prepare", "FetchBatches", "CommitEntry", "CheckpointCertificate"} <= names
+    assert {"PrePrepare", "Prepare", "Work", "CommitEntry", "CheckpointCertificate"} <= names
 
 
 # --- What must hold: engines that break it --------------------------------------------------------------------------
 
 
 class Puppet:
-    """An engine whose outputs the test sets."""
+    """An engine whose view, leader and outputs the test sets."""
+
+    view = 0
+    leader: int | None = 0
 
     def __init__(self, outputs: list[Any]) -> None:
         self.outputs = outputs
@@ -215,6 +215,9 @@ class Puppet:
 
     def step(self, event: Any) -> list[Any]:
         return self.outputs if isinstance(event, BatchesAvailable) else []
+
+    def status(self) -> EngineStatus:
+        return EngineStatus(self.view, self.leader, 0, "normal")
 
 
 def puppets(*outputs: Any, number: int = 0, **changes: Any) -> EngineGroup:
@@ -283,6 +286,7 @@ def test_two_decisions_for_one_position_are_a_violation():
     first, second = decision(group, 1, group.batch("a")), decision(group, 1, group.batch("b"))
     group.instances[0].engine = Puppet([first])
     group.instances[1].engine = Puppet([second])
+    group.instances[1].engine.leader = 1
     for instance in group.instances:
         instance.bodies.update((ref.digest, ref) for ref in (*first.refs, *second.refs))
     with pytest.raises(Violation, match="another instance"):
@@ -339,26 +343,86 @@ def test_a_missing_body_is_requested_until_it_is_found():
     group.instances[0].engine.outputs = [FetchBatches((lacking,), (1,))]
     group.submit("a", to=[0])
     group.instances[0].engine.outputs = []
+    group.deliverable = lambda sender, receiver, what: not isinstance(what, Work)
     seen = told(group, 0, BatchesAvailable)
     group.run(1_000)
     assert not seen
     group.submit("lacking", to=[2])
     group.run(200)
-    assert [event.refs for event in seen] == [(lacking,)]
+    assert (seen[0].refs, seen[0].decided) == ((lacking,), True)
     group.run(1_000)
-    assert len(seen) == 1
+    assert sum(event.decided for event in seen) == 1
 
 
-def test_a_body_that_is_offered_is_fetched_once():
-    group = puppets()
-    mine = group.batch("a")
-    group.instances[0].engine.outputs = [ForwardBatches((mine,), 2), ForwardBatches((mine,), 2)]
-    seen = told(group, 2, BatchesAvailable)
-    group.submit("a", to=[0])
-    group.run(20)
-    assert [event.refs for event in seen][:1] == [(mine,)]
-    assert mine.digest in group.instances[2].bodies
-    assert mine.digest not in group.instances[1].bodies
+def test_a_request_is_forgotten_when_the_view_changes():
+    group = idle_puppets()
+    member, lacking = group.instances[1], group.batch("lacking")
+    member.engine.outputs = [FetchBatches((lacking,), (0,))]
+    group.step(member, BatchesAvailable(0, (), decided=True))
+    member.engine.step = lambda event: setattr(member.engine, "view", 1) or []
+    group.step(member, TimerFired(0, "next view"))
+    seen = told(group, 1, BatchesAvailable)
+    group.submit("lacking")
+    group.run(500)
+    assert not seen
+
+
+def idle_puppets() -> EngineGroup:
+    """Members that take member 0 for their leader, and never decide."""
+    group = EngineGroup(PBFT, 4).start()
+    for instance in group.instances:
+        instance.engine = Puppet([])
+    return group
+
+
+def move_on(group: EngineGroup, view: int, leader: int | None) -> None:
+    for instance in group.instances:
+        instance.engine.view, instance.engine.leader = view, leader
+        group.step(instance, TimerFired(group.now, "next view"))
+
+
+def test_work_reaches_the_leader_and_follows_the_leadership():
+    group, seen = idle_puppets(), []
+    group.on_step = lambda instance, event, outputs: (
+        seen.append((instance.number, event.refs, event.decided)) if isinstance(event, BatchesAvailable) else None
+    )
+    refs = (group.submit("a", to=[2]),)
+    group.run(10)
+    move_on(group, 1, 0)
+    move_on(group, 2, None)
+    move_on(group, 2, 3)
+    assert seen == [(0, refs, False), (0, refs, True), (0, refs, False), (0, refs, True), (3, refs, False)]
+
+
+def test_the_open_offers_are_limited():
+    group = idle_puppets()
+    seen = told(group, 0, BatchesAvailable)
+    refs = [group.submit(f"b{number}") for number in range(MAX_OFFERS + 5)]
+    assert [ref for event in seen for ref in event.refs] == refs[:MAX_OFFERS]
+
+
+def test_the_watchdog_runs_only_with_work_and_a_leader_and_waits_longer_after_each_expiry():
+    group = idle_puppets()
+    seen = told(group, 2, SuspectLeader)
+    group.run(10_000)
+    group.submit("a")
+    group.run(1_600)
+    move_on(group, 1, None)
+    group.run(8_400)
+    move_on(group, 1, 1)
+    group.run(2_000)
+    assert [(event.now, event.member) for event in seen] == [(11_000, 0), (11_250, 0), (11_500, 0), (22_000, 1)]
+
+
+def test_prompt_decisions_shorten_the_timeout_again():
+    group = EngineGroup(PBFT, 7).start()
+    waits = []
+    for leader in (0, 1):
+        group.crash(leader)
+        for number in range(3):
+            digest = group.submit(f"b{leader}{number}").digest
+            waits.append(group.run_until(lambda: digest in group.instances[6].decided, 10_000) // 1_000)  # noqa: B023
+    assert waits == [1, 0, 0, 1, 0, 0]
 
 
 def test_timers_run_once_and_can_be_set_again_or_stopped():
@@ -381,7 +445,7 @@ def test_messages_to_oneself_do_not_survive_a_crash():
     heard = told(group, 0, Received)
     group.submit("a", to=[0])
     group.crash(0)
-    group.instances[0].bodies.clear()
+    group.instances[0].work.clear()
     group.restart(0)
     group.run(10)
     assert not heard

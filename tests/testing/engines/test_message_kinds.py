@@ -15,12 +15,12 @@ from bftkit.testing.engines.message_kinds import describe_batches, describe_mess
 PROPOSALS = {
     "pbft": {"PrePrepare", "FetchProposal", "PrePrepareCopy"},
     "raft": {"AppendEntries", "AppendAccepted", "AppendRejected"},
-    "hotstuff": {"Proposal", "RelayedProposal", "FetchBlocks", "Blocks"},
+    "hotstuff": {"Proposal", "FetchBlocks", "Blocks"},
 }
 VOTES = {
     "pbft": {"Prepare", "CommitVote"},
     "raft": {"RequestVoteReply", "SnapshotNeeded"},
-    "hotstuff": {"Vote", "Certificates"},
+    "hotstuff": {"Vote", "Certificates", "FetchCertificates"},
 }
 A, B = BatchRef(b"a" * 32, 0, 1, 1), BatchRef(b"b" * 32, 1, 1, 1)
 VALUE = b"v" * 32

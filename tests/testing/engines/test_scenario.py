@@ -48,10 +48,10 @@ def test_traces_are_replaced_and_everything_else_is_kept():
 
 def test_options_and_the_interval_are_the_scenarios_own():
     scenario = Scenario(PBFT)
-    scenario.execute("cluster 5 interval=2 seed=3 view_timeout_ms=77 in_flight=1")
+    scenario.execute("cluster 5 interval=2 seed=3 retransmit_ms=77 window_factor=2")
     context = scenario.group.instances[4].context
     assert context.limits.checkpoint_interval == 2
-    assert (context.options.view_timeout_ms, context.options.in_flight) == (77, 1)
+    assert (context.options.retransmit_ms, context.options.window_factor) == (77, 2)
     assert len(context.membership) == 5
 
 
@@ -70,7 +70,7 @@ def test_members_can_be_byzantine_crash_and_restart():
     assert "n0 Prepare" not in told
     assert told.splitlines()[0].split() == ["0", "n3", "crashes"]
     assert "5 n3 restarts" in told
-    assert re.search(r"n1 view 0, normal, committed 0, waits for .* from n0", told)
+    assert re.search(r"n0 view 0, normal, committed 0, waits for .* from n1", told)
     assert "n3 is down" in traces("cluster 4", "crash 3", "status")
 
 
@@ -80,8 +80,8 @@ def test_members_can_be_byzantine_crash_and_restart():
         ("dance", "unknown command"),
         ("cluster", r"expected cluster MEMBERS"),
         ("cluster 4 colour=red", "colour"),
-        ("cluster 4 in_flight=many", "in_flight"),
-        ("cluster 4 in_flight=0", "in_flight must be between"),
+        ("cluster 4 window_factor=many", "window_factor"),
+        ("cluster 4 window_factor=0", "window_factor must be between"),
         ("submit a by 0", "expected submit BATCH of ORIGIN"),
         ("submit a of 0 at 1", "expected submit BATCH of ORIGIN"),
         ("submit a of 0 to 9", "out of range"),

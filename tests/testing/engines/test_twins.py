@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from bftkit.core.inputs import SuspectLeader
 from bftkit.core.quorum import Quorum
 from bftkit.errors import EngineError
 from bftkit.plugins import load_engine
@@ -64,11 +65,11 @@ def test_losses_and_restarts_on_top_do_no_harm():
         TwinsPlan("pbft", members=5, views=4, seed=2),
         TwinsPlan("pbft", members=7, twins=2, seed=3, losses=("", VOTES)),
         TwinsPlan("pbft", twins=0, views=4, seed=4, restarts=True),
-        TwinsPlan("pbft", seed=5, options=PbftOptions(view_timeout_ms=300, in_flight=1, batches_per_proposal=1)),
+        TwinsPlan("pbft", seed=5, options=PbftOptions(retransmit_ms=100, window_factor=2)),
     ],
-    ids=["eight views", "five members", "seven members", "no twins", "narrow pipeline"],
+    ids=["eight views", "five members", "seven members", "no twins", "narrow window"],
 )
-@pytest.mark.quick("five members", "no twins", "narrow pipeline")
+@pytest.mark.quick("five members", "no twins", "narrow window")
 def test_other_groups_survive_too(plan):
     harmless(plan, range(15))
 
@@ -143,21 +144,14 @@ def forgetful_restart(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(engine, "restore", lambda context, checkpoint, records: initial_state(context, checkpoint))
 
 
-def no_timers(patch: pytest.MonkeyPatch) -> None:
+def deaf_to_the_watchdog(patch: pytest.MonkeyPatch) -> None:
     """A replica that waits for its primary for ever."""
-    patch.setattr(engine, "arm_timers", lambda state, out: None)
+    patch.setitem(engine.INPUT_HANDLERS, SuspectLeader, lambda state, event: [])
 
 
-def lonely_suspicion(patch: pytest.MonkeyPatch) -> None:
-    """A replica that does not join a view change of f + 1 others."""
-    real = view_change.follow_suspicion
-
-    def follow(state, out):
-        if all(view == state.view for view, _ in state.suspected):
-            real(state, out)
-
-    patch.setattr(view_change, "follow_suspicion", follow)
-    patch.setattr(view_change, "join_higher_view", lambda state, out: None)
+def no_new_view(patch: pytest.MonkeyPatch) -> None:
+    """A primary that collects a quorum of VIEW-CHANGEs, but never begins its view."""
+    patch.setattr(view_change, "make_new_view", lambda state, out: None)
 
 
 SHUFFLED = TwinsPlan("pbft", seed=1)
@@ -175,8 +169,8 @@ AIMED = TwinsPlan("pbft", losses=("", VOTES), aimed=True, seed=5)
         (oldest_certificate, AIMED, "against what view|another instance"),
         (second_vote, SHUFFLED, "forbidden signature"),
         (forgetful_restart, RESTARTS, "forbidden signature|another instance|decreased"),
-        (no_timers, SHUFFLED, "with undecided batches"),
-        (lonely_suspicion, SHUFFLED, "with undecided batches"),
+        (deaf_to_the_watchdog, SHUFFLED, "with undecided batches"),
+        (no_new_view, SHUFFLED, "with undecided batches"),
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from bftkit.core.inputs import BatchesAvailable
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.message_kinds import sort_of
 from bftkit.testing.engines.twins_run import TwinsCase, TwinsTiming, run_twins_case
@@ -70,7 +71,7 @@ def test_a_whole_network_decides_in_each_view_and_goes_on_to_the_next():
     assert case.views == 3
     assert case.commits >= 4
     for view in range(3):
-        assert times(case, rf"n1 PrePrepare v{view} p\d+ \[.*a{view} b{view}")
+        assert times(case, rf"n1 PrePrepare v{view} p\d+ \[b{view}\]")
     assert times(case, r"n1 NewView v2")
 
 
@@ -129,15 +130,15 @@ def test_twins_do_not_receive_each_others_messages():
 
 def test_twins_that_lead_propose_different_things():
     case = played("members 4\ntwins 1\nleader n0, blocks n0 n1 n2 | n3 n0'\n")
-    assert times(case, r"n0 PrePrepare v0 p1 \[a0 b0\]")
-    assert times(case, r"n0' PrePrepare v0 p1 \[b0 a0\]")
-    assert not times(case, r"n0' PrePrepare v0 p1 \[a0 b0\]")
+    assert times(case, r"n0 PrePrepare v0 p1 \[a0\]")
+    assert times(case, r"n0' PrePrepare v0 p1 \[b0\]")
+    assert not times(case, r"n0' PrePrepare v0 p1 \[a0\]")
 
 
 def test_the_messages_of_a_leader_are_dropped_after_a_while():
     case = one_view("blocks n0 n1 n2 n3 n0'")
-    assert times(case, r"n1 PrePrepare v0 p2 \[c0\]")
-    assert not [line for line in case.trace if "COMMITS 2 " in line and int(line.split()[0]) < 1_000]
+    assert times(case, r"n1 PrePrepare v0 p3 \[c0\]")
+    assert not [line for line in case.trace if "COMMITS 3 " in line and int(line.split()[0]) < 1_000]
 
 
 @pytest.mark.parametrize(("restart", "remembers"), [("n2", True), ("n0", False), ("n0'", False)])
@@ -186,7 +187,7 @@ def test_an_engine_without_views_is_given_up_after_a_while():
 
 
 def test_what_is_never_ordered_is_a_violation(monkeypatch):
-    monkeypatch.setattr(pbft_engine, "arm_timers", lambda state, out: None)
+    monkeypatch.setitem(pbft_engine.INPUT_HANDLERS, BatchesAvailable, lambda state, event: [])
     case = run_twins_case("pbft", parse_scenario(CALM))
     assert case.problem is not None
     assert case.problem.startswith("timed out after 60000 ms with undecided batches")

@@ -35,7 +35,7 @@ def test_a_vote_is_named_although_the_voter_had_to_fetch_the_batch():
 
 
 def test_a_vote_for_no_value_is_nil():
-    lines = ("cluster 4 first_leaders=0,0,1", "crash 0", "submit a of 1", "await 5000")
+    lines = ("cluster 4 first_leaders=0,1", "crash 0", "submit a of 1", "await 5000")
     assert subjects(tendermint_spec(), *lines) == ["nil", "[a]"]
 
 

@@ -45,5 +45,5 @@ def test_the_named_parts_hold_their_own_faults_only():
 
 
 def test_an_unknown_name_is_refused_with_the_known_ones():
-    with pytest.raises(ConfigurationError, match="calm, network, crash, disk, clock, byzantine, all"):
+    with pytest.raises(ConfigurationError, match="calm, network, crash, disk, clock, application, byzantine, all"):
         profile_of("stormy", 1)

@@ -26,9 +26,11 @@ def rules(monkeypatch):
 
 
 def after(ms, journal=None):
-    world = ChainWorld(profile=ATTACKED, journal=journal, engine_options={"view_timeout_ms": 400})
+    world = ChainWorld(profile=ATTACKED, journal=journal, term_ms=HOUR_MS)
     world.start()
-    world.submit(b"first", *ALL)
+    world.run(30)  # the nodes connect
+    for payload in (b"first", b"second"):
+        world.submit(payload, *ALL)
     world.run(ms)
     return world
 
@@ -40,7 +42,7 @@ def heights(world):
 def settle(world):
     world.environment.heal()
     world.network.end_faults()
-    world.expect("the block after the transaction", lambda: min(heights(world)) >= 2)
+    world.expect("both transactions", lambda: min(heights(world)) >= 2)
 
 
 def crashed(journal):

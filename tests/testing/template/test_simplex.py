@@ -25,9 +25,9 @@ def test_the_template_stays_small_and_its_rules_fit_on_a_page():
 
 DELAYS = {
     # Three members time out, and then see the notarization. The next leader sees only the nullification.
-    ("vote", 1): (10, 10, 100, 10),
-    ("nullify", 1): (8, 8, 1, 8),
-    ("finalize", 1): (100, 1, 100, 100),
+    ("vote", 1): (10, 100, 10, 10),
+    ("nullify", 1): (8, 1, 8, 8),
+    ("finalize", 1): (1, 100, 100, 100),
 }
 """Ticks until each member receives the votes and certificates of a kind and view. Other messages take one tick."""
 
@@ -44,6 +44,7 @@ def forks(spec):
 
     for member in range(4):
         schedule(0, member, inputs.BatchesAvailable(0, (group.batch(f"b{member}", member),)))
+        schedule(4, member, inputs.SuspectLeader(0, 0))
     while events and events[0][0] < 150:
         now, _, member, event = heapq.heappop(events)
         if isinstance(event, inputs.TimerFired) and event is not timers[member]:
@@ -58,7 +59,7 @@ def forks(spec):
                     for to, delay in enumerate(DELAYS.get(key, (1, 1, 1, 1))):
                         schedule(now + delay, to, inputs.Received(0, member, message))
                 case outputs.FetchBatches(refs):
-                    schedule(now, member, inputs.BatchesAvailable(0, refs))
+                    schedule(now, member, inputs.BatchesAvailable(0, refs, decided=True))
                 case outputs.SetTimer(timer):
                     timers[member] = inputs.TimerFired(0, timer)
                     schedule(now + 1, member, timers[member])
@@ -106,9 +107,9 @@ def test_views_without_a_block_slow_down_and_the_group_recovers():
     group.deliverable = lambda sender, receiver, what: not isinstance(getattr(what, "block", None), ChainedBlock)
     group.submit("a")
     group.run(60_000)
-    assert all(16 < each.engine.view < 40 and not each.log for each in group.instances)
+    assert all(8 < each.engine.view < 16 and not each.log for each in group.instances)
     group.deliverable = lambda sender, receiver, what: True
-    group.run(10_000)
+    group.run(20_000)
     assert all(each.log and len(each.engine.certificates) <= 2 for each in group.instances)
 
 
@@ -117,24 +118,23 @@ def test_views_slow_down_even_if_every_block_is_notarized():
     group.deliverable = lambda sender, receiver, what: getattr(what, "kind", "") != "finalize"
     group.submit("a")
     group.run(30_000)  # 120 ticks
-    assert all(32 < each.engine.view < 64 and not each.log for each in group.instances)
+    assert all(8 < each.engine.view < 32 and not each.log for each in group.instances)
     group.deliverable = lambda sender, receiver, what: True
     group.run(10_000)
     assert all(each.log for each in group.instances)
 
 
-def test_a_member_far_from_a_finalization_retries_promptly_and_briefly_but_does_not_vote():
+def test_a_member_far_from_a_finalization_retries_briefly():
     group = EngineGroup(simplex_spec(), 4).start()
     engine = group.instances[0].engine
-    for view in range(1, 400):  # the member leads view 400
+    for view in range(1, 400):
         engine.learn(QuorumCertificate(Statement("nullify", view, 0, bytes(32)), b"", ()))
-    engine.step(inputs.BatchesAvailable(0, (group.batch("a", 0),)))
+    engine.step(inputs.SuspectLeader(0, engine.status().leader))
     for _ in range(10):
         out = engine.step(inputs.TimerFired(0, "tick"))
-        _, sync = (each.message for each in out if isinstance(each, outputs.Broadcast))
-        assert sync.view == 399
+        _, vote, sync = (each.message for each in out if isinstance(each, outputs.Broadcast))
+        assert (vote.kind, vote.view, sync.view) == ("nullify", 400, 399)
         assert outputs.SetTimer("tick", 250) in out
-    assert not engine.votes
 
 
 def test_a_member_that_sees_only_nullifications_stays_bounded_and_follows_a_finalization():

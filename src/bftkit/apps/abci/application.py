@@ -19,7 +19,7 @@ from bftkit.apps.abci.handshake import shake_hands
 from bftkit.apps.abci.messages import Message, Request, Transactions, text, time_of
 from bftkit.apps.abci.state import MAX_BLOCK_TRANSACTIONS, State, address_of, in_order
 from bftkit.apps.abci.store import Database, Execution
-from bftkit.chain import Block, Certificate, Finalized, Mempool, ProposalContext
+from bftkit.chain import Block, Certificate, Executed, Mempool, ProposalContext
 
 _logger = logging.getLogger("bftkit.abci")
 
@@ -49,6 +49,11 @@ def transactions_of(payload: bytes) -> list[bytes] | None:
     return None
 
 
+def _split(payload: bytes) -> list[bytes]:
+    """List the transactions of an ordered block. A malformed payload has none, on every node."""
+    return transactions_of(payload) or []
+
+
 def _size_of(transactions: Sequence[bytes]) -> int:
     """Return the size of transactions in a payload. As in CometBFT, each one's tag and length count too."""
     size: int = Transactions(txs=transactions).ByteSize()
@@ -56,7 +61,10 @@ def _size_of(transactions: Sequence[bytes]) -> int:
 
 
 class AbciApplication:
-    """Implements `bftkit.chain.Application` and the mempool's checks.
+    """Implements the application that `bftkit.chain.DeferredExecution` adapts, and the mempool's checks.
+
+    ABCI may only execute a final block, and its app hash and validators lag by a block, as those of the adapter do. The
+    depth is 1, so a block is built and judged only after its parent's `Commit`, and no ancestor is pending.
 
     The validator makes one call at a time, so `CheckTx` never overlaps with `Commit`.
     """
@@ -67,7 +75,7 @@ class AbciApplication:
         self.connections: Connections = connections
         self.version: Version = version
         self.genesis: GenesisDocument = genesis
-        self.mempool: Mempool[Transaction] = Mempool(Transaction, admit_many=self._check)
+        self.mempool: Mempool[Transaction] = Mempool(Transaction, split=_split, admit_many=self._check)
         self.submissions: dict[bytes, Submission] = {}
         """The transactions whose responses are wanted."""
         self._store, self._halt_height = store, halt_height
@@ -81,15 +89,15 @@ class AbciApplication:
             raise ApplicationError("the handshake has not been made")
         return self.known
 
-    async def tip(self) -> Finalized:
+    async def tip(self) -> Executed:
         """Make the handshake, unless it has been made."""
         self.known = self.known or await shake_hands(self.connections, self.version, self.genesis, self._store)
         stored = await self._store.run(Database.height)
         self._stored_height = stored or 0
-        return self.known.finalized()
+        return self.known.executed()
 
     async def _stop_at_halt_height(self) -> None:
-        """Never return after the halt height, so that the old program neither votes for nor executes a later block."""
+        """Never return after the halt height, so that the old program neither accepts nor executes a later block."""
         if 0 < self._halt_height <= self._state.height:
             await anyio.sleep_forever()
 
@@ -141,7 +149,10 @@ class AbciApplication:
         return len(transactions) <= MAX_BLOCK_TRANSACTIONS and _size_of(transactions) <= limit
 
     async def propose(self, context: ProposalContext) -> bytes | None:
-        """Take transactions from the mempool, and in 0.38 let `PrepareProposal` change them."""
+        """Take transactions from the mempool, and in 0.38 let `PrepareProposal` change them.
+
+        The validator may cancel this call at any point. The connection then still reads the response, and drops it.
+        """
         await self._stop_at_halt_height()
         transactions = await self._reap(context.transactions)
         if self.version == "0.38" and (transactions or context.required):
@@ -150,7 +161,7 @@ class AbciApplication:
                 "prepare_proposal",
                 max_tx_bytes=limit,
                 txs=transactions,
-                local_last_commit=self._commit_info(context.parent_certificate),
+                local_last_commit=self._commit_info(context.last_certificate),
                 **await self._describe(context),
             )
             # ABCI cannot tell the application about the limit on the number, so exceeding it is not a fault.
@@ -160,7 +171,7 @@ class AbciApplication:
                 )
         return Transactions(txs=transactions).SerializeToString() if transactions else None
 
-    async def validate(self, block: Block) -> bool:
+    async def validate(self, block: Block, _: Sequence[Block]) -> bool:
         """Check the block's form and size, and in 0.38 call `ProcessProposal`."""
         await self._stop_at_halt_height()
         if (transactions := transactions_of(block.payload)) is None or not self._fits(transactions):
@@ -170,7 +181,7 @@ class AbciApplication:
         response = await self.connections.consensus.call(
             "process_proposal",
             txs=transactions,
-            proposed_last_commit=self._commit_info(block.parent_certificate),
+            proposed_last_commit=self._commit_info(block.last_certificate),
             hash=block.hash,
             **await self._describe(block),
         )
@@ -178,10 +189,10 @@ class AbciApplication:
             raise ApplicationError(f"ProcessProposal has returned the unknown status {response.status}")
         return bool(response.status == messages.ACCEPT)
 
-    async def finalize(self, block: Block, _: Certificate) -> Finalized:
+    async def finalize(self, block: Block, _: Certificate) -> Executed:
         """Execute a block, store its results, and then let the application commit it."""
         await self._stop_at_halt_height()
-        before, transactions = self._state, transactions_of(block.payload) or []
+        before, transactions = self._state, _split(block.payload)
         execute = self._finalize_block if self.version == "0.38" else self._deliver_block
         app_hash, execution = await execute(block, transactions)
         state = before.after(app_hash, execution.results, execution.closing)
@@ -205,13 +216,13 @@ class AbciApplication:
         for data, result in zip(transactions, execution.results, strict=True):
             if (submission := self.submissions.get(data)) and submission.executed is None:
                 submission.executed = result
-        return state.finalized(self._retain_height, transactions)
+        return state.executed(self._retain_height)
 
     async def _finalize_block(self, block: Block, transactions: list[bytes]) -> tuple[bytes | None, Execution]:
         response = await self.connections.consensus.call(
             "finalize_block",
             txs=transactions,
-            decided_last_commit=self._commit_info(block.parent_certificate),
+            decided_last_commit=self._commit_info(block.last_certificate),
             hash=block.hash,
             **await self._describe(block),
         )
@@ -230,7 +241,7 @@ class AbciApplication:
             "begin_block",
             hash=block.hash,
             header=_header_fields(block, self._state),
-            last_commit_info=self._commit_info(block.parent_certificate),
+            last_commit_info=self._commit_info(block.last_certificate),
             byzantine_validators=await self._misbehavior(block),
         )
         requests = [Request(deliver_tx={"tx": data}) for data in transactions]
@@ -271,7 +282,7 @@ def _header_fields(block: Block, before: State) -> dict[str, object]:
         "chain_id": header.chain_id,
         "height": header.height,
         "time": time_of(header.time_ms * 10**6),
-        "last_block_id": {"hash": header.parent_hash if block.parent_certificate.votes else b""},
+        "last_block_id": {"hash": header.parent_hash if block.last_certificate.votes else b""},
         "data_hash": header.payload_hash,
         "validators_hash": header.validators_hash,
         "next_validators_hash": before.next_validators.hash,

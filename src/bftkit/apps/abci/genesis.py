@@ -123,10 +123,9 @@ class GenesisDocument:
         }
 
     def digest(self) -> bytes:
-        """Return a hash of all fields that the node reads, except for the white space in `app_state`."""
-        chain = self.for_chain(self.validators or _ANY_VALIDATORS).hash
+        """Return a hash of the fields that the validator's genesis lacks, except for white space in `app_state`."""
         app_state = msgspec.json.format(self.app_state or b"null", indent=-1)
-        return sha256(msgspec.msgpack.encode((chain, self.time_ns, self.parameters, self.app_hash, app_state))).digest()
+        return sha256(msgspec.msgpack.encode((self.time_ns, self.parameters, self.app_hash, app_state))).digest()
 
     def for_chain(self, validators: ValidatorSet) -> Genesis:
         """Return the validator's genesis, given the first validators.
@@ -138,8 +137,10 @@ class GenesisDocument:
             self.chain_id,
             validators.powers,
             engine=self.rules.engine,
+            term_ms=0,  # applications reward proposers, so each must get exactly its share of the blocks
+            depth=1,
             block_interval_ms=self.rules.block_interval_ms,
-            empty_blocks=self.rules.empty_blocks,
+            empty_block_interval_ms=0 if self.rules.empty_blocks else None,
             max_payload_bytes=MAX_BLOCK_BYTES,
             evidence_max_age=EVIDENCE_MAX_AGE,
             initial_height=self.initial_height,

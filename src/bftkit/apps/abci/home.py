@@ -35,7 +35,7 @@ engine = "{engine}"
 
 listen = "127.0.0.1:{ports[0]}"
 seeds = {seeds}
-proposer_timeout_ms = 1000
+leader_timeout_ms = 2000
 
 [application]
 abci_version = "{version}"
@@ -193,23 +193,26 @@ class Home:
                 elif path.name not in ("lock", "lock-journal"):
                     path.unlink()
 
-    def check_chain(self, genesis: GenesisDocument) -> None:
-        """Raise ConfigurationError if the key has run a chain with this id but another genesis, even before a reset."""
-        own = self._marker(genesis)
+    def check_chain(self, genesis: GenesisDocument, chain: Genesis) -> None:
+        """Raise ConfigurationError if the key has run this chain with another `genesis.json`, even before a reset.
+
+        Signatures cover the hash of `chain`, which does not depend on the application's first state and parameters.
+        """
+        own = self._marker(genesis, chain)
         if others := sorted(set(own.parent.glob(f"{own.name.partition('.')[0]}.*.toml")) - {own}):
             raise ConfigurationError(
                 f"this key has run the chain {genesis.chain_id!r} with another genesis.json, and its old signatures "
-                f"would prove an equivocation; choose a new chain_id, or delete {others[0]} if that chain was only a "
-                "test or this key has signed nothing on it"
+                f"would prove an equivocation; choose a new chain_id or genesis_time, or delete {others[0]} if that "
+                "chain was only a test or this key has signed nothing on it"
             )
 
     def note_chain(self, genesis: GenesisDocument, chain: Genesis) -> None:
         """Durably record a genesis for `check_chain`, which reads only the file's name. The content is for people."""
-        if not (marker := self._marker(genesis)).exists():
+        if not (marker := self._marker(genesis, chain)).exists():
             write_genesis(chain, marker)
 
-    def _marker(self, genesis: GenesisDocument) -> Path:
-        name = sha256(genesis.chain_id.encode() + self.key().public_key).hexdigest()[:16]
+    def _marker(self, genesis: GenesisDocument, chain: Genesis) -> Path:
+        name = sha256(chain.hash + self.key().public_key).hexdigest()[:16]
         return self.data_dir.with_name(f"bftkit-chain-{name}.{genesis.digest().hex()[:32]}.toml")
 
     def roll_back(self) -> State:

@@ -18,16 +18,16 @@ from bftkit.apps.abci.rpc.methods import Methods
 from bftkit.apps.abci.rpc.server import serve
 from bftkit.apps.abci.snapshots import Exporter, Importer
 from bftkit.apps.abci.store import Database, Reader, locked
-from bftkit.chain import Finalized, StateSync, Validator, ValidatorSet
+from bftkit.chain import DeferredExecution, Executed, StateSync, Validator, ValidatorSet
 
-LINGER_TIMEOUTS = 3
-"""How long a node that has reached its halt height still serves that block to its peers, in proposer timeouts."""
+LINGER_TIMEOUTS = 2
+"""How long a node that has reached its halt height still serves that block to its peers, in leader timeouts."""
 
 _logger = logging.getLogger("bftkit.abci")
 
 
 class _WithSnapshots:
-    """The six methods that the validator calls."""
+    """The six methods that the validator calls through `DeferredExecution`."""
 
     def __init__(self, application: AbciApplication, exporter: Exporter, importer: Importer) -> None:
         self.tip, self.propose = application.tip, application.propose
@@ -35,10 +35,10 @@ class _WithSnapshots:
         self.export, self._importer = exporter.export, importer
         self.validator: Validator | None = None
 
-    async def restore(self, _: int, file: BinaryIO) -> Finalized:
-        if self.validator is None or (header := self.validator.status().snapshot_header) is None:
+    async def restore(self, _: int, file: BinaryIO) -> Executed:
+        if self.validator is None or (following := self.validator.status().snapshot_result) is None:
             raise NotReady("no snapshot is being restored")
-        return await self._importer.restore(header, file)
+        return await self._importer.restore(following, file)
 
 
 @asynccontextmanager
@@ -68,11 +68,11 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
         async with connected(settings.application_address(), settings.abci_version) as connections:
             application = AbciApplication(connections, settings.abci_version, document, store, halt_height)
             first = await _first_validators(application, store, config.state_sync)
-            home.check_chain(started := replace(document, validators=first))
+            started, config = replace(document, validators=first), replace(config, genesis=document.for_chain(first))
+            home.check_chain(started, config.genesis)
             exporter = Exporter(application, store, home.data_dir)
             calls = _WithSnapshots(application, exporter, Importer(application, store, first))
-            config = replace(config, genesis=document.for_chain(first))
-            calls.validator = validator = Validator(config, key, calls, mempool=application.mempool)
+            calls.validator = validator = Validator(config, key, DeferredExecution(calls), mempool=application.mempool)
             methods = Methods(application, validator, reader, started, settings.rpc)
             async with validator, anyio.create_task_group() as tasks:
                 _check_halt_height(halt_height, application, config.state_sync)
@@ -128,4 +128,4 @@ async def run_node(home: Home, halt_height: int = 0) -> None:
             await anyio.sleep_forever()
         await validator.wait_for_height(halt_height)
         _logger.info("halting after height %d", halt_height)
-        await anyio.sleep(LINGER_TIMEOUTS * validator.config.proposer_timeout_ms / 1_000)
+        await anyio.sleep(LINGER_TIMEOUTS * validator.config.leader_timeout_ms / 1_000)

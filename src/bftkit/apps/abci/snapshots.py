@@ -1,8 +1,8 @@
 """State sync: an ABCI snapshot travels as one file, which begins with what the node itself needs to continue.
 
 The file consists of frames, each after its length in four bytes: the manifest, and then the application's chunks. The
-certified header after the snapshot proves the manifest. So the application is offered a trusted app hash, as in
-CometBFT, and only the chunks are a claim.
+certified result of the block after the snapshot proves the manifest. So the application is offered a trusted app hash,
+as in CometBFT, and only the chunks are a claim.
 """
 
 import logging
@@ -22,7 +22,7 @@ from bftkit.apps.abci.handshake import ask_info
 from bftkit.apps.abci.messages import Message
 from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, State
 from bftkit.apps.abci.store import Database
-from bftkit.chain import Finalized, Header, ValidatorSet
+from bftkit.chain import BlockResult, Executed, Header, ValidatorSet
 
 MAX_FRAME_BYTES = 16 << 20
 """The size of the largest chunk or manifest. CometBFT's limit for a chunk is slightly lower."""
@@ -41,22 +41,25 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     state: State
     history: Annotated[list[tuple[Header, ValidatorSet]], msgspec.Meta(max_length=EVIDENCE_MAX_AGE)]
     """The headers up to the snapshot's height that evidence may still refer to, with their validators."""
+    following: Header
+    """The header after the snapshot, which links those headers to the certified result."""
 
 
-def is_certified(manifest: Manifest, following: Header, initial_height: int) -> bool:
-    """Return whether the header after a snapshot proves the manifest's state and history."""
+def is_certified(manifest: Manifest, result: BlockResult, initial_height: int) -> bool:
+    """Return whether the result of the block after a snapshot proves the manifest's state and history."""
     state, history = manifest.state, manifest.history
-    count = min(EVIDENCE_MAX_AGE, following.height - initial_height)
-    if state.height + 1 != following.height or len(history) != count or not history:
+    count = min(EVIDENCE_MAX_AGE, result.height - initial_height)
+    if state.height + 1 != result.height or len(history) != count or not history:
         return False
-    children = [*(header for header, _ in history[1:]), following]
+    children = [*(header for header, _ in history[1:]), manifest.following]
     return (
-        all(header.hash == child.parent_hash for (header, _), child in zip(history, children, strict=True))
+        manifest.following.hash == result.block_hash
+        and all(header.hash == child.parent_hash for (header, _), child in zip(history, children, strict=True))
         and all(header.validators_hash == validators.hash for header, validators in history)
-        and state.commitment() == following.app_hash
+        and state.commitment() == result.app_hash
         and state.last_validators == history[-1][1]
-        and state.validators.hash == following.validators_hash
-        and state.next_validators == (following.next_validators or state.validators)
+        and state.validators.hash == result.validators_hash
+        and state.next_validators == (result.next_validators or state.validators)
     )
 
 
@@ -111,11 +114,12 @@ class Exporter:
         snapshot = max(usable, key=lambda each: (each.height, each.format))
         height = snapshot.height
         state = await self._store.run(Database.state, height)
-        if state is None or state.app_hash is None:
+        following = await self._store.run(Database.history, height + 1, height + 1)
+        if state is None or state.app_hash is None or not following:
             return
         self._copied = height  # also if the copy fails, because any peer can ask for another attempt
         history = await self._store.run(Database.history, height + 1 - EVIDENCE_MAX_AGE, height)
-        manifest = msgspec.msgpack.encode(Manifest(snapshot.SerializeToString(), state, history))
+        manifest = msgspec.msgpack.encode(Manifest(snapshot.SerializeToString(), state, history, following[0][0]))
         file = tempfile.TemporaryFile(dir=self._directory)  # noqa: SIM115  # the validator closes it
         try:
             await anyio.to_thread.run_sync(_write_frame, file, manifest)
@@ -136,8 +140,8 @@ class Importer:
     def __init__(self, application: AbciApplication, store: Database, first_validators: ValidatorSet) -> None:
         self._application, self._store, self._first = application, store, first_validators
 
-    async def restore(self, following: Header, file: BinaryIO) -> Finalized:
-        """Verify a snapshot's manifest against the header after it, and give the chunks to the application.
+    async def restore(self, following: BlockResult, file: BinaryIO) -> Executed:
+        """Verify a snapshot's manifest against the next block's result, and give the chunks to the application.
 
         Raises:
             ApplicationError: The snapshot is unusable, so the validator should try another.
@@ -155,7 +159,7 @@ class Importer:
         if snapshot.height != state.height or not is_certified(
             manifest, following, self._application.genesis.initial_height
         ):
-            raise ApplicationError("the snapshot's manifest does not match the certified header")
+            raise ApplicationError("the snapshot's manifest does not match the certified result")
         self._application.known = None  # the validator may have refused an earlier result
         # After a crash at the very end, the application has the state and may refuse to restore it again.
         if await self._store.run(Database.state, state.height) != state or not await self._has(state):
@@ -164,7 +168,7 @@ class Importer:
                 raise ApplicationError("after the last chunk, Info does not return the certified height and app hash")
         await self._store.run(Database.install, state, self._first, manifest.history)
         self._application.known = state
-        return state.finalized()
+        return state.executed()
 
     async def _has(self, state: State) -> bool:
         info = await ask_info(self._application.connections, self._application.version)

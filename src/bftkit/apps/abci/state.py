@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from bftkit import ApplicationError
 from bftkit.apps.abci.messages import Message, time_of
-from bftkit.chain import Finalized, ValidatorSet
+from bftkit.chain import Executed, ValidatorSet
 
 MAX_BLOCK_BYTES = 8 << 20
 """The size of the largest payload, even if the consensus parameters allow more."""
@@ -111,12 +111,14 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         digest = sha256(msgspec.msgpack.encode((self.app_hash, self.results_hash, self.parameters))).digest()
         return (self.app_hash or b"")[:32] + digest
 
-    def finalized(self, retain_height: int = 0, transactions: Sequence[bytes] = ()) -> Finalized:
-        """Return this state as a result for the validator."""
+    def executed(self, retain_height: int = 0) -> Executed:
+        """Return this state as a result, which the next block's certificate proves.
+
+        It leaves the chain's payload limit at `MAX_BLOCK_BYTES`. A new limit would apply two blocks later, but
+        `block.max_bytes` applies to the next block, so the node enforces that parameter itself.
+        """
         change = None if self.next_validators == self.validators else self.next_validators.powers
-        return Finalized(
-            self.height, self.commitment(), validators=change, retain_height=retain_height, transactions=transactions
-        )
+        return Executed(self.height, self.commitment(), validators=change, retain_height=retain_height)
 
     def after(self, app_hash: bytes | None, results: Sequence[Message], updates: Message) -> "State":
         """Return the state after the next block, given its results and a message with its updates.

@@ -15,7 +15,7 @@ Kind = Literal["kill", "stop", "restart", "partition", "slow", "equivocate", "en
 `kill` terminates a member immediately. `stop` freezes it with its connections open, like SIGSTOP. `restart` brings back
 a killed or stopped member; a running member is killed first. `partition` isolates the targets from the other members,
 but not from clients. `slow` delays everything that a member sends. `equivocate` makes a member send conflicting
-proposals to two halves of the group. `engine` is a hot swap.
+proposals and votes to half of the group. `engine` is a hot swap.
 """
 OUTAGES = ("kill", "stop")
 """The kinds of fault that take a member down.

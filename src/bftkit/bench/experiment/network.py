@@ -18,8 +18,8 @@ TIMEOUT_DELAYS = 10
 
 The value leaves a margin over the seven message delays that a decision can take.
 """
-TIMEOUT_OPTIONS = ("view_timeout_ms", "election_timeout_ms")
-"""Names of the leader timeout option in the different engines."""
+ELECTION_OPTION = "election_timeout_ms"
+"""The option of an engine that elects its leaders with a timer of its own, as Raft does."""
 
 
 class Link(msgspec.Struct, frozen=True):
@@ -168,7 +168,7 @@ def load_network(source: str) -> Topology:
 
 
 def fitting_options(spec: EngineSpec, network: Topology | None) -> dict[str, Any]:
-    """Return the engine's leader timeout option, raised above its default if the slowest link requires it."""
+    """Return the engine's election timeout, if any, raised above its default if the slowest link requires it."""
     least = ceil(TIMEOUT_DELAYS * network.longest_delay_ms) if network else 0
-    defaults = spec.options_type()
-    return {name: max(least, getattr(defaults, name)) for name in TIMEOUT_OPTIONS if hasattr(defaults, name)}
+    default = getattr(spec.options_type(), ELECTION_OPTION, None)
+    return {} if default is None else {ELECTION_OPTION: max(least, default)}

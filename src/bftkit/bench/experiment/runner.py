@@ -18,7 +18,7 @@ from bftkit.errors import NotReady
 TIMEOUT_S = 120.0
 """Timeout for the start, for the first replies, for the last ones, and for the states to converge at the end."""
 POLL_S = 0.005
-"""Interval for polling whether a hot swap has completed."""
+"""Interval for polling whether the members are connected, or a hot swap has completed."""
 
 
 class Runner(FaultInjector):

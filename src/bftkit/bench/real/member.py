@@ -36,7 +36,7 @@ class _OnTheLoop:
     """Makes coroutine functions of an application's methods, which are too quick to need a thread."""
 
     def __init__(self, application: Application) -> None:
-        for name in ("tip", "propose", "validate", "finalize"):
+        for name in ("tip", "propose", "validate", "execute", "commit"):
 
             async def method(*arguments: Any, name: str = name) -> Any:
                 return getattr(application, name)(*arguments)
@@ -52,7 +52,7 @@ class _Member(Validator):
     def __init__(self, directory: Path) -> None:
         config = read_config(file := directory / CONFIG_FILE)
         self._settings = msgspec.convert(msgspec.toml.decode(file.read_bytes())["application"], MemberSettings)
-        self._outboxes, self._orders, self._counters = set[_Outbox](), messages.Orders(), messages.Counters([0] * 6)
+        self._clients, self._orders, self._counters = set[_Outbox](), messages.Orders(), messages.Counters([0] * 6)
         stakes = config.genesis.validators if self._settings.removes_offenders else None
         self._tally = TallyChain(self._settings.call_bytes, self._reply, stakes)
         super().__init__(config, read_private_key(directory / KEY_FILE), cast(Application, _OnTheLoop(self._tally)))
@@ -76,23 +76,24 @@ class _Member(Validator):
         return replace(context := super()._context(verifier), sign=self._counted("signatures", context.sign))
 
     @asynccontextmanager
-    async def _connected(self, storage: Storage) -> AsyncIterator[Transport]:
-        machine, traffic = cast(Machine, self._machine), self._counters.traffic
+    async def _connected(self, storage: Storage, machine: Machine) -> AsyncIterator[Transport]:
+        traffic = self._counters.traffic
 
         def count(data: bytes) -> None:
             traffic[purpose := purpose_of(data)] += 1
             traffic[3 + purpose] += len(data)
 
         async def send(peer: bytes, data: bytes) -> None:
-            count(data)
-            await plain_send(peer, equivocated(machine, peer, data) if self._orders.equivocates else data)
+            for sent in equivocated(machine, peer, data) if self._orders.equivocates else [data]:
+                count(sent)
+                await plain_send(peer, sent)
 
         def try_send(peer: bytes, data: bytes) -> bool:
             if is_sent := not self._orders.equivocates and plain_try_send(peer, data):
                 count(data)
             return is_sent
 
-        async with super()._connected(storage) as opened:
+        async with super()._connected(storage, machine) as opened:
             transport: Any = opened
             plain_send, plain_try_send = transport.send, transport.try_send
             transport.send, transport.try_send = send, try_send
@@ -102,12 +103,12 @@ class _Member(Validator):
     # --- The load generator's connection -----------------------------------------------------------------------------
 
     def _reply(self, calls: list[Call]) -> None:
-        for outbox in self._outboxes:
+        for outbox in self._clients:
             outbox.send_nowait(messages.framed(messages.Replies(calls)))
 
     async def _serve(self, socket: SocketStream) -> None:
         outbox, queued = anyio.create_memory_object_stream[bytes](inf)
-        self._outboxes.add(outbox)
+        self._clients.add(outbox)
         try:
             async with socket, outbox, queued, anyio.create_task_group() as tasks:
                 tasks.start_soon(self._receive, socket, outbox)
@@ -116,7 +117,7 @@ class _Member(Validator):
                     async for data in queued:
                         await socket.send(data)
                 finally:
-                    self._outboxes.remove(outbox)
+                    self._clients.remove(outbox)
         except* (anyio.EndOfStream, anyio.BrokenResourceError):
             pass  # the load generator has closed the connection
 
@@ -144,13 +145,13 @@ class _Member(Validator):
 
     async def _send_statuses(self, outbox: _Outbox) -> None:
         while True:
-            status, ordering, counts = self.status(), cast(Machine, self._machine).ordering, self._tally.counts
+            status, counts = self.status(), self._tally.counts
             self._counters.calls = counts.total()
             report = messages.Status(
                 height=status.height,
                 app_hash=status.app_hash,
                 engine=status.engine.name,
-                leader=ordering.leader if ordering else None,
+                leader=status.leader,
                 power=status.power,
                 peers=len(status.peers),
                 counters=self._counters,

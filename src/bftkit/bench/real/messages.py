@@ -31,7 +31,7 @@ class Orders(msgspec.Struct, array_like=True, tag=True):
 
 
 class Replies(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The calls that a validator has finalized."""
+    """The calls that a validator has committed."""
 
     calls: list[Call]
 

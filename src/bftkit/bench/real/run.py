@@ -45,7 +45,7 @@ def run_once(plan: RunPlan, log: Callable[[str], None], directory: Path | None =
     ):
         needs_relay = plan.network is not None or any(each.kind in ("partition", "slow") for each in plan.faults)
         config = plan.validator_config(testnet.keys)
-        settings = {"proposer_timeout_ms": config.proposer_timeout_ms, "workers": config.workers}
+        settings = {"leader_timeout_ms": config.leader_timeout_ms, "workers": config.workers}
         testnet.write(config.genesis, settings, {"call_bytes": plan.call_bytes}, relay.listen if needs_relay else None)
         with relay.running() as relaying:
             run = RealRun(plan, testnet, client, relay, sampler, log)

@@ -42,7 +42,7 @@ THROUGHPUT = Figure(
     "throughput",
     "payloads/s",
     "more",
-    "Payloads per second that a validator has finalized and confirmed to the client, after a warm-up. At a "
+    "Payloads per second that a validator has committed and confirmed to the client, after a warm-up. At a "
     "fixed rate, replies that only clear a backlog from the warm-up do not count.",
     digits=0,
 )

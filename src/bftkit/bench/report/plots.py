@@ -14,7 +14,6 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
-from bftkit.bench.experiment.network import TIMEOUT_OPTIONS
 from bftkit.bench.report.figures import BYTES, CPU, LONGEST, MESSAGES, P50, P99, PAUSE, PAYLOADS, THROUGHPUT, Figure
 from bftkit.bench.report.layout import describe_event
 from bftkit.bench.report.settings import LOADS, SERIES, labels_of, series_of, warnings_of
@@ -179,8 +178,8 @@ def _timeouts(runs: Sequence[Run]) -> str:
     """Return a caption sentence that lists each leader timeout with the engines and group sizes that used it."""
     sizes: dict[tuple[float, str], set[int]] = {}
     for run in runs:
-        for name in run.engine_options.keys() & TIMEOUT_OPTIONS:
-            sizes.setdefault((run.engine_options[name], run.protocol or run.engine), set()).add(run.validators)
+        if run.leader_timeout_ms is not None:
+            sizes.setdefault((run.leader_timeout_ms, run.protocol or run.engine), set()).add(run.validators)
     engines: dict[str, list[str]] = {}
     for (ms, engine), counts in sizes.items():
         engines.setdefault(f"{ms:,} ms with {' or '.join(map(str, sorted(counts)))} members", []).append(engine)

@@ -16,6 +16,9 @@ from bftkit.testing.simulator.network import Network
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.world import ChainWorld
 
+_RULES = "engine_options", "majority_engines", "term_ms", "depth", "block_interval_ms", "max_payload_bytes"
+"""The fields of the genesis that a plan sets, besides the validators and the engine."""
+
 
 class TimedNode(ChainNode):
     """A validator whose outputs leave once its CPU has done the work of their turn."""
@@ -87,10 +90,8 @@ class TimedWorld(ChainWorld):
             plan.engine,
             Profile(name="measured", sync_us=(round(hardware.sync_ms * 1000), 0), apply_us=(0, 0)),
             choices=Choices(seed),
-            timeout_ms=config.proposer_timeout_ms,
-            engine_options=config.genesis.engine_options,
-            block_interval_ms=config.genesis.block_interval_ms,
-            max_payload_bytes=config.genesis.max_payload_bytes,
+            timeout_ms=config.leader_timeout_ms,
+            **{name: getattr(config.genesis, name) for name in _RULES},
         )
         self.wires: Wires = Wires(self.environment.events, plan.network, plan.validators)
         cast(WiredNetwork, self.network).wires = self.wires
@@ -102,9 +103,9 @@ class TimedWorld(ChainWorld):
         sender, purpose = self.members[instance], purpose_of(data)
         for node in self.nodes:
             if node is not sender and (peers is None or node.key in peers) and sender.machine is not None:
-                self.wires.count(purpose, len(data))
-                sent = equivocated(sender.machine, node.key, data) if sender.is_equivocating else data
-                self.network.send(instance, node.instance, sent)
+                for sent in equivocated(sender.machine, node.key, data) if sender.is_equivocating else [data]:
+                    self.wires.count(purpose, len(sent))
+                    self.network.send(instance, node.instance, sent)
 
     def _deliver(self, sender: int, receiver: int, data: bytes) -> None:
         node = self.members[receiver]

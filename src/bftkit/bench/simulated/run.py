@@ -7,7 +7,7 @@ from typing import Any, cast
 from bftkit.bench.application import Call, TallyChain
 from bftkit.bench.experiment.faults import TimedFault
 from bftkit.bench.experiment.network import Topology
-from bftkit.bench.experiment.runner import Runner
+from bftkit.bench.experiment.runner import POLL_S, Runner
 from bftkit.bench.plan import SimulatedPlan
 from bftkit.bench.results import Run, Traffic
 from bftkit.bench.simulated.members import TimedNode, TimedWorld
@@ -49,8 +49,11 @@ class SimulatedRun(Runner):
         """The last block whose calls are counted, and their total."""
 
     def _start(self) -> None:
-        for member in range(len(self._nodes)):
+        members = range(len(self._nodes))
+        for member in members:
             self._revive(member)
+        while any(len(self.world.network.peers_of(member)) < len(members) - 1 for member in members):
+            self._clock.wait(POLL_S)
 
     def _use(self, network: Topology) -> None:
         self._wires.use(network)
@@ -120,7 +123,7 @@ class SimulatedRun(Runner):
 
     def _state(self) -> tuple[Mapping[int, int], bool]:
         furthest = max(self._nodes, key=lambda node: node.height).tally
-        return furthest.counts, all(node.tally.tip().app_hash == furthest.tip().app_hash for node in self._nodes)
+        return furthest.counts, all(node.tally.app_hash == furthest.app_hash for node in self._nodes)
 
     def _conditions(self) -> dict[str, Any]:
         return {"mode": "simulated", "sync_ms": self._sync_ms, "seed": self._seed}

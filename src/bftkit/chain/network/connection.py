@@ -256,12 +256,15 @@ class Inbox:
         self._streak = 0
         """Number of messages from validators since the last one from another peer."""
         self._arrived: anyio.Event | None = None
-        self._slots = max(1, LARGE_BYTES // max_message_bytes)
         self._large: dict[bool, list[Connection]] = {False: [], True: []}
         """The connections with a large message, by whether they are outbound. Only the first `_slots` may read it.
 
         Strangers can choose to be inbound, but not outbound, so they cannot delay the peers that this node has chosen.
         """
+
+    @property
+    def _slots(self) -> int:
+        return max(1, LARGE_BYTES // self.max_message_bytes)
 
     async def receive(self) -> tuple[bytes, bytes]:
         """Return the next message after its sender's key."""

@@ -57,7 +57,7 @@ class Outboxes:
         transport: Transport,
         store: ChainStore,
         tasks: TaskGroup,
-        max_payload_bytes: int,
+        max_message_bytes: int,
         timeout_ms: int,
         report: Callable[[str, str], None],
     ) -> None:
@@ -67,16 +67,26 @@ class Outboxes:
         self._store = store
         self._tasks = tasks
         self._report = report
-        self._queue_bytes = 2 * (max_payload_bytes + OVERHEAD_BYTES)
+        self._queue_bytes = 0
         self._serving_s = SERVING_TIMEOUTS * timeout_ms / 1_000
         self._outboxes: dict[bytes, _Outbox] = {}
         self._readers = {is_validator: anyio.CapacityLimiter(1) for is_validator in (False, True, None)}
         """One thread reads blocks for validators, one for other peers, and one reads snapshots."""
-        slots = SERVED_BYTES // max(REPLY_BYTES, max_payload_bytes)
-        self._replies = {is_proven: anyio.CapacityLimiter(slots) for is_proven in (False, True)}
+        self._replies = {is_proven: anyio.CapacityLimiter(1) for is_proven in (False, True)}
         self._chunks = anyio.CapacityLimiter(SERVED_BYTES // CHUNK_BYTES)
         self._proven: dict[bytes, None] = {}
         """The peers without power that have taken their last reply in time. Those that never read cannot delay them."""
+        self.set_max_message_bytes(max_message_bytes)
+
+    def set_max_message_bytes(self, size: int) -> None:
+        """Adapt the queues to the length of the longest message."""
+        self._queue_bytes = 2 * size
+        for limiter in self._replies.values():
+            limiter.total_tokens = SERVED_BYTES // max(REPLY_BYTES, size - OVERHEAD_BYTES)
+
+    def peers(self) -> tuple[bytes, ...]:
+        """List the connected peers."""
+        return tuple(self._transport.peers())
 
     def _outbox_of(self, peer: bytes) -> _Outbox:
         return self._outboxes.get(peer) or self._outboxes.setdefault(peer, _Outbox())

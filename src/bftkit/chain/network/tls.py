@@ -30,7 +30,7 @@ from bftkit.chain.network.tls_stream import CONNECTION_ERRORS
 from bftkit.chain.storage.atomic_write import join
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import ConfigurationError, FrameTooLarge, HandshakeRefused, MalformedMessage, StorageError, WireError
+from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, StorageError, WireError
 
 BOOK_FILE: Final = "addresses"
 """Name of the file with the address book."""
@@ -75,7 +75,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         listen: The "host:port" to listen on, in which port 0 selects a free port. With None, the node only dials.
         advertise: The "host:port" that other nodes dial. The default is the address that the node listens on.
         seeds: The addresses of some nodes. One that is reachable is enough.
-        max_message_bytes: The size of the largest message.
+        max_message_bytes: The size of the largest message that this node receives.
         storage: The storage for the address book.
         directory: An existing directory in the storage.
         report: Is called with a code and a sentence for each problem. It must limit the rate of its log lines.
@@ -126,15 +126,19 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """When a target may be dialled again, and its last delay."""
         self._changed = anyio.Event()
         self._gossip_turn = anyio.Lock()
-        self._is_syncing = False
+        self._needs_all_validators = False
 
-    def set_syncing(self, *, is_syncing: bool) -> None:
-        """Dial all validators during state sync, so that their power can outweigh a liar's snapshot."""
-        if self._is_syncing and not is_syncing and self._key.public_key not in self._book.validators:
+    def set_max_message_bytes(self, size: int) -> None:
+        """Change the size of the largest message that this node receives."""
+        self._inbox.max_message_bytes = size
+
+    def set_needs_all_validators(self, *, is_needed: bool) -> None:
+        """Let a full node dial all validators: to outweigh a liar's snapshot, or to get a quorum's answers."""
+        if self._needs_all_validators and not is_needed and self._key.public_key not in self._book.validators:
             dialled = [key for key, each in self._connections.items() if each.session.is_outbound and each.is_validator]
             for key in random.sample(dialled, max(0, len(dialled) - OUTBOUND_VALIDATORS)):
                 self._connections.pop(key).close()  # a validator has few places for full nodes
-        self._is_syncing = is_syncing
+        self._needs_all_validators = is_needed
         self._changed.set()
 
     def set_validators(self, keys: Sequence[bytes]) -> None:
@@ -170,13 +174,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
         Args:
             peer: The receiver's public key.
-            data: The message.
-
-        Raises:
-            FrameTooLarge: The message exceeds `max_message_bytes`.
+            data: The message. Only the receiver's limit applies, because an old block may exceed this node's.
         """
-        if len(data) > self._inbox.max_message_bytes:
-            raise FrameTooLarge(f"a message of {len(data):,} bytes exceeds the limit")
         if (connection := self._connections.get(peer)) is not None:
             await connection.send(MESSAGE, data)
 
@@ -296,7 +295,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         own, validators, connected = self._key.public_key, self._book.validators, self._connections
         direct = {key for key, connection in connected.items() if connection.session.is_direct}
         wanted = (len(validators), 0) if own in validators else (OUTBOUND_VALIDATORS, OUTBOUND_OTHERS)
-        wanted = (len(validators), OUTBOUND_OTHERS) if self._is_syncing else wanted
+        wanted = (len(validators), OUTBOUND_OTHERS) if self._needs_all_validators else wanted
         for are_validators, places in zip((True, False), wanted, strict=True):
             taken = sum(isinstance(key, bytes) and (key in validators) == are_validators for key in self._dialled)
             if taken < places:

@@ -8,7 +8,7 @@ class Transport(Protocol):
     """Carries messages between nodes that are identified by their public keys.
 
     The transport must authenticate each peer's key, and must connect all validators with each other. It may lose,
-    repeat or reorder messages. A message has at most `Genesis.max_payload_bytes` plus 2 MiB.
+    repeat or reorder messages. A message has at most the chain's `max_payload_bytes` plus 2 MiB.
 
     Two further methods are optional. The validator calls `set_validators(keys)` with the public keys of the current and
     the coming validators, at the start and after each change. It calls `try_send(peer, data)` before `send`, to save a
@@ -18,7 +18,7 @@ class Transport(Protocol):
     """
 
     def peers(self) -> Iterable[bytes]:
-        """List the connected peers.
+        """List the connected peers. A leader that is not among them is replaced without waiting for its timeout.
 
         Returns:
             Their public keys.

@@ -1,29 +1,30 @@
 """The interface between a validator and the node software that embeds it."""
 
-from collections.abc import Awaitable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from typing import Any, BinaryIO, Protocol
 
-from bftkit.chain.protocol.block import MAX_APP_HASH_BYTES, Block, Certificate, EngineChoice, Evidence
+from bftkit.chain.protocol.block import MAX_APP_HASH_BYTES, Block, BlockParameters, Certificate, EngineChoice, Evidence
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.errors import ApplicationError
 
 
 @dataclass(frozen=True)
-class Finalized:
+class Executed:
     """The application's result for a block, which must be the same on every node.
 
-    A change that is returned for height H is named in block H + 1, and applies from block H + 2.
+    The block's certificate covers the result. A change that is returned for height H applies from block H + 1. It
+    starts a new epoch, so blocks that overlap with H are proposed again.
 
     Raises:
         ApplicationError: A value is invalid, such as a set of validators without any power.
     """
 
     height: int
-    """The block's height. Before the first block, it is one less than `Genesis.initial_height`."""
+    """The block's height."""
     app_hash: bytes = b""
-    """A hash of the application's state after the block, of at most 64 bytes. The next block certifies it."""
+    """A hash of the application's state after the block, of at most 64 bytes."""
     _: KW_ONLY
     validators: Mapping[bytes, int] | None = None
     """The whole new set, as the voting power of each public key, or None to keep the validators."""
@@ -31,13 +32,13 @@ class Finalized:
     """The engine to swap to, or None to leave that choice to the validators' configurations."""
     engine_options: Mapping[str, Any] | None = None
     """The options of `engine`."""
+    parameters: BlockParameters | None = None
+    """The new block interval, interval of empty blocks and payload limit, or None to keep all three."""
     retain_height: int = 0
     """The first block that this node must keep, or 0 to keep all. It may differ between nodes.
 
-    Earlier blocks are deleted, so neither peers nor this application can get them from this node again.
+    Earlier blocks are deleted after `commit`, so neither peers nor this application can get them from this node again.
     """
-    transactions: Collection[bytes] | None = field(default=None, repr=False)
-    """The block's transactions, which a `Mempool` needs to remove them. `tip` need not return them."""
 
     def __post_init__(self) -> None:
         try:
@@ -47,8 +48,8 @@ class Finalized:
                 raise ValueError(f"the app hash must be bytes, at most {MAX_APP_HASH_BYTES}, not {self.app_hash!r:.80}")
             if type(self.retain_height) is not int or not 0 <= self.retain_height <= self.height:
                 raise ValueError(f"retain_height must be from 0 to the block's height, not {self.retain_height!r}")
-            if not hasattr(listed := self.transactions or (), "__len__") or not set(map(type, listed)) <= {bytes}:
-                raise ValueError("transactions must be a list of bytes")
+            if type(self.parameters) not in (BlockParameters, type(None)):
+                raise ValueError(f"parameters must be a BlockParameters, not {self.parameters!r:.80}")
             if self.engine is None and self.engine_options is not None:
                 raise ValueError("engine_options needs an engine")
             # Evaluate both now, because the application may change its mappings later.
@@ -67,6 +68,10 @@ class Finalized:
         return None if self.engine is None else EngineChoice.of(self.engine, self.engine_options)
 
 
+class DeferredResult(Executed):
+    """A restored result that the *next* block's certificate proves, because of `DeferredExecution`."""
+
+
 @dataclass(frozen=True)
 class ProposalContext:
     """Everything about the block that a validator is about to propose, except its payload."""
@@ -77,8 +82,8 @@ class ProposalContext:
     """The block's time in Unix milliseconds."""
     proposer: bytes
     """This validator's public key."""
-    parent_certificate: Certificate
-    """All votes for the parent that this validator has received."""
+    last_certificate: Certificate
+    """This validator's newest certificate, with all votes that it has received. At depth 1 it is the parent's."""
     evidence: tuple[Evidence, ...]
     """The proofs of equivocation that the block will contain."""
     max_payload_bytes: int
@@ -86,30 +91,46 @@ class ProposalContext:
     required: bool
     """Whether the block is proposed even if `propose` returns None, in which case its payload is empty."""
     transactions: tuple[bytes, ...] = field(default=(), repr=False)
-    """The best transactions of the `Mempool`, in order. They fit into a payload with 8 further bytes for each."""
+    """The best transactions of the `Mempool` that are not in `pending`, in order.
+
+    They fit into a payload with 8 further bytes for each.
+    """
+    pending: tuple[Block, ...] = field(default=(), repr=False)
+    """The block's ancestors that are not executed yet, oldest first. At depth 1 there are none."""
+    is_certified: Callable[[Executed], bool] = field(default_factory=lambda: lambda _: True, repr=False, compare=False)
+    """Returns whether a result has the last certified app hash, and changes nothing. `DeferredExecution` needs it."""
 
 
 class Application(Protocol):
-    """The four methods that a validator calls, one at a time.
+    """The five methods that a validator calls, one at a time.
+
+    `execute` and `commit` alternate strictly, so one open database transaction is enough. The other methods may be
+    called between the two. An application that can only apply final blocks uses `DeferredExecution`.
 
     Each method may be a coroutine function, which runs in the validator's event loop. Plain methods run in one
     thread of their own. An exception stops the validator with `ApplicationError`, except as described for `validate`.
     """
 
-    def tip(self) -> Finalized | Awaitable[Finalized]:
-        """Report the last block whose effects the application has kept.
+    def tip(self) -> int | Awaitable[int]:
+        """Report the last block that the application has committed and kept.
 
-        The validator calls this once when it starts, and then finalizes all later blocks again.
+        The validator calls this once when it starts, and then executes all later blocks again. Forget a block that was
+        executed but not committed.
 
         Returns:
-            Everything that `finalize` returned for that block, or `Finalized(0)` before the first block.
+            The block's height. Before the first block, that is one less than `Genesis.initial_height`, usually 0.
         """
         ...
 
     def propose(self, context: ProposalContext, /) -> bytes | Awaitable[bytes | None] | None:
-        """Build the payload of the next block, from the state after its parent.
+        """Build the payload of the next block, from the last executed state and `context.pending`.
 
-        Another block may take the height, so keep the transactions until `finalize` has seen them.
+        The payload may be discarded, so keep the transactions until a block with them is executed. Only the leader's
+        payload becomes a block. Another validator calls the method when the leader has been silent for a while, to
+        learn whether a block is due: if it gets a payload, it asks for another leader after a timeout. So every
+        validator must know the work, and software without a `Mempool` must gossip it.
+
+        A coroutine is cancelled when its block is no longer needed, or after twice the leader timeout.
 
         Args:
             context: The rest of the block.
@@ -119,42 +140,59 @@ class Application(Protocol):
         """
         ...
 
-    def validate(self, block: Block, /) -> bool | Awaitable[bool]:
-        """Decide whether a proposed block is valid, without changing the state, which is that after its parent.
+    def validate(self, block: Block, pending: Sequence[Block], /) -> bool | Awaitable[bool]:
+        """Decide whether a proposed block is valid, without changing the state.
 
-        The verdict must depend only on the block and that state. If correct validators disagree, the chain can halt.
-        The method may see several blocks for one height, or none if the block is already certified.
+        The verdict may depend on the clock or on a local view. An acceptance is permanent. A refused block is judged
+        again later, or another leader proposes a new one. A block that a third of the power has accepted may become
+        final although this application has refused it, or has never seen it.
 
-        The payload may be hostile. An exception for another validator's block is logged, and counts as a refusal.
+        The payload may be hostile. An exception is logged, and counts as a refusal.
 
         Args:
             block: A block from any validator, including this one. Everything but its payload has been verified.
+            pending: The block's ancestors that are not executed yet, oldest first. At depth 1 there are none.
 
         Returns:
             True to accept the block, or False to refuse it.
         """
         ...
 
-    def finalize(self, block: Block, certificate: Certificate, /) -> Finalized | Awaitable[Finalized]:
-        """Apply a final block, which is always the one after the last result.
+    def execute(self, block: Block, /) -> Executed | Awaitable[Executed]:
+        """Apply the block after the last committed one, but make nothing durable or visible to clients.
+
+        The result must depend only on the blocks, because the validator signs it and never signs another. The block is
+        never taken back: either `commit` follows, or the validator stops.
+
+        Args:
+            block: A block that the engine has ordered, or that is final.
+
+        Returns:
+            The block's height, the new app hash, and any change of the validators, the engine or the parameters.
+        """
+        ...
+
+    def commit(self, block: Block, certificate: Certificate, /) -> object:
+        """Make the executed block durable. Its effects may now be reported to clients.
 
         Args:
             block: The block.
-            certificate: Its proof of finality. It differs between nodes, so it must not affect the state.
+            certificate: The proof that the block is final with this application's result. Its votes differ between
+                nodes, so they must not affect the state.
 
         Returns:
-            The block's height, the new app hash, and any change of the validators or the engine.
+            Nothing that is used.
         """
         ...
 
 
 class Snapshots(Protocol):
-    """Two optional methods of an application, for state sync. They are called like the other four."""
+    """Two optional methods of an application, for state sync. They are called like the other five."""
 
     def export(self, highest: int, /) -> tuple[int, BinaryIO] | Awaitable[tuple[int, BinaryIO] | None] | None:
         """Open the newest snapshot that the application has written earlier.
 
-        Any peer can cause this call, once in each proposer timeout, so it must be quick. An exception is logged. Write
+        Any peer can cause this call, twice in each leader timeout, so it must be quick. An exception is logged. Write
         snapshots at fixed heights and with the same bytes on every node, so that a new node can download one from
         several peers.
 
@@ -167,7 +205,7 @@ class Snapshots(Protocol):
         """
         ...
 
-    def restore(self, height: int, file: BinaryIO, /) -> Finalized | Awaitable[Finalized]:
+    def restore(self, height: int, file: BinaryIO, /) -> Executed | Awaitable[Executed]:
         """Replace the whole state, durably, with a snapshot from peers.
 
         The bytes may be hostile. After an exception or a result that is not the certified one, the method is called
@@ -178,7 +216,7 @@ class Snapshots(Protocol):
             file: The snapshot, which is valid until the method returns.
 
         Returns:
-            What `finalize` returned for that height. Compute the app hash from the restored state, and never take it
-            from the file: only this hash proves the snapshot.
+            The height and the app hash. Compute the hash from the restored state, and never take it from the file: only
+            this hash proves the snapshot.
         """
         ...

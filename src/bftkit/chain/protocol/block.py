@@ -1,22 +1,26 @@
-"""Blocks, headers, finality certificates and evidence, and the bytes that validators sign."""
+"""Blocks, results, finality certificates and evidence, and the bytes that validators sign."""
 
 import json
 from collections.abc import Mapping
 from functools import cached_property, lru_cache
 from hashlib import sha256
 from itertools import pairwise
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 from msgspec import Meta, Struct
+from msgspec.structs import astuple
 
-from bftkit.chain.protocol.encoding import encode, hash_of
+from bftkit.chain.protocol.encoding import encode, hash_of, optional
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core.bounds import MAX_NAME, Digest, Name, Number, Positive, PublicKey, WireStruct
 from bftkit.core.ids import MAX_MEMBERS, SIGNATURE_BYTES
 from bftkit.core.statement import VerifySignature
 
 MAX_PAYLOAD_BYTES = 16 << 20
-"""Highest value of `Genesis.max_payload_bytes`."""
+"""Highest value of `max_payload_bytes`."""
+
+MAX_INTERVAL_MS = 86_400_000
+"""Highest value of an interval between blocks, and of a term."""
 
 MAX_APP_HASH_BYTES = 64
 """Maximum length of an app hash."""
@@ -30,14 +34,16 @@ MAX_EVIDENCE = 16
 Signature = Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 """An Ed25519 signature."""
 
-Kind = Literal["proposal", "vote"]
-"""What a validator signs at most once for each height."""
+
+def proposal_bytes(genesis_hash: bytes, height: int, block_hash: bytes) -> bytes:
+    """Return the bytes that a leader signs to propose a block. It may propose several for one height."""
+    return encode("proposal", genesis_hash, height, block_hash)
 
 
 @lru_cache(maxsize=16)  # all validators sign the same bytes
-def signed_bytes(kind: Kind, chain_id: str, height: int, block_hash: bytes) -> bytes:
-    """Return the bytes that a validator signs to propose a block, or to vote for its finality."""
-    return encode(kind, chain_id, height, block_hash)
+def vote_bytes(genesis_hash: bytes, height: int, result_hash: bytes) -> bytes:
+    """Return the bytes that a validator signs to vote for a result, at most once for each genesis and height."""
+    return encode("vote", genesis_hash, height, result_hash)
 
 
 class EngineChoice(WireStruct, frozen=True):
@@ -76,18 +82,98 @@ class EngineChoice(WireStruct, frozen=True):
         return self.name if self.options == "{}" else f"{self.name} {self.options}"
 
 
-class Certificate(WireStruct, frozen=True):
-    """Proof that a block is final: the votes of validators with more than two thirds of the power.
+class BlockParameters(WireStruct, frozen=True):
+    """The pace and the size of blocks. The genesis has the first values, and the application can change them.
 
-    Validators may hold different certificates for one block. Only `Block.parent_certificate` is agreed.
+    There are no defaults, so that a change of one value cannot reset the others. To change only one, use
+    `msgspec.structs.replace(genesis.parameters, ...)`.
+
+    Raises:
+        ValueError: A value is out of range.
     """
 
+    block_interval_ms: Number
+    """The pause between a block's commit and the next proposal, in milliseconds. Late votes are collected in it."""
+    empty_block_interval_ms: Number | None
+    """The time without a block after which an empty one is proposed, in milliseconds, or None for never."""
+    max_payload_bytes: Number
+    """Maximum length of a payload, at most 16 MiB."""
+
+    def __post_init__(self) -> None:
+        empty = 0 if self.empty_block_interval_ms is None else self.empty_block_interval_ms
+        for name, value, lowest, highest in (
+            ("block_interval_ms", self.block_interval_ms, 0, MAX_INTERVAL_MS),
+            ("empty_block_interval_ms", empty, 0, MAX_INTERVAL_MS),
+            ("max_payload_bytes", self.max_payload_bytes, 1, MAX_PAYLOAD_BYTES),
+        ):
+            if type(value) is not int or not lowest <= value <= highest:
+                raise ValueError(f"{name} must be an integer from {lowest:,} to {highest:,}, not {value!r}")
+
+    @property
+    def hash(self) -> bytes:
+        """The 32-byte hash, which stands for the parameters in other hashes."""
+        empty = optional(self.empty_block_interval_ms)
+        return hash_of("parameters", self.block_interval_ms, empty, self.max_payload_bytes)
+
+
+class BlockResult(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, dict=True):
+    """What validators sign: a block, and the outcome of its execution."""
+
+    genesis_hash: Digest
+    """The hash of the chain's genesis."""
     height: Number
     """The block's height."""
     block_hash: Digest
     """The block's hash."""
+    validators_hash: Digest
+    """The hash of the validators that sign this result, with their powers and their rule."""
+    state_hash: Digest
+    """The hash of the consensus state before the block, with which a node starts from a snapshot."""
+    app_hash: Annotated[bytes, Meta(max_length=MAX_APP_HASH_BYTES)]
+    """The application's hash after this block."""
+    next_validators: ValidatorSet | None = None
+    """The validators from the next block on, or None if they stay the same."""
+    next_engine: EngineChoice | None = None
+    """The engine from the next block on, or None if it stays the same."""
+    next_parameters: BlockParameters | None = None
+    """The parameters from the next block on, or None if they stay the same."""
+
+    @cached_property
+    def hash(self) -> bytes:
+        """The result's 32-byte hash."""
+        *fixed, validators, engine, parameters = astuple(self)
+        changes = validators and validators.hash, engine, parameters and parameters.hash
+        return hash_of("result", *fixed, *map(optional, changes))
+
+    def signed_bytes(self) -> bytes:
+        """Encode a vote for this result.
+
+        Returns:
+            The bytes that each voter signs.
+        """
+        return vote_bytes(self.genesis_hash, self.height, self.hash)
+
+
+class Certificate(WireStruct, frozen=True):
+    """Proof that a block is final, and of its result: the votes of a quorum of its validators.
+
+    Nodes may hold different votes for one result. Only `Block.last_certificate` is agreed.
+    """
+
+    result: BlockResult
+    """What the validators have signed."""
     votes: Annotated[tuple[tuple[PublicKey, Signature], ...], Meta(max_length=MAX_MEMBERS)]
     """Each voter's public key and signature, in ascending order of keys."""
+
+    @property
+    def height(self) -> int:
+        """The block's height."""
+        return self.result.height
+
+    @property
+    def block_hash(self) -> bytes:
+        """The block's hash."""
+        return self.result.block_hash
 
     @property
     def signers(self) -> tuple[bytes, ...]:
@@ -96,32 +182,34 @@ class Certificate(WireStruct, frozen=True):
 
 
 def certificate_problem(
-    certificate: Certificate, chain_id: str, validators: ValidatorSet, verify: VerifySignature
+    certificate: Certificate, genesis_hash: bytes, validators: ValidatorSet, verify: VerifySignature
 ) -> str | None:
     """Return why a certificate does not prove finality, or None. Every vote must be valid, also a surplus one."""
-    signers = certificate.signers
+    result, signers = certificate.result, certificate.signers
+    if result.genesis_hash != genesis_hash:
+        return "it belongs to a chain with another genesis"
+    if result.validators_hash != validators.hash:
+        return "it names other validators"
     if any(earlier >= later for earlier, later in pairwise(signers)) or any(key not in validators for key in signers):
         return "its signers are not distinct validators in ascending order"
-    if not validators.is_supermajority(signers):
-        return "its signers do not hold more than two thirds of the power"
-    data = signed_bytes("vote", chain_id, certificate.height, certificate.block_hash)
+    if not validators.is_quorum(signers, result.next_validators):
+        return "its signers do not hold enough of the power"
+    data = result.signed_bytes()
     forged = next((key for key, signature in certificate.votes if not verify(key, data, signature)), None)
     return None if forged is None else f"the signature of {short(forged)} is invalid"
 
 
 class Evidence(WireStruct, frozen=True):
-    """Proof of equivocation: one validator proposed two blocks, or voted for two blocks, at one height."""
+    """Proof of equivocation: one validator voted for two results at one height."""
 
     validator: PublicKey
     """The offender's public key."""
     height: Positive
-    """The height of the two blocks."""
-    kind: Kind
-    """Either "proposal" or "vote"."""
+    """The height of the two results."""
     first: tuple[Digest, Signature]
-    """The lower block hash, with the offender's signature."""
+    """The lower hash of a result, with the offender's signature."""
     second: tuple[Digest, Signature]
-    """The higher block hash, with the offender's signature."""
+    """The higher hash, with the offender's signature."""
 
 
 class SwapRequest(WireStruct, frozen=True):
@@ -139,13 +227,18 @@ class SwapRequest(WireStruct, frozen=True):
     """The validator's signature."""
 
 
-def request_bytes(chain_id: str, height: int, engine: EngineChoice, version: str) -> bytes:
+def request_bytes(genesis_hash: bytes, height: int, engine: EngineChoice, version: str) -> bytes:
     """Return the bytes that a validator signs to request a hot swap."""
-    return encode("swap", chain_id, height, engine, version)
+    return encode("swap", genesis_hash, height, engine, version)
+
+
+def block_hash_of(height: int, parent_hash: bytes, header_hash: bytes) -> bytes:
+    """Return a block's hash. It has two levels, so that the height and the parent can be checked without the header."""
+    return hash_of("block", height, parent_hash, header_hash)
 
 
 class Header(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, dict=True):
-    """The part of a block that a certificate signs, and that is enough to follow the validators."""
+    """The part of a block that its hash covers. The outcome of the block is in its `BlockResult`."""
 
     chain_id: Name
     """The chain's identifier."""
@@ -160,28 +253,27 @@ class Header(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, d
     payload_hash: Digest
     """The SHA-256 digest of the payload."""
     consensus_hash: Digest
-    """The hash of the parent's certificate, the evidence and the swap requests."""
-    app_hash: Annotated[bytes, Meta(max_length=MAX_APP_HASH_BYTES)]
-    """The application's hash after the parent."""
+    """The hash of the last certificate, the evidence and the swap requests."""
+    epoch: Number
+    """The height of the last block of the previous epoch."""
     validators_hash: Digest
     """The hash of the validators that certify this block."""
-    state_hash: Digest
-    """The hash of the consensus state after the parent, with which a node starts from a snapshot."""
     engine: EngineChoice
     """The engine that ordered this block."""
     engine_version: Name
-    """The version of the engine for the next block, which the voters have installed."""
-    next_validators: ValidatorSet | None = None
-    """The validators from the next block on, or None if they stay the same."""
-    next_engine: EngineChoice | None = None
-    """The engine from the next block on, or None if it stays the same."""
+    """The version of that engine."""
+    ends_term: bool
+    """Whether this is the last block of its leader's term, and therefore of its epoch."""
+
+    @cached_property
+    def fields_hash(self) -> bytes:
+        """The 32-byte hash of all fields."""
+        return hash_of("header", self)
 
     @cached_property
     def hash(self) -> bytes:
         """The block's 32-byte hash."""
-        *fixed, validators, engine = (getattr(self, name) for name in self.__struct_fields__)
-        optional = (() if value is None else (value,) for value in (validators, engine))
-        return hash_of("header", *fixed, *optional)
+        return block_hash_of(self.height, self.parent_hash, self.fields_hash)
 
 
 class Block(WireStruct, frozen=True):
@@ -191,12 +283,15 @@ class Block(WireStruct, frozen=True):
     """The block's header."""
     payload: Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
     """The bytes that the proposer's `propose` returned, or empty bytes if it returned None."""
-    parent_certificate: Certificate
-    """All votes for the parent that the proposer had received. In the first block it has no votes."""
+    last_certificate: Certificate
+    """The proposer's newest certificate, with all votes that it had received. That of the genesis has no votes.
+
+    At depth 1 it is the parent's. At a greater depth it is up to `depth` blocks old, so blocks may repeat or skip one.
+    """
     evidence: Annotated[tuple[Evidence, ...], Meta(max_length=MAX_EVIDENCE)] = ()
     """Verified proofs of equivocation that no earlier block contains."""
     swap_requests: Annotated[tuple[SwapRequest, ...], Meta(max_length=MAX_MEMBERS)] = ()
-    """The requests that justify `header.next_engine`, unless the application asked for that engine."""
+    """Requests for one engine from more than two thirds of the power, if the block is to swap the engine."""
 
     @property
     def hash(self) -> bytes:
@@ -224,15 +319,15 @@ class Block(WireStruct, frozen=True):
         Returns:
             Whether a certificate for the header also proves the payload, the votes and the evidence.
         """
-        hashes = body_hashes(self.payload, self.parent_certificate, self.evidence, self.swap_requests)
+        hashes = body_hashes(self.payload, self.last_certificate, self.evidence, self.swap_requests)
         return hashes == (self.header.payload_hash, self.header.consensus_hash)
 
 
 def body_hashes(
-    payload: bytes, parent: Certificate, evidence: tuple[Evidence, ...], requests: tuple[SwapRequest, ...]
+    payload: bytes, last: Certificate, evidence: tuple[Evidence, ...], requests: tuple[SwapRequest, ...]
 ) -> tuple[bytes, bytes]:
     """Return the `payload_hash` and the `consensus_hash` of a block with these parts."""
-    return sha256(payload).digest(), hash_of("consensus", parent, evidence, requests)
+    return sha256(payload).digest(), hash_of("consensus", last.result.hash, last.votes, evidence, requests)
 
 
 class FinalBlock(WireStruct, frozen=True):

@@ -7,11 +7,20 @@ from typing import Any
 from bftkit.chain.protocol.events import Output, Report, Send
 from bftkit.chain.protocol.genesis import Genesis, check_ranges
 from bftkit.chain.protocol.messages import CHUNK_BYTES, CODEC, Message
-from bftkit.chain.protocol.validator_set import short
+from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DIGEST_BYTES
 from bftkit.core.statement import VerifySignature
 from bftkit.errors import ConfigurationError
+
+COLLECT_ABOVE = 16
+"""Number of validators above which votes go to a collector and statuses to one peer at a time, instead of to all."""
+
+CHECKPOINT_INTERVAL = 16
+"""Positions between the checkpoints of an engine's log. With so few, PBFT's window has room for 256 validators."""
+
+TICKS_PER_TIMEOUT = 4
+"""Number of statuses, and of repairs, in each leader timeout."""
 
 _RANGES = {"trusted_height": (1, 10**15), "trust_period_s": (1, 10**10), "max_bytes": (1, 32 << 30)}
 
@@ -44,9 +53,10 @@ class StateSync:
 
 @dataclass(frozen=True)
 class MempoolRules:
-    """The stateless check and the limits of a `Mempool`."""
+    """The stateless functions and the limits of a `Mempool`."""
 
     check: Callable[[bytes], Any]
+    split: Callable[[bytes], Iterable[bytes]]
     max_bytes: int
     max_per_sender: int
 
@@ -63,7 +73,7 @@ class Context:
     find_engine: Callable[[str], EngineSpec]
     """Returns an installed engine, or raises `EngineError`."""
     timeout_ms: int
-    """How long validators wait for each proposer."""
+    """The configured leader timeout, which is also the unit of all other waits."""
     drift_ms: int
     """How far a block's time may be ahead of this node's clock."""
     now: int = 0
@@ -78,8 +88,25 @@ class Context:
     can_export: bool = False
     """Whether the application exports snapshots."""
     chunk_bytes: int = CHUNK_BYTES
-    """Only the simulator uses another value."""
+    """Only the simulator uses other values for this and the next two."""
+    collect_above: int = COLLECT_ABOVE
+    checkpoint_interval: int = CHECKPOINT_INTERVAL
+    max_payload_bytes: int = 0
+    """The limit of the current epoch, which the machine sets."""
     dropped_messages: int = 0
+
+    @property
+    def tick_ms(self) -> int:
+        """The interval between statuses."""
+        return self.timeout_ms // TICKS_PER_TIMEOUT
+
+    def is_large(self, validators: ValidatorSet) -> bool:
+        """Return whether there are too many validators for each to send to all others."""
+        return len(validators.keys) > self.collect_above
+
+    def is_timely(self, time_ms: int) -> bool:
+        """Return whether a block's time is not too far ahead of the clock. False means "not yet", never "invalid"."""
+        return self.has_come(self.now + time_ms - self.drift_ms - self.wall_ms)
 
     def has_come(self, time: int) -> bool:
         """Return whether a monotonic time has been reached. If it has not, request a `Tick` for then."""

@@ -25,6 +25,11 @@ def hash_of(label: str, *values: Any) -> bytes:
     return sha256(encode(label, *values)).digest()
 
 
+def optional(value: Any) -> tuple[Any, ...]:
+    """Return a value that may be None as a tuple of at most one item, which can be encoded."""
+    return () if value is None else (value,)
+
+
 def _append(parts: list[bytes], values: tuple[Any, ...]) -> None:
     for value in values:
         if isinstance(value, bytes):

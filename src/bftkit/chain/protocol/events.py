@@ -31,8 +31,9 @@ class Answered(msgspec.Struct, frozen=True):
 
 
 class Loaded(msgspec.Struct, frozen=True):
-    """The answer to `Load`."""
+    """The answer to `Load`: blocks, and the state before the first one."""
 
+    state: ChainState
     blocks: tuple[FinalBlock, ...]
 
 
@@ -46,11 +47,23 @@ class Configured(msgspec.Struct, frozen=True):
     engine: EngineChoice | None
 
 
+class Connected(msgspec.Struct, frozen=True):
+    """These are now the peers to which the transport is connected."""
+
+    peers: tuple[bytes, ...]
+
+
+class Barrier(msgspec.Struct, frozen=True):
+    """A reader wants `Fresh`. The numbers of the requests increase."""
+
+    number: int
+
+
 class Tick(msgspec.Struct, frozen=True):
     """The machine's deadline has passed."""
 
 
-Input = Received | Answered | Loaded | Woken | Configured | Tick
+Input = Received | Answered | Loaded | Woken | Configured | Connected | Barrier | Tick
 """All inputs of the machine."""
 
 
@@ -70,7 +83,7 @@ class Worked(msgspec.Struct, frozen=True):
 class Scope(msgspec.Struct, frozen=True):
     """What a worker must know of the current epoch."""
 
-    chain_id: str
+    genesis_hash: bytes
     height: int
     epoch: int
     engine: str
@@ -92,6 +105,13 @@ class Outcome(msgspec.Struct, frozen=True):
     hash: bytes
     height: int
     reason: str
+
+
+class Fresh(msgspec.Struct, frozen=True):
+    """No block above this height was final when the `Barrier` with this number, or any earlier one, arrived."""
+
+    number: int
+    height: int
 
 
 class Write(msgspec.Struct, frozen=True):
@@ -181,10 +201,17 @@ class Validate(msgspec.Struct, frozen=True, tag="validate"):
     """Call `Application.validate`."""
 
     block: Block
+    pending: tuple[Block, ...]
 
 
-class Finalize(msgspec.Struct, frozen=True, tag="finalize"):
-    """Call `Application.finalize`."""
+class Execute(msgspec.Struct, frozen=True, tag="execute"):
+    """Call `Application.execute`."""
+
+    block: Block
+
+
+class Commit(msgspec.Struct, frozen=True, tag="commit"):
+    """Call `Application.commit`."""
 
     block: Block
     certificate: Certificate
@@ -208,6 +235,10 @@ class Restore(msgspec.Struct, frozen=True, tag="restore"):
     height: int
 
 
+class Cancel(msgspec.Struct, frozen=True):
+    """Cancel the outstanding call of `propose` if possible. `Answered` must follow anyway, with any value."""
+
+
 class Report(msgspec.Struct, frozen=True):
     """Tell the operator about a fault."""
 
@@ -224,11 +255,11 @@ class Halt(msgspec.Struct, frozen=True):
     error: BftkitError
 
 
-Call = Propose | Validate | Finalize | Admit | Export | Restore
+Call = Propose | Validate | Execute | Commit | Admit | Export | Restore
 """The calls of the application. The tag of each is the method's name, and its fields are the arguments."""
 
 Stored = Write | Store | Prune | Shelve | KeepOffer | KeepChunk | KeepSuspects | Install
 """The outputs for the store."""
 
-Output = Stored | Send | Serve | Load | Call | Work | Outcome | Report | Halt
+Output = Stored | Send | Serve | Load | Call | Cancel | Work | Outcome | Fresh | Report | Halt
 """All outputs."""

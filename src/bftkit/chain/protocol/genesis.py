@@ -5,17 +5,21 @@ from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from typing import Any
 
-from bftkit.chain.protocol.block import MAX_PAYLOAD_BYTES, EngineChoice
+from bftkit.chain.protocol.block import MAX_INTERVAL_MS, BlockParameters, EngineChoice
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.bounds import MAX_NAME
 from bftkit.core.ids import DIGEST_BYTES
 from bftkit.errors import ConfigurationError
 
+MAX_DEPTH = 16
+"""Highest value of `Genesis.depth`."""
+
 _LARGEST = 10**15
 _RANGES = {
-    "block_interval_ms": (0, 86_400_000),
-    "max_payload_bytes": (1, MAX_PAYLOAD_BYTES),
+    "term_ms": (0, MAX_INTERVAL_MS),
+    "depth": (1, MAX_DEPTH),
+    "restarts": (0, _LARGEST),
     "evidence_max_age": (1, 1_000_000),
     "initial_height": (1, _LARGEST),
     "time_ms": (0, _LARGEST),
@@ -39,7 +43,7 @@ class Genesis:
     """
 
     chain_id: str
-    """The chain's identifier, which every signature covers. A key must never serve two chains with the same one."""
+    """The chain's name. Signatures cover the hash of the whole genesis, so they are valid on no other chain."""
     validators: Mapping[bytes, int]
     """The voting power of each first validator, by its 32-byte Ed25519 public key."""
     _: KW_ONLY
@@ -47,12 +51,22 @@ class Genesis:
     """The first engine. To swap it, change `ValidatorConfig.engine`, not the genesis."""
     engine_options: Mapping[str, Any] = field(default_factory=dict)
     """The first engine's options."""
+    majority_engines: Collection[str] = ()
+    """The crash-tolerant engines under which more than half of the power certifies a block, such as `["raft"]`.
+
+    Three validators then survive a crash. Such a chain trusts its validators: a single Byzantine one can fork it while
+    one of these engines runs, and a later swap does not repair that.
+    """
+    term_ms: int = 2_000
+    """How long each leader proposes before the next one takes over, in milliseconds. 0 rotates with each block."""
+    depth: int = 1
+    """How many blocks may be open above the last committed one, at most 16."""
     block_interval_ms: int = 0
-    """Minimum difference between the times of consecutive blocks, in milliseconds."""
-    empty_blocks: bool = False
-    """Whether the chain also grows while the application has nothing to propose."""
+    """The first pause between a block's commit and the next proposal, in milliseconds."""
+    empty_block_interval_ms: int | None = None
+    """The first time without a block after which an empty one is proposed, in milliseconds, or None for never."""
     max_payload_bytes: int = 1 << 20
-    """Maximum length of a payload, at most 16 MiB."""
+    """The first maximum length of a payload, at most 16 MiB."""
     evidence_max_age: int = 10_000
     """Number of blocks after an equivocation within which a block may report it."""
     initial_height: int = 1
@@ -61,14 +75,18 @@ class Genesis:
     """Time in Unix milliseconds after which the first block lies."""
     parent_hash: bytes = b""
     """The last block of the halted chain that this one continues, if any; see `restart_genesis`."""
+    restarts: int = 0
+    """How often the chain has been restarted, which makes each new genesis differ from all earlier ones."""
     excluded: Collection[bytes] = ()
     """The keys that never have power on this chain, even if the application returns some."""
 
     def __post_init__(self) -> None:
         if type(self.chain_id) is not str or not 0 < len(self.chain_id) <= MAX_NAME or not self.chain_id.isprintable():
             raise ConfigurationError(f"chain_id must have 1 to {MAX_NAME} printable characters, not {self.chain_id!r}")
-        if type(self.empty_blocks) is not bool:
-            raise ConfigurationError(f"empty_blocks must be True or False, not {self.empty_blocks!r}")
+        names: object = self.majority_engines
+        if isinstance(names, str) or not isinstance(names, Collection) or not all(type(each) is str for each in names):
+            raise ConfigurationError(f'majority_engines must be a list of names, such as ["raft"], not {names!r}')
+        object.__setattr__(self, "majority_engines", tuple(sorted(set(names))))
         check_ranges(self, _RANGES)
         if type(self.parent_hash) is not bytes or len(self.parent_hash) not in (0, DIGEST_BYTES):
             raise ConfigurationError(f"parent_hash must be empty or {DIGEST_BYTES} bytes, not {self.parent_hash!r}")
@@ -83,7 +101,7 @@ class Genesis:
     @cached_property
     def validator_set(self) -> ValidatorSet:
         """The first validators."""
-        return ValidatorSet.of(self.validators)
+        return ValidatorSet(ValidatorSet.of(self.validators).stakes, self.engine in self.majority_engines)
 
     @cached_property
     def engine_choice(self) -> EngineChoice:
@@ -91,8 +109,13 @@ class Genesis:
         return EngineChoice.of(self.engine, self.engine_options)
 
     @cached_property
+    def parameters(self) -> BlockParameters:
+        """The first pace and size of blocks."""
+        return BlockParameters(self.block_interval_ms, self.empty_block_interval_ms, self.max_payload_bytes)
+
+    @cached_property
     def hash(self) -> bytes:
         """The 32-byte hash, which is the `parent_hash` of the first block."""
         start = self.chain_id, self.initial_height, self.time_ms, self.validator_set.hash, self.engine_choice
-        rules = self.block_interval_ms, int(self.empty_blocks), self.max_payload_bytes, self.evidence_max_age
-        return hash_of("genesis", *start, *rules, self.parent_hash, tuple(self.excluded))
+        rules = tuple(self.majority_engines), self.term_ms, self.depth, self.parameters.hash, self.evidence_max_age
+        return hash_of("genesis", *start, *rules, self.parent_hash, self.restarts, tuple(self.excluded))

@@ -12,7 +12,8 @@ from contextlib import suppress
 from itertools import islice, takewhile, zip_longest
 from typing import Any
 
-from bftkit.chain.protocol.block import Certificate, signed_bytes
+from bftkit.chain.protocol.block import Certificate, proposal_bytes
+from bftkit.chain.protocol.consensus.ordering import codec_of
 from bftkit.chain.protocol.events import Halt, Input, Output, Received, Report, Scope, Submitted, Tick, Work, Worked
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.mempool.intake import run_check
@@ -22,13 +23,13 @@ from bftkit.chain.protocol.messages import (
     OVERHEAD_BYTES,
     SMALL_BYTES,
     Blocks,
+    Certified,
     EngineMessage,
     Proposal,
     Transactions,
     Vote,
     has_type,
 )
-from bftkit.chain.protocol.ordering import codec_of
 from bftkit.core.engine import EngineSpec
 from bftkit.core.routing.channel import BULK, CLIENTS, CONTROL, PROPOSALS
 from bftkit.core.routing.pipeline import WorkerPipeline
@@ -75,13 +76,17 @@ class Ingress:
         self._pipeline: WorkerPipeline[_Queued] = WorkerPipeline(max(1, workers), _CAPACITIES, JOB_ITEMS, 0)
         self._most_checks = min(QUEUED_CHECKS * max(1, workers), _CAPACITIES[CLIENTS])  # all may have one shard
         self._running: dict[int, list[_Queued]] = {}
-        self.most_bytes: int = 2 * (machine.context.genesis.max_payload_bytes + OVERHEAD_BYTES)
         self._bytes = self._of_validators = self._checks = self._depth = 0
         self._of_strangers: dict[bytes, int] = {}
         self._batches: set[bytes] = set()
         """The peers whose batch of transactions has been passed on in this turn."""
         self.has_work: bool = False
         """Whether another turn is needed without any further input."""
+
+    @property
+    def most_bytes(self) -> int:
+        """The size of the queued messages at which the transport must wait."""
+        return 2 * (self.machine.context.max_payload_bytes + OVERHEAD_BYTES)
 
     @property
     def is_full(self) -> bool:
@@ -182,7 +187,7 @@ class Ingress:
         machine, self._running[shard] = self.machine, items
         epoch, domain = machine.state.epoch, machine.ordering.domain if machine.ordering else b""
         scope = Scope(
-            machine.context.genesis.chain_id,
+            machine.context.genesis.hash,
             machine.state.height,
             epoch.number,
             epoch.engine.name,
@@ -200,7 +205,7 @@ class Ingress:
             return None
         if has_type(event.data, Blocks):
             return event if self.machine.peers.is_asked(event.peer) else None
-        is_signed = priority != BULK and has_type(event.data, Vote, Proposal, EngineMessage)
+        is_signed = priority != BULK and has_type(event.data, Vote, Certified, Proposal, EngineMessage)
         return event if is_signed and len(event.data) <= _SHIPPED_BYTES else None
 
     def _finish(self, shard: int, items: list[_Queued], results: Sequence[Any], ready: list[Input]) -> None:
@@ -239,16 +244,18 @@ def run_task(
 
 def _claims(find_engine: Callable[[str], EngineSpec], scope: Scope, task: Received) -> Iterator[SignedBytes]:
     def votes(certificate: Certificate) -> Iterator[SignedBytes]:
-        data = signed_bytes("vote", scope.chain_id, certificate.height, certificate.block_hash)
+        data = certificate.result.signed_bytes()
         return ((key, data, signature) for key, signature in certificate.votes)
 
     message = CODEC.decode(task.data)
     if isinstance(message, Vote):
-        yield from votes(Certificate(message.height, message.block_hash, ((task.peer, message.signature),)))
-    elif isinstance(message, Proposal) and message.block.height - scope.height in (1, 2):
+        yield from votes(Certificate(message.result, ((task.peer, message.signature),)))
+    elif isinstance(message, Certified):
+        yield from votes(message.certificate)
+    elif isinstance(message, Proposal) and message.block.height > scope.height:
         block = message.block
-        yield block.proposer, signed_bytes("proposal", scope.chain_id, block.height, block.hash), message.signature
-        yield from votes(block.parent_certificate)
+        yield block.proposer, proposal_bytes(scope.genesis_hash, block.height, block.hash), message.signature
+        yield from votes(block.last_certificate)
     elif isinstance(message, Blocks):
         for final in message.blocks:
             yield from votes(final.certificate)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from bftkit.chain.protocol.block import Certificate, Header, certificate_problem
+from bftkit.chain.protocol.block import BlockResult, Certificate, Header, certificate_problem
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.ids import DECODE_ERRORS, canonical
@@ -15,25 +15,31 @@ from bftkit.errors import InvalidHeader, TrustExpired
 
 @dataclass(frozen=True)
 class TrustedHeader:
-    """A header that is known to be final, with the validators of the block after it.
+    """A header that is known to be final, with its result and the validators of the block after it.
 
     Raises:
-        InvalidHeader: The header names other validators.
+        InvalidHeader: The result is another block's, or names other validators.
     """
 
     header: Header
     """The final header."""
+    result: BlockResult
+    """Its certified result, with the app hash after the block."""
     validators: ValidatorSet
     """The validators that certify the next block."""
 
     def __post_init__(self) -> None:
-        following = self.header.next_validators
-        if self.validators.hash != (self.header.validators_hash if following is None else following.hash):
+        following = self.result.next_validators
+        if (self.result.height, self.result.block_hash) != (self.header.height, self.header.hash):
+            raise InvalidHeader(f"this is not the result of header {self.header.height}")
+        if self.validators.hash != (self.result.validators_hash if following is None else following.hash):
             raise InvalidHeader(f"these are not the validators that follow header {self.header.height}")
 
 
 def _check_types(value: object, kind: type) -> None:
     """Refuse a value that a peer could not have sent. Constructors check neither types nor limits."""
+    if type(value) is not kind:
+        raise InvalidHeader(f"a {kind.__name__} is malformed: it is a {type(value).__name__}")
     try:
         if msgspec.msgpack.decode(canonical(value), type=kind) != value:
             raise ValueError("a field has the wrong type")
@@ -46,16 +52,18 @@ def follow_headers(
     headers: Iterable[tuple[Header, Certificate]],
     expired_ms: int | None,
     verify: VerifySignature,
+    *,
+    allow_majority: bool = False,
 ) -> TrustedHeader:
     """Verify headers in ascending order, and return the last one. See `bftkit.chain.verify_headers`.
 
     A trusted header whose time is `expired_ms` or earlier has expired.
     """
     if isinstance(trusted, Genesis):
-        chain_id, validators, newest = trusted.chain_id, trusted.validator_set, None
+        genesis_hash, validators, newest = trusted.hash, trusted.validator_set, None
         height, parent_hash, time_ms = trusted.initial_height - 1, trusted.hash, trusted.time_ms
     else:
-        chain_id, validators, newest = trusted.header.chain_id, trusted.validators, trusted
+        genesis_hash, validators, newest = trusted.result.genesis_hash, trusted.validators, trusted
         height, parent_hash, time_ms = trusted.header.height, trusted.header.hash, trusted.header.time_ms
     if expired_ms is not None and time_ms <= expired_ms:
         start = f"header {height}" if newest else f"the genesis, whose time_ms is {time_ms},"
@@ -63,24 +71,27 @@ def follow_headers(
     for header, certificate in headers:
         _check_types(header, Header)
         _check_types(certificate, Certificate)
+        result = certificate.result
         problem: str | None
-        if header.chain_id != chain_id:
-            problem = f"it belongs to the chain {header.chain_id!r}, not {chain_id!r}"
+        if result.genesis_hash != genesis_hash:
+            problem = f"it belongs to a chain {header.chain_id!r} with another genesis"
         elif header.height <= height or header.time_ms <= time_ms:
             problem = f"it is not later than height {height}"
         elif header.height == height + 1 and header.parent_hash != parent_hash:
             problem = "it has another parent"
-        elif header.validators_hash != validators.hash:
-            problem = f"its validators are not those after height {height}; pass each header with next_validators"
+        elif result.validators_hash != validators.hash:
+            problem = f"its validators are not those after height {height}; pass each block with next_validators"
+        elif not allow_majority and (validators.majority or (result.next_validators or validators).majority):
+            problem = "the chain certifies by majority, and so trusts its validators; if you do, pass allow_majority"
         elif (certificate.height, certificate.block_hash) != (header.height, header.hash):
             problem = "its certificate is for another block"
-        elif problem := certificate_problem(certificate, chain_id, validators, verify):
+        elif problem := certificate_problem(certificate, genesis_hash, validators, verify):
             problem = f"its certificate is invalid: {problem}"
         if problem is not None:
             raise InvalidHeader(f"header {header.height} is not proven final: {problem}")
-        validators = header.next_validators or validators
+        validators = result.next_validators or validators
         height, parent_hash, time_ms = header.height, header.hash, header.time_ms
-        newest = TrustedHeader(header, validators)
+        newest = TrustedHeader(header, result, validators)
     if newest is None:
         raise InvalidHeader("no header was given")
     return newest

@@ -1,67 +1,43 @@
-"""The state machine of a validator or full node: one height at a time, from proposal to `finalize`.
+"""The state machine of a validator or full node, from a proposal to its commit.
 
-A proposer sends its block to all validators. Each one validates the block and offers it to the engine. When the engine
-has decided, each validator that accepts the decided block signs a finality vote, and votes from more than two thirds
-of the power make the block final. Safety rests on these votes alone, whatever the engine does.
+The engine's leader sends its block to all validators. Each one validates the block, and only then lets its engine vote.
+When the engine has ordered a block that a validator has accepted, the validator executes it and signs the result. A
+quorum of these votes makes the block final, and the application commits it. Up to `depth` blocks are on this way at
+once. Safety rests on the votes alone, whatever the engine does.
 
 Invariants, each with its check in `bftkit.testing.simulator.checks`:
 
-* `one_signature`: a key signs at most one proposal and one vote for each height, also across restarts. Each is durable
-  before it is sent.
-* `signs_accepted`: a key votes only for a block that its own application has accepted, on the state after the parent.
-* `one_certificate`: at most one block has a certificate at each height. This follows from `one_signature`.
-* `certified`: every block in `state`, and so every block that reaches `finalize`, has a certificate from the validators
-  that its parent's epoch names.
-* `in_order`: `result.height <= state.height`, and a block is durable before `finalize` gets it. `finalize` gets exactly
-  the block after `result`, and only if that block confirms `result`.
+* `one_signature`: a key signs at most one result for each height, also across restarts. Unless that result is already
+  certified, the vote is durable before it is sent.
+* `signs_accepted`: a key votes only for its own application's result, and only for a block that a correct application
+  has accepted.
+* `one_certificate`: at most one result has a certificate at each height. This follows from `one_signature`.
+* `certified`: every block in `state` has a certificate from the validators that its parent's epoch names.
+* `in_order`: `execute` gets the block after the last committed one, and `commit` then gets that block, once it is
+  durable with a certificate for the application's result. No call concerns a block more than `depth` above the
+  committed one.
 * `one_epoch`: the engine belongs to `state.epoch`, and exists only if that epoch names this key.
 * `restored`: a node continues from a snapshot only with the app hash and the consensus state that the chain has there.
-* `bounded`: blocks, messages and records in memory and in the log do not grow with time.
+* `fresh`: `Fresh` names a height at least as high as every block that was final before its `Barrier`.
+* `bounded`: blocks, messages and records in memory and in the log do not grow with the chain, or with what peers send.
 """
 
 from collections import Counter, deque
-from dataclasses import replace
+from collections.abc import Iterable
 from typing import cast
 
-from bftkit.chain.protocol.application import Finalized, ProposalContext
-from bftkit.chain.protocol.block import (
-    Block,
-    EngineChoice,
-    FinalBlock,
-    Header,
-    SwapRequest,
-    body_hashes,
-    certificate_problem,
-    signed_bytes,
-)
-from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.engines import check_usable
-from bftkit.chain.protocol.events import (
-    Admit,
-    Answered,
-    Call,
-    Configured,
-    Export,
-    Finalize,
-    Halt,
-    Input,
-    Install,
-    Load,
-    Loaded,
-    Output,
-    Propose,
-    Prune,
-    Received,
-    Report,
-    Restore,
-    Send,
-    Serve,
-    Shelve,
-    Store,
-    Validate,
-    Woken,
-)
-from bftkit.chain.protocol.height import Height
+from bftkit.chain.protocol import events
+from bftkit.chain.protocol.barrier import Barriers
+from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, certificate_problem
+from bftkit.chain.protocol.consensus.engines import check_usable
+from bftkit.chain.protocol.consensus.ordering import Ordering
+from bftkit.chain.protocol.consensus.proposals import Proposals
+from bftkit.chain.protocol.consensus.proposer import Proposer
+from bftkit.chain.protocol.consensus.votes import EvidencePool, Votes
+from bftkit.chain.protocol.consensus.watchdog import Watchdog
+from bftkit.chain.protocol.context import TICKS_PER_TIMEOUT, Context
+from bftkit.chain.protocol.events import Call, Input, Load, Output, Report
+from bftkit.chain.protocol.execution import Execution
 from bftkit.chain.protocol.mempool.gossip import Gossip
 from bftkit.chain.protocol.mempool.intake import Intake
 from bftkit.chain.protocol.mempool.pool import Admission
@@ -76,36 +52,37 @@ from bftkit.chain.protocol.messages import (
     Accusation,
     Acknowledgement,
     Blocks,
+    Certified,
     Chunk,
     EngineLog,
     EngineMessage,
     EpochMessage,
     Fetch,
     FetchBlocks,
+    FetchHeight,
     FetchProposal,
     FetchSnapshot,
+    Granted,
     Message,
     Proposal,
+    ProposalMessage,
+    SignedHeight,
     SnapshotOffer,
     Status,
     Transactions,
     Vote,
     has_type,
 )
-from bftkit.chain.protocol.ordering import Ordering
 from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.records import LiveRecords
-from bftkit.chain.protocol.state import ChainState, block_problem, result_problem
-from bftkit.chain.protocol.state_sync import Download, Saved, Snapshot, lacks_state
+from bftkit.chain.protocol.state import ChainState, block_problem, ends_epoch
+from bftkit.chain.protocol.state_sync import Download, Saved, lacks_state
 from bftkit.chain.protocol.swap import SwapRequests
-from bftkit.chain.protocol.turns import Turns
 from bftkit.chain.protocol.validator_set import ValidatorSet
-from bftkit.chain.protocol.votes import EvidencePool, Signatures
-from bftkit.errors import ApplicationError, BftkitError, EngineError, MalformedMessage, StateDiverged, StorageError
+from bftkit.errors import ApplicationError, BftkitError, EngineError, MalformedMessage, StorageError
 
 MAX_EARLY_MESSAGES = 64
-"""Maximum number of messages for the following height or epoch that are kept from each validator."""
-
+"""Maximum number of messages for a following height or epoch that are kept from each validator."""
 
 _NOTHING = Saved()
 
@@ -136,49 +113,60 @@ class Machine:
         first_block: int,
         downloaded: Saved = _NOTHING,
     ) -> None:
-        _check_log(state, saved)
+        signed = saved.final_height(context.genesis.depth)
+        if signed > state.height:  # the validator would vote again at the lost heights
+            raise StorageError(f"the log has passed height {signed}, but the block store ends at height {state.height}")
         self.context: Context = context
         self.state: ChainState = state
+        """The state after the last final block."""
+        self.first_block: int = first_block
         self._saved = saved
-        self.peers: Peers = Peers(context, state.validators, state.height)
-        settings = context.state_sync
+        self.peers: Peers = Peers(context, state.validators)
         self.syncing: Download | None = None
         """The download, while the application has no usable state. The node then does nothing else."""
-        if settings is not None and lacks_state(settings, state, downloaded):
+        if context.state_sync is not None and lacks_state(context.state_sync, state, downloaded):
             self.syncing, tip = (
-                Download(context, settings, self.peers, state, saved.height, downloaded),
-                Finalized(state.height),
+                Download(context, context.state_sync, self.peers, state, signed, downloaded),
+                state.height,
             )
-        self._next_export = context.now
-        self._wants_export = False
+        self.execution: Execution = Execution(context.genesis, tip, state, first_block)
+        self.call: Call | Load | None = None
+        """The application's outstanding call."""
         self.intake: Intake | None = Intake(context, context.mempool) if context.mempool else None
         self._gossip = Gossip(context, self.intake.pool) if self.intake else None
-        self.result: Finalized = self._after_restart(_checked_tip(tip, first_block - 1, state.height))
-        """The application's last result."""
-        self.first_block: int = first_block
-        self.missed_votes: Counter[bytes] = Counter()
-        self.missed_proposals: Counter[bytes] = Counter()
-        self._is_level = False
-        """Whether this node has been level with the chain. A restored directory lacks what it signed further on."""
-        self.backlog: deque[FinalBlock] = deque()
-        """The stored blocks that follow `result`, as far as they are in memory: at most one reply of a peer."""
+        self.barriers: Barriers = Barriers(context)
+        self._readers: deque[tuple[int, int]] = deque()
+        """The ticket and the number of the waiting requests for `Fresh`."""
         self.evidence: EvidencePool = EvidencePool(context, state)
-        self.swaps: SwapRequests = SwapRequests(context, self.peers, saved.preference)
-        self.early: dict[bytes, list[tuple[int, Message]]] = {}
-        """Each validator's messages for the following height or epoch, with their sizes."""
+        self.votes: Votes = Votes(context, state, self.evidence, saved.vote)
+        self.swaps: SwapRequests = SwapRequests(context, self.barriers, saved.preference)
+        mempool = (self.intake, self._gossip) if self.intake and self._gossip else None
+        self.proposer: Proposer = Proposer(context, state, self.peers, self.votes, self.evidence, self.swaps, mempool)
+        self.watchdog: Watchdog = Watchdog(context)
+        self.missed_votes: Counter[bytes] = Counter()
+        self._counted_height = state.height - 1
+        self.early: dict[bytes, list[tuple[int, int, Message]]] = {}
+        """Each validator's newest messages for a later height or epoch, each after the height it needs and its size."""
         self._replays: deque[tuple[bytes, int, Message]] = deque()
-        self.call: Call | Load | None = None
-        self._swap: tuple[SwapRequest, ...] = ()
-        """The requests that go into the block for which `propose` is running."""
-        self._next_tick = context.now
-        self._parent_votes = Signatures("vote", state.height, state.last_validators, self.evidence)
-        self._check_changes()
+        self._next_tick = self._next_export = context.now
+        self._awaited_height = self._waiting_ticks = 0
+        """A block that was ordered or signed at a tick, and for how many ticks it has not been final."""
+        self._term_without_collector = -1
+        """The last term whose collector has failed."""
+        self._term = state.epoch.serial, context.now
+        """The serial number of the term, and when it began here."""
+        self._ticked_height = state.height
+        self._wants_export = False
         self.engine_error: EngineError | None = None
         """Why this validator has no engine. It goes on as a full node, so that the last blocks reach all nodes."""
-        self.ordering: Ordering | None = self._start_engine()
-        self._prune()
-        self.height: Height = self._next_height()
-        self.height.restore(list(saved.proposals.values()), saved.vote)
+        self.proposals: Proposals | None = None
+        """The open blocks with the engine, or None on a full node."""
+        self._enter_epoch()
+
+    @property
+    def ordering(self) -> Ordering | None:
+        """The engine, or None on a full node."""
+        return None if self.proposals is None else self.proposals.ordering
 
     def step(self, event: Input, now: int, wall_ms: int) -> list[Output]:
         """Handle one input, given the monotonic and the wall clock in milliseconds, and return the outputs.
@@ -191,26 +179,31 @@ class Machine:
             try:
                 self._handle(event)
             except EngineError as error:
-                self.engine_error, self.ordering = error, None
-                self.height.lose_engine()
+                self.engine_error, self.proposals = error, None
                 self._tick()
                 self._settle()
         except BftkitError as error:
-            context.outputs.append(Halt(error))
+            context.outputs.append(events.Halt(error))
         outputs, context.outputs = context.outputs, []
         return outputs
 
     def _handle(self, event: Input) -> None:
-        if isinstance(event, Received):
+        if isinstance(event, events.Received):
             self._on_bytes(event.peer, event.data)
-        elif isinstance(event, Answered):
+        elif isinstance(event, events.Answered):
             self._on_answer(event.value, event.error)
-        elif isinstance(event, Loaded):
+        elif isinstance(event, events.Loaded):
             self.call = None
-            self.backlog.extend(event.blocks)
-        elif isinstance(event, Woken):
-            self.height.turns.has_work = True
-        elif isinstance(event, Configured):
+            self.execution.on_loaded(event)
+        elif isinstance(event, events.Woken):
+            self.proposer.wake()
+        elif isinstance(event, events.Barrier):
+            if self._readers and self._readers[-1][0] > self.barriers.asked:
+                self._readers.pop()  # the new request stands for it
+            self._readers.append((self.barriers.request(), event.number))
+        elif isinstance(event, events.Connected):
+            self.context.send(self.peers.on_connected(event.peers), self._status())
+        elif isinstance(event, events.Configured):
             self.swaps.configure(event.engine)
             self.swaps.advance(self.state)
             self.context.send(self.state.validators.keys, self._status())
@@ -220,75 +213,132 @@ class Machine:
 
     def _settle(self) -> None:
         """Apply the rules until none applies. Each rule that waits for a time lowers the deadline."""
+        context = self.context
         if self.syncing is not None:
-            self.context.deadline = self._next_tick
+            context.deadline = self._next_tick
             if self.call is None and self.syncing.is_complete and self.syncing.current is not None:
                 self.syncing.hand_over()
-                self._ask(Restore(self.syncing.current.state.height))
+                self._ask(events.Restore(self.syncing.current.state.height))
             return
         while True:
-            self.context.deadline = self._next_tick
-            if self.ordering is not None and self.ordering.run():
+            context.deadline = self._next_tick
+            if self.proposals is not None and self._advance(self.proposals):
                 continue
-            if self.height.advance():
-                continue
-            # A verdict that is about to come may still put this validator's vote into the next block.
-            if not self.backlog and not self._is_validating_final() and (final := self.height.final()):
-                self._extend([final], self.state.after(final, self.context.genesis))
-            elif self._replays:
+            if self._replays:
                 self._dispatch(*self._replays.popleft())
-            elif self.call is not None or not self._call_application():
+            elif not (self._pass_barriers() or self._watch() or self._call_application()):
                 break
-        if not self.backlog and self.result.height + 1 >= self.state.height:
-            # A validator that is one block behind has probably only not received the last votes yet.
-            self.peers.fetch(self.state.height, 1 if self.ordering is None else 2)
+        if self.proposer.should_cancel(self.proposals, self.watchdog.timeout_ms):
+            context.outputs.append(events.Cancel())
+        # A validator that is within the depth has probably only not received the last votes yet.
+        self._fetch(1 if self.proposals is None else context.genesis.depth + 1)
         if self._gossip is not None:
             self._gossip.send()
 
-    def _is_validating_final(self) -> bool:
-        call, certificate = self.call, self.height.certificate
-        return certificate is not None and isinstance(call, Validate) and call.block.hash == certificate.block_hash
+    def _advance(self, proposals: Proposals) -> bool:
+        """Run the engine, or take the next block if it has a certificate. Return whether anything was done."""
+        if proposals.ordering.run() or proposals.answer_engine() or self.proposer.publish(self.state, proposals):
+            return True
+        context, certificate = self.context, self.votes.certificate
+        if certificate is None:
+            return False
+        proposals.certified = certificate.block_hash
+        if (candidate := proposals.candidates.get(certificate.block_hash)) is None or len(self.execution.backlog) > 1:
+            return False
+        if candidate.block.proposer == context.key and context.is_large(self.state.validators):
+            context.send(self.state.validators.keys, Certified(certificate))
+        self.watchdog.on_final(context.now - candidate.arrived_at)
+        self.proposer.on_final(context.now - candidate.arrived_at)
+        final = FinalBlock(candidate.block, certificate)
+        self.proposer.is_resuming &= not final.block.header.ends_term
+        self._extend([final], self.state.after(final, context.genesis))
+        return True
+
+    def _watch(self) -> bool:
+        """Time the leader while this validator could itself take another block. Return whether it is suspected."""
+        if (proposals := self.proposals) is None:
+            return False
+        ordering, due_at = proposals.ordering, self.proposer.due_at(self.state, proposals)
+        if self.execution.height < self.state.height or self.execution.is_closing:
+            due_at = None
+        is_cut_off = (
+            ordering.leader is not None
+            and (due_at is not None or (self.proposer.may_have_work and ordering.ordered[0] == self.state.height))
+            and self.peers.is_cut_off(ordering.leader)
+        )
+        timeout_ms = self.watchdog.timeout_ms
+        is_overtime = proposals.is_overtime(self._grace_ms())
+        is_suspected = self.watchdog.watch(ordering, due_at, is_cut_off=is_cut_off, is_overtime=is_overtime)
+        if self.watchdog.timeout_ms > timeout_ms:
+            proposals.on_expired()
+        return is_suspected
+
+    def _grace_ms(self) -> int:
+        """Return by how much a leader may exceed its term. A new chain's first term waits for a quorum to start."""
+        is_new = self.state.height < self.context.genesis.initial_height
+        isolated_ms = max(0, (self.peers.reconnected_at or self._term[1]) - self._term[1])
+        return self.watchdog.timeout_ms + isolated_ms * is_new
+
+    def _pass_barriers(self) -> bool:
+        """Report the barriers that have passed, and return whether there were any."""
+        state, barriers = self.state, self.barriers
+        if not barriers.advance(state.height, state.validators, self.votes.signed_height):
+            return False
+        while self._readers and self._readers[0][0] <= barriers.passed:
+            self.context.outputs.append(events.Fresh(self._readers.popleft()[1], state.height))
+        if self.swaps.is_undated and self.swaps.advance(state):
+            self.context.send(state.validators.keys, self._status())
+        return True
+
+    def _fetch(self, lead: int) -> None:
+        if self.execution.height + 1 >= self.state.height:
+            self.peers.fetch(self.state.height, lead)
 
     def _tick(self) -> None:
-        """Send the status to all peers, and repair what was lost."""
-        context, state = self.context, self.state
-        self._next_tick = context.now + context.timeout_ms // 2
-        self.peers.tick(state.height)
+        """Send the status, and repair what was lost."""
+        context, state, proposals = self.context, self.state, self.proposals
+        self._next_tick = context.now + context.tick_ms
+        self.peers.tick()
         self.swaps.advance(state)
-        context.outputs.append(Send(None, CODEC.encode(self._status())))
+        if state.height >= self._awaited_height:
+            self._awaited_height = max(self.votes.signed_height, proposals.ordering.ordered[0] if proposals else 0)
+            self._waiting_ticks = 0
+        self._waiting_ticks += state.height < self._awaited_height
+        if self._waiting_ticks > TICKS_PER_TIMEOUT:
+            self._term_without_collector = state.epoch.serial
+        is_stuck = self._waiting_ticks > TICKS_PER_TIMEOUT or self.watchdog.is_stalled
+        receivers = None if is_stuck else self.peers.status_receivers()
+        context.outputs.append(events.Send(receivers, CODEC.encode(self._status())))
         if self.syncing is not None:
             self.syncing.tick()
             return
-        self.height.repair()
+        if receivers is None and self._waiting_ticks > 1:
+            self.votes.repeat()
+        self.barriers.repeat(state.validators)
         if self.intake is not None and self._gossip is not None:
-            self._gossip.tick(self.peers.heard(), state.validators.indices, is_validator=self.ordering is not None)
+            self._gossip.tick(self.peers.heard(), state.validators.indices, is_validator=proposals is not None)
             self.intake.expire()
         if self.first_block > context.genesis.initial_height:
-            context.outputs.append(Prune(self.first_block, is_overdue=True))
+            context.outputs.append(events.Prune(self.first_block, is_overdue=True))
         if self.engine_error is not None:
             context.outputs.append(Report("engine-failed", f"this validator cannot vote: {self.engine_error}"))
-        if self.ordering is not None:
+        if self.votes.next.is_split:
+            text = f"the validators have different results for block {state.height + 1}, so it cannot become final"
+            context.outputs.append(Report("split-votes", f"{text}; repair the applications, and use restart_genesis"))
+        if proposals is not None:
+            proposals.repair()
             self.evidence.gossip()
-            self.ordering.set_away(filter(self.peers.is_away, state.validators.keys))
-        if not self.backlog and self.result.height + 1 >= state.height:
-            self.peers.fetch(state.height, 1)
+            if proposals.ordering.leader and (requests := self.swaps.granted(state, ())):
+                context.send([proposals.ordering.leader], Granted(requests))
+        if state.height == self._ticked_height:
+            self._fetch(1)
+        self._ticked_height = state.height
 
     def _status(self) -> Status:
-        height = self.height
+        state, context = self.state, self.context
         position, stable = self.ordering.progress if self.ordering else (0, 0)
-        offered, request = height.offered.hash if height.offered else None, self.swaps.requests.get(self.context.key)
-        epoch, time_ms = self.state.epoch.number, self.context.wall_ms
-        return Status(
-            self.state.height,
-            offered,
-            height.turns.has_passed or self.ordering is None,
-            epoch,
-            position,
-            stable,
-            request,
-            time_ms,
-            self.first_block,
-        )
+        request = self.swaps.requests.get(context.key)
+        return Status(state.height, state.epoch.number, position, stable, request, context.wall_ms, self.first_block)
 
     # --- Messages --------------------------------------------------------------------------------------------------
 
@@ -297,10 +347,8 @@ class Machine:
         if peer == context.key:
             return
         if not self.would_decode(peer, data):
-            return  # the sender may be a validator that this node does not know yet
+            return  # the sender may know validators or limits that this node does not know yet
         try:
-            if len(data) > context.genesis.max_payload_bytes + OVERHEAD_BYTES:
-                raise MalformedMessage(f"it has {len(data):,} bytes")
             message = CODEC.decode(data)
         except MalformedMessage as error:
             context.reject(peer, str(error))
@@ -314,54 +362,98 @@ class Machine:
 
     @property
     def coming_validators(self) -> ValidatorSet | None:
-        """The validators that the application has returned last or, during state sync, the trusted ones."""
-        return self.result.validator_set if self.syncing is None else self.syncing.validators
+        """The new validators in the executed block's result or, during state sync, the trusted ones."""
+        if self.syncing is not None:
+            return self.syncing.validators
+        return None if self.execution.result is None else self.execution.result.next_validators
+
+    @property
+    def max_message_bytes(self) -> int:
+        """The length of the longest message that this node takes, in this epoch or in the one that is coming."""
+        coming = self.execution.result and self.execution.result.next_parameters
+        return OVERHEAD_BYTES + max(self.context.max_payload_bytes, coming.max_payload_bytes if coming else 0)
 
     def would_decode(self, peer: bytes, data: bytes) -> bool:
         """Return False for a long message that the peer may not send unasked."""
         if len(data) <= SMALL_BYTES:
             return True
+        if len(data) > self.max_message_bytes:
+            return False
         if has_type(data, Blocks):
             return self.peers.is_asked(peer)
         if has_type(data, SnapshotOffer, Chunk):
             return self.syncing is not None and self.syncing.is_asked(peer)
         if has_type(data, Transactions):
             return len(data) <= BATCH_BYTES + 8 * MAX_TRANSACTIONS
-        return self.has_power(peer) and has_type(data, Proposal, EngineMessage, EngineLog)
+        if has_type(data, Vote) and peer in self.state.last_validators:
+            return True
+        return self.has_power(peer) and has_type(data, Proposal, Vote, Certified, Granted, EngineMessage, EngineLog)
 
     def _dispatch(self, peer: bytes, size: int, message: Message) -> None:
-        state, height = self.state, self.height
+        state = self.state
         is_validator = peer in state.validators
         if isinstance(message, EpochMessage):
-            if message.epoch == height.number:
-                self._keep_early(peer, size, message)
+            if message.epoch > state.epoch.number:
+                self._keep_early(peer, size, message, message.epoch)
             elif message.epoch == state.epoch.number and is_validator and self.ordering is not None:
                 self.ordering.receive(peer, message)
-        elif isinstance(message, Vote):
-            self._on_vote(peer, size, message)
-        elif isinstance(message, Proposal):
-            if message.block.height == height.number and is_validator:
-                height.on_proposal(peer, message)
-            elif message.block.height == height.number + 1 and self._keep_early(peer, size, message):
-                height.on_certificate(peer, message.block.parent_certificate)
+        elif isinstance(message, Vote | Certified):
+            if message.height > state.height + 1:
+                self._keep_early(peer, size, message, message.height - 1)
+            elif isinstance(message, Vote):
+                self.votes.on_vote(peer, message)
+            elif is_validator:
+                self.votes.on_certificate(peer, message.certificate)
+        elif isinstance(message, ProposalMessage):
+            self._on_proposal_message(peer, size, message)
         elif isinstance(message, Status):
             self._on_status(peer, message)
         elif isinstance(message, Transactions | Acknowledgement):
             self._on_gossip(peer, message)
+        elif isinstance(message, FetchHeight):
+            self.context.send([peer], SignedHeight(message.nonce, self.votes.signed_height))
+        elif isinstance(message, SignedHeight) and is_validator:
+            self.barriers.on_answer(peer, message)
         elif isinstance(message, SnapshotOffer) and self.syncing is not None:
             self.syncing.on_offer(peer, message)
         elif isinstance(message, Chunk) and self.syncing is not None:
             self.syncing.on_chunk(peer, message)
         elif isinstance(message, Fetch):
             self._on_fetch(peer, message)
-        elif isinstance(message, Blocks):
-            if self.peers.is_asked(peer):
-                self._on_blocks(peer, message.blocks)
-        elif isinstance(message, FetchProposal):
-            if is_validator:
-                height.on_fetch(peer, message.block_hash)
+        elif isinstance(message, Blocks) and self.peers.is_asked(peer):
+            self._on_blocks(peer, message.blocks)
         elif isinstance(message, Accusation) and is_validator:
             self.evidence.add(message.evidence)
+        elif isinstance(message, Granted) and is_validator:
+            self.swaps.on_granted(state, message.requests)
+
+    def _on_proposal_message(self, peer: bytes, size: int, message: ProposalMessage) -> None:
+        proposals, epoch = self.proposals if peer in self.state.validators else None, self.state.epoch.number
+        if not isinstance(message, Proposal):
+            if proposals is not None:
+                proposals.receive(peer, message)
+                if isinstance(message, FetchProposal) and message.block_hash not in proposals.candidates:
+                    self.context.send([peer], self._status())  # the block may be final here
+            return
+        if self.has_power(peer) and peer == message.block.proposer:  # a correct relay may not have judged the block
+            self.votes.on_certificate(peer, message.block.last_certificate)
+        header = message.block.header
+        if (needed := max(header.epoch, header.height - 2 * self.context.genesis.depth)) > self.state.height:
+            self._keep_early(peer, size, message, needed)
+        elif header.epoch == epoch and proposals is not None:
+            proposals.add(peer, message)
+
+    def _keep_early(self, peer: bytes, size: int, message: Message, height: int) -> None:
+        """Keep a validator's message until a height is final here, as it is there.
+
+        The newest messages stay, so that a node that catches up finds the open blocks waiting.
+        """
+        if self.has_power(peer):
+            self.peers.on_height(peer, height)
+            kept = self.early.setdefault(peer, [])
+            kept.append((height, size, message))
+            while len(kept) > MAX_EARLY_MESSAGES or sum([size for _, size, _ in kept]) > self.max_message_bytes:
+                del kept[0]
 
     def _on_gossip(self, peer: bytes, message: Transactions | Acknowledgement) -> None:
         if isinstance(message, Acknowledgement):
@@ -379,50 +471,15 @@ class Machine:
             if isinstance(request, FetchBlocks)
             else context.can_export
         ):
-            context.outputs.append(Serve(peer, request, peer in self.state.validators))
+            context.outputs.append(events.Serve(peer, request, peer in self.state.validators))
             self._wants_export |= isinstance(request, FetchSnapshot) and context.now >= self._next_export
 
-    def _keep_early(self, peer: bytes, size: int, message: Message) -> bool:
-        """Keep a message from a validator that is one block ahead, and return whether there was room."""
-        if not self.has_power(peer):
-            return False
-        kept = self.early.setdefault(peer, [])
-        room = self.context.genesis.max_payload_bytes + OVERHEAD_BYTES - sum(size for size, _ in kept)
-        if len(kept) == MAX_EARLY_MESSAGES or size > room:
-            return False
-        kept.append((size, message))
-        return True
-
-    def _on_vote(self, peer: bytes, size: int, vote: Vote) -> None:
-        context, height = self.context, self.height
-        if vote.height == height.number + 1:
-            self._keep_early(peer, size, vote)
-            return
-        votes = height.votes if vote.height == height.number else self._parent_votes
-        if vote.height != votes.height or peer not in votes.validators:
-            return
-        data = signed_bytes("vote", context.genesis.chain_id, vote.height, vote.block_hash)
-        if not context.verify(peer, data, vote.signature):
-            context.reject(peer, "a vote has an invalid signature")
-            return
-        self.peers.on_progress(peer, vote.height)
-        if votes is height.votes:
-            height.on_vote(peer, vote)
-        elif vote.height >= context.genesis.initial_height:
-            votes.add(peer, vote.block_hash, vote.signature)
-
     def _on_status(self, peer: bytes, status: Status) -> None:
-        state = self.state
         self.peers.on_status(peer, status)
-        if peer not in state.validators or self.syncing is not None:
-            return
-        self.swaps.receive(peer, status.request)
-        if self.swaps.is_undated and self.swaps.advance(state):
-            self.context.send(state.validators.keys, self._status())
-        if status.height == state.height and status.offered:
-            self.height.on_announcement(peer, status.offered)
-        if status.epoch == state.epoch.number and self.ordering is not None:
-            self.ordering.on_status(peer, status)
+        if peer in self.state.validators and self.syncing is None:
+            self.swaps.receive(peer, status.request)
+            if status.epoch == self.state.epoch.number and self.ordering is not None:
+                self.ordering.on_status(peer, status)
 
     def _on_blocks(self, peer: bytes, blocks: tuple[FinalBlock, ...]) -> None:
         """Take the certified blocks that continue the chain."""
@@ -438,7 +495,7 @@ class Machine:
             elif not block.matches_header():
                 problem = "it does not match its header"
             else:
-                problem = certificate_problem(certificate, context.genesis.chain_id, state.validators, context.verify)
+                problem = certificate_problem(certificate, context.genesis.hash, state.validators, context.verify)
             if problem is not None:
                 context.reject(peer, f"block {block.height} is not final: {problem}")
                 break
@@ -455,30 +512,17 @@ class Machine:
 
     def _extend(self, blocks: list[FinalBlock], state: ChainState) -> None:
         """Store certified blocks, and begin the height after them."""
-        context, before = self.context, self.state
-        context.outputs.append(Store(tuple(blocks), state))
-        if self.result.height + isinstance(self.call, Finalize) == before.height:
-            self.backlog.extend(blocks)  # otherwise they are loaded when the application has got that far
-        if len(blocks) == 1 and blocks[0].block.parent_certificate.votes:
-            self._count_absences(blocks[0].block)
-        self.height.votes.add_all(blocks[0].certificate)
-        self._parent_votes = self.height.votes
-        if len(blocks) > 1:
-            self._parent_votes = Signatures("vote", state.height, state.last_validators, self.evidence)
-        self.state = state
-        self.evidence.advance(state)
-        if state.epoch.number != before.epoch.number:
-            # The old engine is dropped. A validator that still runs it fetches the blocks.
-            self.peers.set_validators(state.validators)
-            for counts in (self.missed_votes, self.missed_proposals):
-                for key in [key for key in counts if key not in state.validators]:
-                    del counts[key]
-            self.ordering = self._start_engine()
-        elif self.ordering is not None:
-            self.ordering.finalized(state.height)
-        self.height = self._next_height()
-        self._replays.extend((peer, *each) for peer, kept in self.early.items() for each in kept)
-        self.early = {}
+        context = self.context
+        context.outputs.append(events.Store(tuple(blocks), state))
+        self.execution.on_stored(blocks)
+        if len(blocks) == 1:
+            self._count_absences(blocks[0].block.last_certificate)
+        self._move_to(state)
+        early, self.early = self.early, {}
+        for peer, kept in early.items():
+            self._replays.extend((peer, size, message) for height, size, message in kept if height <= state.height)
+            if self.has_power(peer) and (later := [each for each in kept if each[0] > state.height]):
+                self.early[peer] = later
         # Only the validators of a block have seen its votes.
         receivers = self.peers.outside(state.last_validators)
         if self.swaps.advance(state):
@@ -486,69 +530,40 @@ class Machine:
         if receivers:
             context.send(receivers, self._status())
 
-    def _count_absences(self, block: Block) -> None:
-        validators, signers = self.state.validators, dict(block.parent_certificate.votes)
-        self.missed_votes.update(
-            key for key in self.state.last_validators.keys if key in validators and key not in signers
-        )
-        if self.ordering is not None:  # a full node may not hear the passes
-            self.missed_proposals.update(self.height.turns.missed(block.proposer))
+    def _count_absences(self, certificate: Certificate) -> None:
+        if certificate.votes and certificate.height > self._counted_height:
+            self._counted_height, signers = certificate.height, dict(certificate.votes)
+            validators = self.state.epoch.signers_of(certificate.height)
+            self.missed_votes.update(key for key in validators.keys if key not in signers)
 
-    def _start_engine(self) -> Ordering | None:
-        validators, self.engine_error = self.state.validators, None
-        if self.context.key not in validators or self.syncing is not None:
-            return None
-        saved = self._saved if self._saved.epoch == self.state.epoch.number else LiveRecords()
-        try:
-            ordering = Ordering(self.context, self.state, saved)
-        except EngineError as error:
-            if self.state.height < self.context.genesis.initial_height:
-                raise
-            self.engine_error = error
-            return None
-        ordering.set_away(filter(self.peers.is_away, validators.keys))
-        return ordering
-
-    def _next_height(self) -> Height:
-        return Height(
-            self.context, self.state, self.ordering, Turns(self.context, self.state, self.peers), self.evidence
-        )
-
-    # --- State sync ------------------------------------------------------------------------------------------------
-
-    def _on_restored(
-        self, download: Download, snapshot: Snapshot, result: object, error: ApplicationError | None
-    ) -> None:
-        """Continue from a snapshot if the application's result is the certified one."""
-        state = snapshot.state
-        if error is not None:
-            return download.give_up(str(error))
-        if not isinstance(result, Finalized):
-            raise ApplicationError(f"restore must return a Finalized, not {result!r:.200}")
-        if result.height != state.height:
-            return download.give_up(f"restore has returned height {result.height}")
-        result = self._after_restart(result)
-        if problem := result_problem(snapshot.offer.header, result, has_requests=result.engine is None):
-            return download.give_up(f"the certified {problem}")
-        self.context.outputs.append(Install(state))
-        self.state, self.result, self.first_block, self.syncing = state, result, state.height + 1, None
-        self._parent_votes = Signatures("vote", state.height, state.last_validators, self.evidence)
+    def _move_to(self, state: ChainState) -> None:
+        before, self.state = self.state, state
         self.evidence.advance(state)
-        self.peers.set_validators(state.validators)
-        self.ordering = self._start_engine()
-        self.height = self._next_height()
-        return None
+        self.votes.advance(state)
+        if state.epoch.number != before.epoch.number:
+            self._enter_epoch()
+        elif self.proposals is not None:
+            self.proposals.advance(state)
 
-    def _on_exported(self, value: object, highest: int, error: ApplicationError | None) -> None:
-        """Serve a snapshot. Any peer can cause the call, so a fault of it must not stop the node."""
-        match value:
-            case (int(height), file) if height <= highest and hasattr(file, "seek"):
-                if not hasattr(file, "encoding") and not getattr(file, "closed", False):
-                    return self.context.outputs.append(Shelve(height, file))
-        if value is not None or error is not None:
-            text = f"export must return None, or a height up to {highest} and an open binary file, not {value!r:.200}"
-            self.context.outputs.append(Report("export-failed", str(error or text)))
-        return None
+    def _enter_epoch(self) -> None:
+        """Start the epoch's engine. The old one is dropped: a validator that still runs it fetches the blocks."""
+        context, state = self.context, self.state
+        context.max_payload_bytes = state.epoch.parameters.max_payload_bytes
+        self.peers.set_validators(state.validators)
+        for counts in (self.missed_votes, self.watchdog.suspected):
+            for key in [key for key in counts if key not in state.validators]:
+                del counts[key]
+        if self._term[0] != state.epoch.serial:
+            self._term = state.epoch.serial, context.now
+        self.proposals = self.engine_error = None
+        if context.key in state.validators and self.syncing is None:
+            saved = self._saved if self._saved.epoch == state.epoch.number else LiveRecords()
+            try:
+                self.proposals = Proposals(context, state, Ordering(context, state, saved), self._saved, self._term[1])
+            except EngineError as error:
+                if state.height < context.genesis.initial_height:
+                    raise
+                self.engine_error = error
 
     # --- The application -------------------------------------------------------------------------------------------
 
@@ -557,211 +572,142 @@ class Machine:
         self.context.outputs.append(call)
 
     def _call_application(self) -> bool:
-        """Make the next call, if one is needed. Return True if a block was refused without a call."""
-        height = self.height
-        if self.backlog:
-            final = self.backlog.popleft()
-            if problem := result_problem(final.block.header, self.result, has_requests=bool(final.block.swap_requests)):
-                raise StateDiverged(f"this node has diverged from the chain: the certified {problem}")
-            self._ask(Finalize(final.block, final.certificate))
-        elif self.result.height < self.state.height:
-            self._ask(Load(self.result.height + 1))
-        elif block := height.unjudged():
-            if problem := self._block_problem(block):
-                height.judge(block, problem)
-                return True
-            self._parent_votes.add_all(block.parent_certificate)
-            self._ask(Validate(block))
-        elif self.intake is not None and self.intake.is_stale and (call := self.intake.next_call()):
-            self._ask(call)
-        elif height.is_open:
-            self._is_level = self._is_level or self.peers.is_level(self.state.height, 0)
-            if self._is_level:
-                self._ask_for_payload()
-        if self.call is None and self._wants_export:
-            self._wants_export, self._next_export = False, self.context.now + self.context.timeout_ms
-            self._ask(Export(self.state.height - 1))
-        if self.call is None and self.intake is not None and (call := self.intake.next_call()):
+        """Make the next call, if one is needed and none is running. Return True if a block was judged without one."""
+        if self.call is not None:
+            return False
+        context, execution, intake = self.context, self.execution, self.intake
+        proposals = None if execution.is_closing else self.proposals
+        call: Call | Load | None = execution.next_call(self.state.height)
+        if call is None and proposals is not None:
+            executed = execution.height + (execution.result is not None)
+            if execution.result is None and (block := proposals.next_ordered()):
+                call = events.Execute(block)
+            elif unjudged := proposals.unjudged():
+                candidate, ancestors = unjudged
+                is_vouched = proposals.is_vouched(candidate)
+                problem = self._block_problem(proposals, candidate.block, ancestors, is_vouched=is_vouched)
+                if problem or is_vouched:
+                    candidate.vouchers.clear()  # or a block with a problem would be judged again at once
+                    proposals.judge(candidate.block, problem)
+                    return True
+                call = events.Validate(candidate.block, ancestors[executed - execution.height :])
+            elif not (intake is not None and intake.is_stale and (call := intake.next_call())):
+                call = self.proposer.next_call(self.state, proposals, executed)
+        if call is None and self._wants_export:
+            self._wants_export, self._next_export = False, context.now + context.timeout_ms // 2
+            call = events.Export(self.state.height - 1)
+        if call is None and intake is not None:
+            call = intake.next_call()
+        if call is not None:
             self._ask(call)
         return False
 
-    def _block_problem(self, block: Block) -> str | None:
+    def _block_problem(
+        self, proposals: Proposals, block: Block, ancestors: tuple[Block, ...], *, is_vouched: bool
+    ) -> str | None:
+        """Return why this validator refuses a block without asking its application, or None."""
         context, header = self.context, block.header
-        problem = block_problem(block, self.state, context.genesis, context.verify)
-        problem = problem or result_problem(header, self.result, has_requests=bool(block.swap_requests))
-        if problem is None and header.engine_version != self._version(header.next_engine):
+        if problem := block_problem(block, ancestors, self.state, context.genesis, context.verify):
+            return problem
+        self.votes.on_verified(block.last_certificate)
+        if header.engine_version != proposals.ordering.version:
             return "it names a version of the engine that is not installed here"
-        if problem is None and block.swap_requests:
-            return self.swaps.problem(block.swap_requests[0].engine, header.next_validators or self.state.validators)
-        return problem
-
-    def _version(self, next_engine: EngineChoice | None) -> str | None:
-        """Return the installed version of the engine that follows a block, or None if it is not installed."""
-        try:
-            return self.context.find_engine((next_engine or self.state.epoch.engine).name).version
-        except EngineError:
+        if is_vouched:
             return None
-
-    def _ask_for_payload(self) -> None:
-        context, state, turns = self.context, self.state, self.height.turns
-        validators, engine = state.changes(self.result)
-        swap = self.swaps.granted(state) if self.result.engine is None else ()
-        if swap and (
-            swap[0].version != self._version(swap[0].engine)
-            or self.swaps.problem(swap[0].engine, validators or state.validators)
-        ):
-            swap = ()
-        # A new chain's first app hash is not a change, but that of a halted chain's last block may be.
-        is_certified = (
-            not context.genesis.parent_hash if state.app_hash is None else state.app_hash == self.result.app_hash
+        if block.proposer not in proposals.ordering.leaders:
+            return "its proposer is not known to have led a view of this epoch"
+        if not header.ends_term and proposals.is_term_over(self._grace_ms()):
+            return "its leader's term is over, but it does not end the term"
+        return (
+            self.swaps.request_problem(block.swap_requests[0], self.state.validators) if block.swap_requests else None
         )
-        required = bool(
-            context.genesis.empty_blocks or not is_certified or validators or engine or swap or self.evidence
-        )
-        if (required or turns.has_work) and turns.is_own_turn():
-            turns.has_work, self._swap = False, swap
-            time_ms = max(self.peers.time_ms(), state.earliest_time_ms(context.genesis))
-            parent, evidence = self._parent_votes.completed(state.certificate), self.evidence.for_block()
-            limit = context.genesis.max_payload_bytes
-            best = tuple(entry.data for entry in self.intake.pool.best(limit)) if self.intake else ()
-            self._ask(
-                Propose(
-                    ProposalContext(state.height + 1, time_ms, context.key, parent, evidence, limit, required, best)
-                )
-            )
 
     def _on_answer(self, value: object, error: ApplicationError | None) -> None:
         call, self.call = self.call, None
-        if self.syncing is not None and self.syncing.current is not None:
-            self._on_restored(self.syncing, self.syncing.current, value, error)
-        elif isinstance(call, Export):
+        if self.syncing is not None and (snapshot := self.syncing.current) is not None:
+            if self.syncing.on_restored(snapshot, value, error):
+                self._install(snapshot.state)
+        elif isinstance(call, events.Export):
             self._on_exported(value, call.highest, error)
+        elif isinstance(call, events.Validate):
+            self._on_verdict(call.block, value, error)
         elif error is not None:
-            if not isinstance(call, Validate) or call.block.proposer == self.context.key:
-                raise error
-            # Otherwise one malformed payload would stop every node whose application does not expect it.
-            if call.block.hash in self.height.candidates:
-                self.height.judge(call.block, str(error), is_certain=False)
-        elif isinstance(call, Finalize):
-            if not isinstance(value, Finalized) or value.height != call.block.height:
-                raise ApplicationError(f"finalize must return Finalized({call.block.height}, ...), not {value!r:.200}")
-            self.result = self._after_restart(value)
-            self._check_changes()
-            self._prune()
-            self.height.turns.begin()
-            if self.intake is not None:
-                if value.transactions is None and call.block.payload:
-                    raise ApplicationError("with a mempool, finalize must return Finalized(..., transactions=[...])")
-                self.intake.on_finalized(value.height, value.transactions or ())
-        elif isinstance(call, Admit) and self.intake is not None:
-            if self.intake.is_rechecking:  # a Byzantine proposer skips the check, and must not gain a turn by that
-                self.height.turns.begin()
-            self.height.turns.has_work |= self.intake.on_admissions(cast("list[Admission | str]", value))
-        elif isinstance(call, Validate):
-            if type(value) is not bool:
-                raise ApplicationError(f"validate must return True or False, not {value!r:.200}")
-            if call.block.height == self.height.number:
-                self._on_verdict(call.block, is_valid=value)
-        elif isinstance(call, Propose):
-            limit = call.context.max_payload_bytes
-            if value is not None and type(value) is not bytes:
-                raise ApplicationError(f"propose must return bytes or None, not {type(value).__name__}")
-            if value is not None and len(value) > limit:
-                raise ApplicationError(f"propose returned {len(value):,} bytes, but max_payload_bytes is {limit:,}")
-            if call.context.height == self.height.number and self.height.is_open:
-                self._on_payload(call.context, value)
+            raise error
+        elif isinstance(call, events.Execute):
+            self._on_executed(call.block, self.execution.on_executed(call.block, value))
+        elif isinstance(call, events.Commit):
+            self._on_committed()
+        elif isinstance(call, events.Propose):
+            self.proposer.on_payload(self.state, self.proposals, value)
+        elif self.intake is not None and self.intake.on_admissions(cast("list[Admission | str]", value)):
+            self.proposer.wake()
 
-    def _prune(self) -> None:
-        if self.result.retain_height > self.first_block:
-            self.first_block = self.result.retain_height
-            self.context.outputs.append(Prune(self.first_block))
+    def _on_verdict(self, block: Block, value: object, error: ApplicationError | None) -> None:
+        # An exception is a refusal. Neither a malformed payload nor a failed source of prices must stop the node.
+        if error is None and type(value) is not bool:
+            raise ApplicationError(f"validate must return True or False, not {value!r:.200}")
+        if self.proposals is not None:
+            what = "it" if block.payload else "its empty payload, which a block for a swap or evidence may have"
+            self.proposals.judge(block, None if value else str(error or f"the application does not accept {what}"))
 
-    def _on_payload(self, draft: ProposalContext, payload: bytes | None) -> None:
-        """Build this validator's block. It is validated before it is signed, because a validator proposes only once."""
-        if payload is None and not draft.required:
-            self._pass(retry=False)
-            return
-        state, body = self.state, (payload or b"", draft.parent_certificate, draft.evidence, self._swap)
-        validators, engine = state.changes(self.result)
-        header = Header(
-            self.context.genesis.chain_id,
-            draft.height,
-            draft.time_ms,
-            draft.proposer,
-            state.certificate.block_hash,
-            *body_hashes(*body),
-            self.result.app_hash,
-            state.validators.hash,
-            state.hash(),
-            state.epoch.engine,
-            self._version(self._swap[0].engine if self._swap else engine) or "",
-            validators,
-            self._swap[0].engine if self._swap else engine,
-        )
-        self._ask(Validate(Block(header, *body)))
+    def _on_executed(self, block: Block, result: BlockResult) -> None:
+        if self.intake is not None:
+            self.intake.on_executed(block)
+        is_requested = any(each.engine == result.next_engine for each in block.swap_requests)  # and so checked before
+        if block.height > self.state.height and not is_requested:
+            self._check_changes(result)
+        if block.height >= self.state.height:
+            self.votes.cast(result, self._vote_receivers(block, result))
 
-    def _on_verdict(self, block: Block, *, is_valid: bool) -> None:
-        height = self.height
-        if block.hash in height.candidates:
-            height.judge(block, None if is_valid else "the application does not accept it")
-        elif not is_valid:
-            text = f"the application refused its own payload of {len(block.payload):,} bytes for height {block.height}"
-            self.context.outputs.append(Report("refused-own-block", text))
-            self._pass(retry=True)
-        elif height.is_open:
-            height.propose(block)
+    def _vote_receivers(self, block: Block, result: BlockResult) -> Iterable[bytes]:
+        """Return all validators or the collector, and the next leader, which puts the votes into its block."""
+        context, before = self.context, self.execution.state
+        validators, leader = before.validators, self.ordering and self.ordering.leader
+        has_failed = self._term_without_collector == before.epoch.serial or self.peers.is_cut_off(block.proposer)
+        has_collector = context.is_large(validators) and not has_failed
+        if ends_epoch(block, result) and (has_collector or result.next_validators):
+            after = before.after(FinalBlock(block, Certificate(result, ())), context.genesis)
+            leader = after.validators.keys[after.epoch.first_leader]
+        return dict.fromkeys([*([block.proposer] if has_collector else validators.keys), leader or block.proposer])
 
-    def _pass(self, *, retry: bool) -> None:
-        turns = self.height.turns
-        is_news = not turns.has_passed
-        turns.pass_turn(retry=retry)
-        if is_news:
-            self.context.send(self.state.validators.keys, self._status())
-
-    def _after_restart(self, result: Finalized) -> Finalized:
-        """Keep a result from bringing back the engine or the validators that have halted the previous chain."""
-        genesis = self.context.genesis
-        if genesis.parent_hash and result.height < genesis.initial_height:
-            result = replace(result, engine=None, engine_options=None)
-        excluded, validators = genesis.excluded, result.validator_set
-        if not excluded or validators is None:
-            return result
-        return replace(result, validators={key: power for key, power in validators.stakes if key not in excluded})
-
-    def _check_changes(self) -> None:
-        """Stop before an unusable set of validators or engine gets into a block, while the application can be fixed."""
-        state, key = self.state, self.context.key
-        if self.result.height < state.height:
-            return
-        validators, engine = state.changes(self.result)
-        # A node that lacks the running engine follows the chain, and reports that when it would have to vote.
-        is_change = engine or (validators and state.engine_version in ("", self._version(None)))
-        if is_change and (key in state.validators or key in (validators or ())):
-            choice = engine or state.epoch.engine
+    def _check_changes(self, result: BlockResult) -> None:
+        """Stop before signing an unusable set of validators or engine, while the application can still be fixed."""
+        if result.next_validators or result.next_engine:
+            choice, validators = result.next_engine or self.state.epoch.engine, result.next_validators
             try:
-                check_usable(self.context.find_engine(choice.name), choice, validators or state.validators)
+                spec = self.context.find_engine(choice.name)
+                check_usable(spec, choice, validators or self.state.validators, self.context.genesis)
             except EngineError as error:
-                raise ApplicationError(f"the result for height {state.height} is unusable: {error}") from error
+                raise ApplicationError(f"the result for height {result.height} is unusable: {error}") from error
 
+    def _on_committed(self) -> None:
+        execution = self.execution
+        execution.on_committed(self.state)
+        self.proposer.on_committed()
+        if self.intake is not None:
+            self.intake.on_committed(execution.height)
+        if execution.retain_height > self.first_block:
+            self.first_block = execution.retain_height
+            self.context.outputs.append(events.Prune(self.first_block))
 
-def _checked_tip(tip: object, lowest: int, highest: int) -> Finalized:
-    if not isinstance(tip, Finalized):
-        raise ApplicationError(f"tip must return a Finalized, not {tip!r:.200}")
-    if tip.height < lowest:
-        raise ApplicationError(
-            f"tip returned height {tip.height}, but the first block of this node is {lowest + 1}; "
-            f"the application needs its state from height {lowest} or later, or state_sync with a trusted_height "
-            f"above {highest}"
-        )
-    if tip.height > highest:
-        raise ApplicationError(
-            f"the application is at height {tip.height}, but the validator's data ends at height {highest}; "
-            "use the data directory that belongs to this application"
-        )
-    return tip
+    # --- State sync ------------------------------------------------------------------------------------------------
 
+    def _install(self, state: ChainState) -> None:
+        """Continue from a restored snapshot."""
+        self.context.outputs.append(events.Install(state))
+        self.first_block, self.syncing = state.height + 1, None
+        self.execution = Execution(self.context.genesis, state.height, state, self.first_block)
+        self._move_to(state)
+        if self.proposals is None:
+            self._enter_epoch()
 
-def _check_log(state: ChainState, saved: LiveRecords) -> None:
-    """Refuse a block store that has lost blocks, because the validator would vote again at their heights."""
-    if (highest := saved.height) > state.height + 1:
-        raise StorageError(f"the log has reached height {highest}, but the block store ends at height {state.height}")
+    def _on_exported(self, value: object, highest: int, error: ApplicationError | None) -> None:
+        """Serve a snapshot. Any peer can cause the call, so a fault of it must not stop the node."""
+        match value:
+            case (int(height), file) if height <= highest and hasattr(file, "seek"):
+                if not hasattr(file, "encoding") and not getattr(file, "closed", False):
+                    return self.context.outputs.append(events.Shelve(height, file))
+        if value is not None or error is not None:
+            text = f"export must return None, or a height up to {highest} and an open binary file, not {value!r:.200}"
+            self.context.outputs.append(Report("export-failed", str(error or text)))
+        return None

@@ -5,11 +5,21 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from bftkit.chain.protocol.block import Block, Certificate, Evidence, FinalBlock, Header, Signature, SwapRequest
+from bftkit.chain.protocol.block import (
+    Block,
+    BlockResult,
+    Certificate,
+    Evidence,
+    FinalBlock,
+    Header,
+    Signature,
+    SwapRequest,
+)
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.bounds import Digest, Number, Payload, Positive, WireStruct
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.codec import Codec
+from bftkit.core.ids import MAX_MEMBERS
 from bftkit.core.log import CommitEntry
 
 MAX_BLOCKS = 256
@@ -22,7 +32,7 @@ REPLY_BYTES = 1 << 20
 """Size that a reply exceeds only if it has a single block or decision."""
 
 OVERHEAD_BYTES = 2 << 20
-"""The most by which a message is longer than `Genesis.max_payload_bytes`."""
+"""The most by which a message is longer than `max_payload_bytes`."""
 
 
 MAX_TRANSACTIONS = 1_024
@@ -42,14 +52,10 @@ _SHORT_ARRAY = 0x9  # the first four bits of a msgpack array with at most 15 ite
 
 
 class Status(WireStruct, frozen=True, tag=1):
-    """A node's progress, which it sends to all peers periodically. Every repair starts from it."""
+    """A node's progress, which it sends to its peers periodically. Every repair starts from it."""
 
     height: Number
     """The sender's last final block."""
-    offered: Digest | None = None
-    """Hash of the block that the sender has asked its engine to order next."""
-    passed: bool = False
-    """Whether the sender had nothing to propose in its turn for the next block."""
     epoch: Number = 0
     position: Number = 0
     """The last position in the log of the sender's engine, or 0 if the sender is not a validator."""
@@ -76,11 +82,15 @@ class FetchProposal(WireStruct, frozen=True, tag=3):
 
 
 class Vote(WireStruct, frozen=True, tag=4):
-    """The sender's finality vote."""
+    """The sender's finality vote: its signature for the result of a block."""
 
-    height: Positive
-    block_hash: Digest
+    result: BlockResult
     signature: Signature
+
+    @property
+    def height(self) -> int:
+        """The block's height."""
+        return self.result.height
 
 
 class Accusation(WireStruct, frozen=True, tag=5):
@@ -156,9 +166,9 @@ class SnapshotOffer(WireStruct, frozen=True, tag=15):
     """A snapshot of the application's state, with what a node needs to continue from it."""
 
     trusted: tuple[Header, ValidatorSet] | None
-    """The header at the trusted height with the validators after it, unless the sender has pruned it."""
-    header: Header
-    """The header of the block after the snapshot."""
+    """The header at the trusted height with its validators, unless the sender has pruned it."""
+    block: Block
+    """The block after the snapshot, without its payload."""
     certificate: Certificate
     state: Annotated[bytes, Meta(max_length=1 << 18)]
     """The encoded consensus state at the snapshot's height."""
@@ -182,14 +192,59 @@ class Chunk(WireStruct, frozen=True, tag=17):
     data: Payload
 
 
+class Certified(WireStruct, frozen=True, tag=18):
+    """The certificate that a collector has made of the votes."""
+
+    certificate: Certificate
+
+    @property
+    def height(self) -> int:
+        """The block's height."""
+        return self.certificate.height
+
+
+class FetchVoucher(WireStruct, frozen=True, tag=19):
+    """The sender's engine needs a block that the sender has not accepted. It asks which validators have."""
+
+    block_hash: Digest
+
+
+class Voucher(WireStruct, frozen=True, tag=20):
+    """The sender has accepted a block."""
+
+    block_hash: Digest
+
+
+class FetchHeight(WireStruct, frozen=True, tag=21):
+    """A request for the highest height that the receiver may have signed."""
+
+    nonce: Digest
+
+
+class SignedHeight(WireStruct, frozen=True, tag=22):
+    """The answer to `FetchHeight`."""
+
+    nonce: Digest
+    height: Number
+
+
+class Granted(WireStruct, frozen=True, tag=23):
+    """Swap requests from more than two thirds of the power, of which the leader may lack one."""
+
+    requests: Annotated[tuple[SwapRequest, ...], Meta(min_length=1, max_length=MAX_MEMBERS)]
+
+
 Fetch = FetchBlocks | FetchSnapshot | FetchChunk
 """The requests that are answered from the disk."""
 
 EpochMessage = EngineMessage | CheckpointVote | FetchLog | EngineLog
 """The messages between the validators of one epoch."""
 
-Message = (Status | Proposal | FetchProposal | Vote | Accusation | EpochMessage) | (
-    Transactions | Acknowledgement | Fetch | Blocks | SnapshotOffer | Chunk
+ProposalMessage = Proposal | FetchProposal | FetchVoucher | Voucher
+"""The messages about blocks that are not final."""
+
+Message = (Status | ProposalMessage | Vote | Certified | Accusation | EpochMessage | FetchHeight | SignedHeight) | (
+    Granted | Transactions | Acknowledgement | Fetch | Blocks | SnapshotOffer | Chunk
 )
 """All messages."""
 

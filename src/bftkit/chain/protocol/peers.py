@@ -7,13 +7,15 @@ ahead, the node also tries new ones at intervals, twice as many each time until 
 
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.messages import FetchBlocks, Status
 from bftkit.chain.protocol.validator_set import ValidatorSet
 
 AWAY_AFTER_TICKS = 3
-"""Number of status intervals without a sign of progress after which validators do not wait for a peer."""
+"""Number of status intervals without a status after which a peer counts as silent."""
 
 FORGOTTEN_AFTER_TICKS = 8
 """Number of silent status intervals after which a peer that is not a validator is forgotten."""
@@ -21,11 +23,11 @@ FORGOTTEN_AFTER_TICKS = 8
 MAX_OTHER_PEERS = 1_024
 """Maximum number of known peers that are not validators. A new one replaces the oldest."""
 
-RETRY_TIMEOUTS = 2
-"""Interval at which further peers are asked for final blocks, in proposer timeouts."""
+RETRY_TIMEOUTS = 1
+"""Interval at which further peers are asked for final blocks, in leader timeouts."""
 
-SERVING_TIMEOUTS = 20
-"""How long a reply with blocks may take between nodes that are not both validators, in proposer timeouts."""
+SERVING_TIMEOUTS = 10
+"""How long a reply with blocks may take between nodes that are not both validators, in leader timeouts."""
 
 
 @dataclass(slots=True)
@@ -34,11 +36,7 @@ class Peer:
 
     heard: int
     """The tick of the peer's last status."""
-    present: int
-    """The last tick at which the peer was known to keep up."""
     status: Status | None = None
-    serial: int = 0
-    """The number of statuses that this node had received with that one."""
     clock_offset_ms: int | None = None
     """The peer's wall clock in that status, minus this node's monotonic clock."""
     asked_at: int | None = None
@@ -50,16 +48,20 @@ class Peer:
 class Peers:
     """The peers by public key. Time is counted in ticks, so that a pause of this node makes no peer look silent."""
 
-    def __init__(self, context: Context, validators: ValidatorSet, height: int) -> None:
+    def __init__(self, context: Context, validators: ValidatorSet) -> None:
         self._context = context
         self._peers: dict[bytes, Peer] = {}
         self._tick = 0
-        self._heights = (height,) * AWAY_AFTER_TICKS
-        """This node's height at the last ticks, oldest first."""
+        self.connected: dict[bytes, None] = {}
+        """The peers to which the transport is connected."""
+        self.is_isolated: bool = False
+        """Whether they are known to be too few for a certificate. No leader can then be judged, or succeed."""
+        self.reconnected_at: int | None = None
+        """When this node has last stopped being isolated."""
+        self._quorum_ticks = 0
+        """The ticks for which they have been a quorum. A node that starts or returns finds its peers one by one."""
         self._highest = 0
         """An upper bound on the heights that the peers claim."""
-        self.serial: int = 0
-        """The number of statuses received so far."""
         self._reply_ms: dict[bytes, int] = {}
         """The time that each peer has taken for its last reply, if that was correct."""
         self._wanted = -1, 0
@@ -74,14 +76,16 @@ class Peers:
     def set_validators(self, validators: ValidatorSet) -> None:
         """Track the validators of a new epoch."""
         self._validators = validators
+        if self.connected or self.is_isolated:
+            self._note_quorum()
         for key in validators.keys:
             if key not in self._peers and key != self._context.key:
-                self._peers[key] = Peer(self._tick, self._tick)
+                self._peers[key] = Peer(self._tick)
 
-    def tick(self, height: int) -> None:
+    def tick(self) -> None:
         """Count a status interval."""
         self._tick += 1
-        self._heights = (*self._heights[1:], height)
+        self._quorum_ticks += bool(self.connected) and not self.is_isolated
         oldest = self._tick - FORGOTTEN_AFTER_TICKS
         # A long reply delays the statuses behind it.
         overdue = self._context.now - SERVING_TIMEOUTS * self._context.timeout_ms
@@ -101,37 +105,54 @@ class Peers:
         if key not in peers and len(peers) >= MAX_OTHER_PEERS + len(self._validators.keys):
             others = self.outside(self._validators)
             self._forget(next((other for other in others if other not in self._reply_ms), others[0]))
-        peer = peers.setdefault(key, Peer(self._tick, self._tick))
+        peer = peers.setdefault(key, Peer(self._tick))
         peer.status, peer.heard, self._highest = status, self._tick, max(self._highest, status.height)
-        self.serial = peer.serial = self.serial + 1
         peer.clock_offset_ms = status.time_ms - self._context.now if status.time_ms else None
-        self.on_progress(key, status.height)
 
-    def on_progress(self, key: bytes, height: int) -> None:
-        """Note that a peer has reached a height."""
-        if height >= self._heights[0] and (peer := self._peers.get(key)):
-            peer.present = self._tick
+    def on_height(self, key: bytes, height: int) -> None:
+        """Note that another message shows a peer to have reached a height, so that catch-up need not await a status."""
+        if (peer := self._peers.get(key)) and peer.status and peer.status.height < height:
+            peer.status, self._highest = replace(peer.status, height=height), max(self._highest, height)
 
-    def is_away(self, key: bytes) -> bool:
-        """Return whether a validator is silent or far behind."""
-        return key != self._context.key and self._tick - self._peers[key].present >= AWAY_AFTER_TICKS
+    def on_connected(self, keys: tuple[bytes, ...]) -> list[bytes]:
+        """Note the connected peers, and return the new ones."""
+        before, self.connected = self.connected, dict.fromkeys(keys)
+        self._note_quorum()
+        return [key for key in self.connected if key not in before]
 
-    def lacks_validators(self) -> bool:
-        """Return whether the validators that are not away are too few for a certificate."""
-        return not self._validators.is_supermajority(key for key in self._validators.keys if not self.is_away(key))
+    def _note_quorum(self) -> None:
+        was_isolated = self.is_isolated
+        self.is_isolated = not self._validators.is_quorum([self._context.key, *self.connected])
+        if was_isolated and not self.is_isolated:
+            self.reconnected_at = self._context.now
+        self._quorum_ticks *= not self.is_isolated
 
-    def is_level(self, height: int, serial: int) -> bool:
-        """Return whether more than two thirds of the power have reported no higher block since a status's serial."""
-        recent = {key: peer.status for key, peer in self._peers.items() if peer.status and peer.serial > serial}
-        level = [key for key, status in recent.items() if status.height <= height]
-        return self._validators.is_supermajority([self._context.key, *level])
+    def is_cut_off(self, key: bytes) -> bool:
+        """Return whether another validator is disconnected, although this node has reached a quorum for a while."""
+        return key != self._context.key and key not in self.connected and self._quorum_ticks > 1
+
+    def status_receivers(self) -> tuple[bytes, ...] | None:
+        """Return the peers for this tick's status, or None for all. In a large set, the validators take turns."""
+        validators, own = self._validators, self._validators.indices.get(self._context.key)
+        if own is None or not self._context.is_large(validators):
+            return None
+        count = len(validators.keys)
+        turn = validators.keys[(own + 1 + self._tick % max(1, count - 1)) % count]
+        return turn, *(key for key in self.connected if key not in validators)
+
+    def hears_quorum(self) -> bool:
+        """Return whether this node hears enough validators for a certificate."""
+        return self._validators.is_quorum([self._context.key, *self.heard()])
+
+    def silent(self) -> list[bytes]:
+        """List the other validators that this node does not hear."""
+        heard = {self._context.key, *self.heard()}
+        return [key for key in self._validators.keys if key not in heard]
 
     def is_latest(self, height: int) -> bool:
-        """Return whether more than two thirds of the power have recently reported no higher block."""
+        """Return whether a quorum has recently reported no higher block."""
         ahead = set(self.reaching(height + 1))
-        return self._validators.is_supermajority(
-            [self._context.key, *(key for key in self.heard() if key not in ahead)]
-        )
+        return self._validators.is_quorum([self._context.key, *(key for key in self.heard() if key not in ahead)])
 
     def first_block(self, key: bytes) -> int:
         """Return the lowest block that a peer claims to keep, or 0 without its status."""
@@ -148,18 +169,19 @@ class Peers:
         for key, index in self._validators.indices.items():
             if key != context.key and (offset := self._peers[key].clock_offset_ms) is not None:
                 clocks[index] = context.now + offset
-        reached = self._validators.quorum.reached_by_correct(clocks)
+        quorum = self._validators.quorum
+        reached = quorum.reached_by_quorum(clocks) if self._validators.majority else quorum.reached_by_correct(clocks)
         return min(context.wall_ms, reached + context.drift_ms // 2) if reached else context.wall_ms
 
-    def status_at(self, key: bytes, height: int) -> Status | None:
-        """Return a peer's status, if its last final block has this height."""
-        peer = self._peers.get(key)
-        return peer.status if peer and peer.status and peer.status.height == height else None
-
     def heard(self) -> tuple[bytes, ...]:
-        """List the peers that have recently sent their status."""
-        oldest = self._tick - AWAY_AFTER_TICKS
-        return tuple(key for key, peer in self._peers.items() if peer.status and peer.heard > oldest)
+        """List the peers that have recently sent their status, and the connected validators if these take turns."""
+        oldest, validators = self._tick - AWAY_AFTER_TICKS, self._validators
+        rare = self.connected if self._context.key in validators and self._context.is_large(validators) else ()
+        return tuple(
+            key
+            for key, peer in self._peers.items()
+            if (peer.status and peer.heard > oldest) or (key in rare and key in validators)
+        )
 
     def outside(self, validators: ValidatorSet) -> list[bytes]:
         """List the known peers that are not among these validators."""
@@ -177,7 +199,7 @@ class Peers:
         return status is not None and status.first_block <= height
 
     def fetch(self, height: int, lead: int) -> None:
-        """Request the blocks after a height from peers that claim at least `lead` more."""
+        """Request the blocks after a height, if a peer claims at least `lead` more."""
         context, peers = self._context, self._peers
         if self._highest <= height:
             self._fan_out = 1
@@ -198,7 +220,8 @@ class Peers:
         else:
             chosen = [key for key in proven if context.has_come(self._wanted[1] + 2 * self._reply_ms[key] + 1)]
         if not chosen and context.has_come(self._retry_at):
-            ahead = self.reaching(height + lead)
+            # The attempt is open to all peers with a block, or one false claim could use up every attempt.
+            ahead = self.reaching(height + 1)
             idle = [key for key in ahead if self.keeps(key, height + 1) and not self._is_replying(key)]
             chosen = self._draw(idle, height + 1)
         if chosen and self._wanted[0] != height:

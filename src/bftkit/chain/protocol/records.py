@@ -46,7 +46,7 @@ class Stable(msgspec.Struct, frozen=True, array_like=True, tag=104):
 
 
 Record = Proposal | Vote | Preference | Step | Decision | Stable
-"""All records. A `Proposal` is one that the application has accepted, and a `Vote` is the validator's own."""
+"""All records. A `Proposal` is one that the validator has accepted, and a `Vote` is the validator's own."""
 
 
 @dataclass
@@ -57,7 +57,7 @@ class LiveRecords:
     """
 
     proposals: dict[bytes, Proposal] = field(default_factory=dict)
-    """The accepted blocks of the next height, in the order of their acceptance."""
+    """The accepted blocks that are not final, in the order of their acceptance."""
     vote: Vote | None = None
     preference: Preference | None = None
     epoch: int = 0
@@ -69,7 +69,6 @@ class LiveRecords:
     def apply(self, record: Record) -> None:
         """Add a record, and drop the records that it supersedes."""
         if isinstance(record, Proposal):
-            self.drop_final(record.block.height - 1, self.epoch)
             self.proposals[record.block.hash] = record
         elif isinstance(record, Vote):
             self.vote = record
@@ -92,17 +91,20 @@ class LiveRecords:
             self.decisions = {position: each for position, each in self.decisions.items() if position >= covered}
 
     def drop_final(self, height: int, epoch: int) -> None:
-        """Drop the proposals up to a final height, and the engine's records from before an epoch."""
+        """Drop the proposals up to a final height, and all records from before an epoch."""
         if self.proposals:
-            self.proposals = {key: each for key, each in self.proposals.items() if each.block.height > height}
+            self.proposals = {
+                key: each
+                for key, each in self.proposals.items()
+                if each.block.height > height and each.block.header.epoch >= epoch
+            }
         if epoch > self.epoch:
             self.epoch, self.steps, self.decisions, self.stable = epoch, {}, {}, None
 
-    @property
-    def height(self) -> int:
-        """The highest height at which this validator is known to have taken part."""
-        heights = [each.block.height for each in self.proposals.values()]
-        return max(self.epoch + 1, self.vote.height if self.vote else 0, *heights)
+    def final_height(self, depth: int) -> int:
+        """Return the height up to which this validator must have stored the blocks when it wrote these records."""
+        heights = [max(each.block.height - depth, each.block.header.epoch) for each in self.proposals.values()]
+        return max(self.epoch, self.vote.height - 1 if self.vote else 0, *heights)
 
     def __iter__(self) -> Iterator[Record]:
         yield from (each for each in (self.preference, self.vote, self.stable) if each is not None)

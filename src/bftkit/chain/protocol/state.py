@@ -1,26 +1,32 @@
 """What follows from the final blocks, and the rules that the next block must keep."""
 
+from collections.abc import Sequence
+from functools import cached_property
 from itertools import pairwise
 
 import msgspec
+from msgspec.structs import astuple
 
-from bftkit.chain.protocol.application import Finalized
+from bftkit.chain.protocol.application import Executed
 from bftkit.chain.protocol.block import (
     Block,
+    BlockParameters,
+    BlockResult,
     Certificate,
     EngineChoice,
     Evidence,
     FinalBlock,
-    Header,
     SwapRequest,
     certificate_problem,
     request_bytes,
-    signed_bytes,
+    vote_bytes,
 )
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.validator_set import ValidatorSet
+from bftkit.core.ids import ZERO_DIGEST
 from bftkit.core.statement import VerifySignature
+from bftkit.errors import ApplicationError
 
 MAX_DEPARTED = 512
 """Maximum number of former validators that can be reported. The lightest are forgotten first, and then the oldest."""
@@ -29,29 +35,46 @@ REQUEST_MAX_AGE = 64
 """Number of blocks for which a swap request is valid, so that a withdrawn request cannot be replayed much later."""
 
 
+Changes = tuple[ValidatorSet | None, EngineChoice | None, BlockParameters | None]
+"""The validators, the engine and the parameters after a block, each only if it is a change."""
+
+
 class Epoch(msgspec.Struct, frozen=True, array_like=True):
-    """A run of blocks with the same validators, powers and engine."""
+    """A run of blocks with the same validators, engine and parameters. It lasts for at most one term."""
 
     number: int
     """Height of the last block before the epoch."""
+    parent_hash: bytes
+    """Hash of that block."""
     handoff: bytes
-    """Hash of that block. Its certificate could not serve, because validators hold different ones."""
+    """Hash of that block's result. Its certificate could not serve, because validators hold different votes."""
     validators: ValidatorSet
     engine: EngineChoice
-    recent_voters: tuple[bytes, ...] = ()
-    """The signers of the parent certificate in that block, which were running a moment ago."""
+    parameters: BlockParameters
+    previous_validators: ValidatorSet | None = None
+    """The validators that certified that block, if they were others."""
+    serial: int = 0
+    """The number of earlier terms. A change in the middle of a term starts an epoch with the same serial number."""
+    first_leader: int = 0
+    """The index of the validator that leads the first view."""
+
+    def signers_of(self, height: int) -> ValidatorSet:
+        """Return the validators of a block of this epoch, or of the last block before it."""
+        return (height == self.number and self.previous_validators) or self.validators
 
 
-class ChainState(msgspec.Struct, frozen=True, array_like=True):
-    """The state after a final block. Except for `certificate`, it is the same on every node."""
+def genesis_certificate(genesis: Genesis) -> Certificate:
+    """Return what stands for the certificate of the first block's parent. It has no votes."""
+    height, validators = genesis.initial_height - 1, genesis.validator_set
+    return Certificate(BlockResult(genesis.hash, height, genesis.hash, validators.hash, ZERO_DIGEST, b""), ())
+
+
+class ChainState(msgspec.Struct, frozen=True, array_like=True, dict=True):
+    """The state after a final block. Except for the votes in `certificate`, it is the same on every node."""
 
     certificate: Certificate
-    """This node's certificate for the last block. At the genesis it has no votes."""
+    """This node's certificate for the last block."""
     time_ms: int
-    app_hash: bytes | None
-    """The app hash in the last block, or None at the genesis."""
-    last_validators: ValidatorSet
-    """The validators that certified the last block."""
     epoch: Epoch
     """The epoch of the next block."""
     swap_height: int = 0
@@ -61,17 +84,18 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
     offenders: dict[bytes, int] = {}
     """The height up to which evidence against a key is refused: its last reported equivocation, or its entry."""
     priorities: tuple[int, ...] = ()
-    """How much each validator is owed turns as the first proposer, in the order of the keys. The lowest is 0."""
+    """How much each validator is owed terms, in the order of the keys. The lowest is 0."""
     engine_version: str = ""
-    """The version of the engine for the next block, or empty at the genesis."""
+    """The version of the engine for the next block, or empty until a block or a request has named it."""
 
     @classmethod
     def at(cls, genesis: Genesis) -> "ChainState":
         """Return the state before the first block."""
-        height, validators = genesis.initial_height - 1, genesis.validator_set
-        epoch = Epoch(height, genesis.hash, validators, genesis.engine_choice)
-        certificate, priorities = Certificate(height, genesis.hash, ()), (0,) * len(validators.keys)
-        return cls(certificate, genesis.time_ms, None, validators, epoch, priorities=priorities)
+        certificate, validators = genesis_certificate(genesis), genesis.validator_set
+        start = certificate.height, genesis.hash, certificate.result.hash
+        leader, priorities = _take_turn([0] * len(validators.keys), validators, 0)
+        epoch = Epoch(*start, validators, genesis.engine_choice, genesis.parameters, first_leader=leader)
+        return cls(certificate, genesis.time_ms, epoch, priorities=priorities)
 
     @property
     def height(self) -> int:
@@ -83,50 +107,77 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
         """The validators of the next block."""
         return self.epoch.validators
 
-    def hash(self) -> bytes:
-        """Return the hash of everything but the votes."""
-        epoch, last = self.epoch, (self.height, self.certificate.block_hash, self.time_ms, self.last_validators.hash)
-        running = epoch.number, epoch.handoff, epoch.validators.hash, epoch.engine, epoch.recent_voters
-        tables = (tuple(sorted(table.items())) for table in (self.departed, self.offenders))
-        app_hash = () if self.app_hash is None else (self.app_hash,)
-        rest = self.priorities, self.engine_version
-        return hash_of("state", *last, app_hash, *running, self.swap_height, *tables, *rest)
+    @property
+    def last_validators(self) -> ValidatorSet:
+        """The validators that certified the last block."""
+        return self.epoch.signers_of(self.height)
 
     @property
-    def first_proposer(self) -> int:
-        """The index of the validator that is owed most once it has earned its power for the next block."""
-        powers, start = self.validators.quorum.powers, (self.height + 1) % len(self.priorities)
-        indices: list[int] = [*range(start, len(powers)), *range(start)]
-        return max(indices, key=lambda index: self.priorities[index] + powers[index])
+    def app_hash(self) -> bytes:
+        """The certified app hash after the last block, which is empty at the genesis."""
+        return self.certificate.result.app_hash
 
-    def _next_priorities(self, validators: ValidatorSet) -> tuple[int, ...]:
-        """Pay for the next block's first turn, as in Tendermint, and carry the priorities over to the set after it.
+    @cached_property
+    def hash(self) -> bytes:
+        """The hash of everything but the votes."""
+        epoch = self.epoch
+        start = epoch.number, epoch.parent_hash, epoch.handoff, epoch.signers_of(epoch.number).hash
+        rules = epoch.validators.hash, epoch.engine, self.engine_version, epoch.parameters.hash
+        tables = (tuple(sorted(table.items())) for table in (self.departed, self.offenders))
+        last, turn = (self.certificate.result.hash, self.time_ms), (epoch.serial, epoch.first_leader, self.priorities)
+        return hash_of("state", *last, *start, *rules, self.swap_height, *tables, *turn)
 
+    def _next_turn(self, block: Block, validators: ValidatorSet) -> tuple[int, int, tuple[int, ...]]:
+        """Return the serial number, the first leader and the priorities of the epoch after a block.
+
+        A change does not end the term, or any client that can move stake could cut the terms of correct leaders short.
         A new key starts below any debt, so moving stake between keys gains no turns.
         """
-        priorities = [
-            priority + power for priority, power in zip(self.priorities, self.validators.quorum.powers, strict=True)
-        ]
-        priorities[self.first_proposer] -= sum(self.validators.quorum.powers)
+        serial, priorities = self.epoch.serial, list(self.priorities)
         if validators is not self.validators:
-            kept = {
-                key: priority
-                for key, priority in zip(self.validators.keys, priorities, strict=True)
-                if key in validators
-            }
+            kept = {key: each for key, each in zip(self.validators.keys, priorities, strict=True) if key in validators}
             floor = max(kept.values(), default=0) - 2 * sum(validators.quorum.powers)
             priorities = [max(floor, kept.get(key, floor)) for key in validators.keys]
-        lowest = min(priorities)
-        return tuple(priority - lowest for priority in priorities)
+        if block.header.ends_term or block.proposer not in validators:
+            return serial + 1, *_take_turn(priorities, validators, serial + 1)
+        return serial, validators.indices[block.proposer], _from_zero(priorities)
+
+    def changes(self, executed: Executed, genesis: Genesis, requested: EngineChoice | None = None) -> Changes:
+        """Return what an application's result changes. Its engine takes precedence over a requested one.
+
+        Nothing here may depend on the installed engines, because every validator must sign the same result.
+        """
+        epoch, stakes = self.epoch, self.validators.stakes
+        engine, parameters = executed.engine_choice or requested or epoch.engine, executed.parameters
+        if executed.validator_set is not None:
+            stakes = tuple(stake for stake in executed.validator_set.stakes if stake[0] not in genesis.excluded)
+            if not stakes:
+                raise ApplicationError(f"the genesis excludes all validators returned at height {executed.height}")
+        majority = engine.name in genesis.majority_engines
+        return (
+            None if (stakes, majority) == astuple(epoch.validators) else ValidatorSet(stakes, majority),
+            None if engine == epoch.engine else engine,
+            None if parameters == epoch.parameters else parameters,
+        )
+
+    def result_of(self, block: Block, executed: Executed, genesis: Genesis) -> BlockResult:
+        """Return what a validator signs after its application has executed the next block."""
+        changes = self.changes(executed, genesis, block.swap_requests[0].engine if block.swap_requests else None)
+        subject = genesis.hash, block.height, block.hash, self.validators.hash, self.hash
+        return BlockResult(*subject, executed.app_hash, changes[0], changes[1], changes[2])
+
+    def is_certified(self, genesis: Genesis, executed: Executed) -> bool:
+        """Return whether an application's result would tell nothing new. A new chain's first app hash does not."""
+        is_new_chain = self.height < genesis.initial_height and not genesis.parent_hash
+        return (is_new_chain or executed.app_hash == self.app_hash) and not any(self.changes(executed, genesis))
 
     def after(self, final: FinalBlock, genesis: Genesis) -> "ChainState":
         """Return the state after the next block."""
-        block, header, epoch = final.block, final.block.header, self.epoch
+        block, result, epoch, priorities = final.block, final.certificate.result, self.epoch, self.priorities
         expired = block.height - genesis.evidence_max_age
         departed = {key: each for key, each in self.departed.items() if each[1] > expired}
         offenders = self.offenders | {each.validator: each.height for each in block.evidence}
-        if header.next_validators is not None or header.next_engine is not None:
-            validators, engine = header.next_validators or epoch.validators, header.next_engine or epoch.engine
+        if (validators := result.next_validators) is not None:
             # A key may have been forgotten with its offences, which must not be reported again when it returns.
             known = {*epoch.validators.keys, *departed}
             offenders |= {key: block.height for key in validators.keys if key not in known}
@@ -135,115 +186,138 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True):
                 if powers.get(key, 0) < power:
                     departed[key] = max(power, departed.get(key, (0, 0))[0]), block.height
             departed = dict(sorted(departed.items(), key=lambda each: (each[1], each[0]))[-MAX_DEPARTED:])
-            epoch = Epoch(block.height, block.hash, validators, engine, block.parent_certificate.signers)
+        if ends_epoch(block, result):
+            serial, leader, priorities = self._next_turn(block, validators or epoch.validators)
+            epoch = Epoch(
+                block.height,
+                block.hash,
+                result.hash,
+                validators or epoch.validators,
+                result.next_engine or epoch.engine,
+                result.next_parameters or epoch.parameters,
+                validators and epoch.validators,
+                serial,
+                leader,
+            )
+        version = block.header.engine_version
+        if result.next_engine is not None:
+            version = next((each.version for each in block.swap_requests if each.engine == result.next_engine), "")
         return ChainState(
             final.certificate,
             block.time_ms,
-            header.app_hash,
-            self.validators,
             epoch,
-            self.swap_height if header.next_engine is None else block.height,
+            block.height if block.swap_requests or result.next_engine else self.swap_height,
             departed,
             {key: at for key, at in offenders.items() if at > expired and (key in epoch.validators or key in departed)},
-            self._next_priorities(epoch.validators),
-            header.engine_version,
+            priorities,
+            version,
         )
 
-    def earliest_time_ms(self, genesis: Genesis) -> int:
-        """Return the earliest time that the next block may have."""
-        return self.time_ms + max(1, genesis.block_interval_ms)
+    def earliest_time_ms(self, ancestors: Sequence[Block] = ()) -> int:
+        """Return the earliest time of the block that follows this state and some further blocks."""
+        parent_ms = ancestors[-1].time_ms if ancestors else self.time_ms
+        return parent_ms + max(1, self.epoch.parameters.block_interval_ms)
 
-    def changes(self, result: Finalized) -> tuple[ValidatorSet | None, EngineChoice | None]:
-        """Return the validators and the engine in the last block's result, each only if it is a change."""
-        validators, engine = result.validator_set, result.engine_choice
-        return None if validators == self.validators else validators, None if engine == self.epoch.engine else engine
-
-    def admits_evidence(self, evidence: Evidence, genesis: Genesis) -> bool:
+    def admits_evidence(self, evidence: Evidence, genesis: Genesis, ancestors: Sequence[Block] = ()) -> bool:
         """Return whether evidence is new, recent, and against a validator. Signatures are not verified."""
-        key, height = evidence.validator, self.height + 1
+        key, height = evidence.validator, self.height + len(ancestors) + 1
+        reported = [each.height for block in ancestors for each in block.evidence if each.validator == key]
         return (
             height - genesis.evidence_max_age <= evidence.height <= height
-            and evidence.height > self.offenders.get(key, 0)
+            and evidence.height > max([self.offenders.get(key, 0), *reported])
             and (key in self.validators or evidence.height <= self.departed.get(key, (0, 0))[1])
         )
 
-    def admits_request(self, request: SwapRequest) -> bool:
+    def admits_request(self, request: SwapRequest, ancestors: Sequence[Block] = ()) -> bool:
         """Return whether a swap request is recent and follows the last swap. Its signature is not verified."""
-        oldest = max(self.swap_height, self.height - REQUEST_MAX_AGE)
-        return oldest <= request.height <= self.height and request.validator in self.validators
+        parent = self.height + len(ancestors)
+        oldest = max(self.swap_height, parent - REQUEST_MAX_AGE)
+        return oldest <= request.height <= parent and request.validator in self.validators
 
 
-def proves_equivocation(evidence: Evidence, chain_id: str, verify: VerifySignature) -> bool:
-    """Return whether the accused key has signed both blocks, and the blocks differ."""
+def _take_turn(priorities: list[int], validators: ValidatorSet, serial: int) -> tuple[int, tuple[int, ...]]:
+    """Give a term to the validator that is owed most, as in Tendermint, and return its index and the new priorities."""
+    powers, start = validators.quorum.powers, serial % len(priorities)
+    earned = [priority + power for priority, power in zip(priorities, powers, strict=True)]
+    indices: list[int] = [*range(start, len(powers)), *range(start)]
+    leader = max(indices, key=earned.__getitem__)
+    earned[leader] -= sum(powers)
+    return leader, _from_zero(earned)
+
+
+def _from_zero(priorities: list[int]) -> tuple[int, ...]:
+    lowest = min(priorities)
+    return tuple(priority - lowest for priority in priorities)
+
+
+def ends_epoch(block: Block, result: BlockResult) -> bool:
+    """Return whether a block is the last of its epoch. Blocks that were ordered after it are dropped."""
+    return block.header.ends_term or any((result.next_validators, result.next_engine, result.next_parameters))
+
+
+def proves_equivocation(evidence: Evidence, genesis_hash: bytes, verify: VerifySignature) -> bool:
+    """Return whether the accused key has signed both results, and the results differ."""
     return evidence.first[0] < evidence.second[0] and all(
-        verify(evidence.validator, signed_bytes(evidence.kind, chain_id, evidence.height, block_hash), signature)
-        for block_hash, signature in (evidence.first, evidence.second)
+        verify(evidence.validator, vote_bytes(genesis_hash, evidence.height, result_hash), signature)
+        for result_hash, signature in (evidence.first, evidence.second)
     )
 
 
-def is_signed_request(request: SwapRequest, chain_id: str, verify: VerifySignature) -> bool:
+def is_signed_request(request: SwapRequest, genesis_hash: bytes, verify: VerifySignature) -> bool:
     """Return whether a swap request has the signature of the validator that it names."""
-    data = request_bytes(chain_id, request.height, request.engine, request.version)
+    data = request_bytes(genesis_hash, request.height, request.engine, request.version)
     return verify(request.validator, data, request.signature)
 
 
-def result_problem(header: Header, result: Finalized, *, has_requests: bool) -> str | None:
-    """Return how a block contradicts the application's result for its parent, or None."""
-    if header.app_hash != result.app_hash:
-        hashes = f"{header.app_hash.hex() or '(empty)'}, but this application has {result.app_hash.hex() or '(empty)'}"
-        return f"block {header.height} has the app hash after height {result.height} as {hashes}"
-    validators = result.validator_set
-    if validators is not None and validators.hash == header.validators_hash:
-        validators = None
-    if header.next_validators != validators:
-        return f"block {header.height} names other validators than this application returned at height {result.height}"
-    engine = result.engine_choice
-    if has_requests and engine is None:
-        return None
-    if has_requests or header.next_engine != (None if engine == header.engine else engine):
-        return f"block {header.height} names another engine than this application returned at height {result.height}"
-    return None
-
-
-def block_problem(block: Block, state: ChainState, genesis: Genesis, verify: VerifySignature) -> str | None:
-    """Return why a block cannot follow a state, or None. The verdict is the same on every node and at any time."""
-    header, parent = block.header, block.parent_certificate
-    if (header.chain_id, header.height) != (genesis.chain_id, state.height + 1):
+def block_problem(
+    block: Block, ancestors: Sequence[Block], state: ChainState, genesis: Genesis, verify: VerifySignature
+) -> str | None:
+    """Return why a block cannot follow a state and its ancestors since, or None. No clock is involved."""
+    header, last, epoch = block.header, block.last_certificate, state.epoch
+    parent_hash = ancestors[-1].hash if ancestors else state.certificate.block_hash
+    if (header.chain_id, header.height) != (genesis.chain_id, state.height + len(ancestors) + 1):
         return "it belongs to another chain or height"
-    if header.parent_hash != state.certificate.block_hash:
-        return "it has another genesis" if block.height == genesis.initial_height else "it has another parent"
-    if (header.validators_hash, header.engine) != (state.validators.hash, state.epoch.engine):
-        return "it names other validators or another engine"
-    if header.state_hash != state.hash():
-        return "it has another consensus state"
-    if header.time_ms < state.earliest_time_ms(genesis):
+    if header.parent_hash != parent_hash:
+        return "it has another parent"
+    if (header.epoch, header.validators_hash, header.engine) != (epoch.number, epoch.validators.hash, epoch.engine):
+        return "it names another epoch, other validators or another engine"
+    if any(each.header.ends_term for each in ancestors):
+        return "it follows the last block of a term"
+    if header.time_ms < state.earliest_time_ms(ancestors):
         return "its time is too close to its parent's"
-    if len(block.payload) > genesis.max_payload_bytes:
+    if len(block.payload) > epoch.parameters.max_payload_bytes:
         return "its payload is too long"
-    if (parent.height, parent.block_hash) != (state.height, header.parent_hash):
-        return "its parent certificate is for another block"
-    if block.height == genesis.initial_height:
-        if parent.votes:
-            return "it has votes for the genesis"
-    elif problem := certificate_problem(parent, genesis.chain_id, state.last_validators, verify):
-        return f"its parent certificate is invalid: {problem}"
+    if not max(epoch.number, block.height - genesis.depth) <= last.height < block.height:
+        return "its last certificate is not that of a recent ancestor"
+    if last.height < genesis.initial_height:
+        if last != genesis_certificate(genesis):
+            return "it has votes for the genesis, or another genesis"
+    elif problem := certificate_problem(last, genesis.hash, epoch.signers_of(last.height), verify):
+        return f"its last certificate is invalid: {problem}"
     if not _is_ascending(block.evidence) or not all(
-        state.admits_evidence(each, genesis) and proves_equivocation(each, genesis.chain_id, verify)
+        state.admits_evidence(each, genesis, ancestors) and proves_equivocation(each, genesis.hash, verify)
         for each in block.evidence
     ):
         return "its evidence is false, repeated or too old"
-    return _swap_problem(block, state, verify) if block.swap_requests else None
+    if block.swap_requests and not header.ends_term:
+        return "it has swap requests, but does not end its term"
+    return requests_problem(block.swap_requests, ancestors, state, genesis, verify) if block.swap_requests else None
 
 
-def _swap_problem(block: Block, state: ChainState, verify: VerifySignature) -> str | None:
-    requests = block.swap_requests
-    wanted = block.header.next_engine, block.header.engine_version
-    if not _is_ascending(requests) or any((each.engine, each.version) != wanted for each in requests):
-        return "its swap requests are repeated or name another engine"
+def requests_problem(
+    requests: tuple[SwapRequest, ...],
+    ancestors: Sequence[Block],
+    state: ChainState,
+    genesis: Genesis,
+    verify: VerifySignature,
+) -> str | None:
+    """Return why swap requests do not justify a swap in the block after these ancestors, or None."""
+    if not _is_ascending(requests) or len({(each.engine, each.version) for each in requests}) > 1:
+        return "its swap requests are repeated or name different engines"
     if not state.validators.is_supermajority(each.validator for each in requests):
         return "its swap requests do not hold more than two thirds of the power"
     if not all(
-        state.admits_request(each) and is_signed_request(each, block.header.chain_id, verify) for each in requests
+        state.admits_request(each, ancestors) and is_signed_request(each, genesis.hash, verify) for each in requests
     ):
         return "a swap request is forged or has expired"
     return None

@@ -1,9 +1,9 @@
 """Find a snapshot of the application's state that peers offer, and download it.
 
-An offer comes with the header after the snapshot, which states the app hash and the hash of the consensus state. The
-header is genuine if more than a third of the trusted validators' power has signed it, because a correct validator has
-then computed both hashes itself. The snapshot must not be older than the trusted header, or validators that have left
-could sign the blocks after it.
+An offer comes with the certificate of the block after the snapshot, whose result states the hash of the consensus
+state, and so the app hash. The result is genuine if more than a third of the trusted validators' power has signed it,
+because a correct validator has then computed it itself. The snapshot must not be older than the trusted header, or
+validators that have left could sign the blocks after it.
 
 Only the snapshot's bytes are a claim, until the application has restored them. So the node prefers what validators
 offer, and suspends every source that fails it for twice as long as before.
@@ -24,23 +24,24 @@ from typing import NamedTuple
 
 import msgspec
 
-from bftkit.chain.protocol.block import certificate_problem
+from bftkit.chain.protocol.application import DeferredResult, Executed
+from bftkit.chain.protocol.block import Header, body_hashes, certificate_problem
 from bftkit.chain.protocol.context import Context, StateSync
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.events import KeepChunk, KeepOffer, KeepSuspects, Report
-from bftkit.chain.protocol.light_client import TrustedHeader
+from bftkit.chain.protocol.execution import divergence
 from bftkit.chain.protocol.messages import Chunk, FetchChunk, FetchSnapshot, SnapshotOffer
 from bftkit.chain.protocol.peers import MAX_OTHER_PEERS, RETRY_TIMEOUTS, SERVING_TIMEOUTS, Peers
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES
-from bftkit.errors import InvalidHeader, TrustExpired
+from bftkit.errors import ApplicationError, TrustExpired
 
-COLLECTING_TIMEOUTS = 5
-"""How long offers are collected unless more than a third of the power agrees, in proposer timeouts."""
+COLLECTING_TIMEOUTS = 3
+"""How long offers are collected unless more than a third of the power agrees, in leader timeouts."""
 
 SUSPENDED_TIMEOUTS = 2 * SERVING_TIMEOUTS
-"""How long a source is ignored after its first failure, in proposer timeouts."""
+"""How long a source is ignored after its first failure, in leader timeouts."""
 
 MAX_OTHER_OFFERS = 16
 """Maximum number of offers from peers that are not trusted validators. Half as many are asked at a time."""
@@ -48,7 +49,7 @@ MAX_OTHER_OFFERS = 16
 MAX_REQUESTS = 8
 """Number of chunks in flight, of which one is reserved for a validator. Each source has at most one."""
 
-CHUNK_TIMEOUTS = 2
+CHUNK_TIMEOUTS = 1
 """The average time for a chunk at which a snapshot that is not agreed gives way to a rival. It doubles each time."""
 
 _states = msgspec.msgpack.Decoder(ChainState)
@@ -108,7 +109,7 @@ class Download:
         settings: The trusted header and the limits.
         peers: The known peers.
         state: The node's consensus state.
-        signed: The highest height at which its log shows that it has taken part.
+        signed: The height up to which its log shows that it has had the blocks.
         saved: What an earlier run has left.
     """
 
@@ -116,10 +117,10 @@ class Download:
         self, context: Context, settings: StateSync, peers: Peers, state: ChainState, signed: int, saved: Saved
     ) -> None:
         self._context, self._settings, self._peers = context, settings, peers
-        self._trusted: TrustedHeader | None = None
+        self._trusted: tuple[Header, ValidatorSet] | None = None
         self.validators: ValidatorSet | None = None
         """The trusted validators, once a peer has sent their header."""
-        self._lowest = max(settings.trusted_height, state.height + 1, signed - 1)
+        self._lowest = max(settings.trusted_height, state.height + 1, signed)
         self.offers: dict[bytes, Snapshot] = {}
         self._asked: set[bytes] = set()
         self._next_round = context.now
@@ -217,8 +218,8 @@ class Download:
 
     def _verified(self, offer: SnapshotOffer) -> Snapshot | str:
         """Return an offer with its consensus state, or why it cannot be used."""
-        context, header, certificate = self._context, offer.header, offer.certificate
-        chain_id, height = context.genesis.chain_id, header.height - 1
+        context, block, certificate = self._context, offer.block, offer.certificate
+        height, body = block.height - 1, (b"", block.last_certificate, block.evidence, block.swap_requests)
         if problem := self._trust(offer):
             return problem
         if offer.size > self._settings.max_bytes:
@@ -227,22 +228,22 @@ class Download:
             return f"its height is {height}, but this node needs at least {self._lowest}"
         if len(offer.hashes) != -(-offer.size // context.chunk_bytes) * DIGEST_BYTES:
             return "it has the wrong number of hashes"
-        if (header.chain_id, header.height, header.hash) != (chain_id, certificate.height, certificate.block_hash):
+        if (block.height, block.hash) != (certificate.height, certificate.block_hash):
             return "its certificate is for another block"
+        if block.payload or body_hashes(*body)[1] != block.header.consensus_hash:
+            return "its block does not match its header"
         if self.validators is None or not _holds_a_third(self.validators, certificate.signers):
             return "too few of the trusted validators have signed its header; a newer trusted header may help"
         try:
             state = _states.decode(offer.state)
-            if state.hash() != header.state_hash:
-                return "its consensus state does not match its header"
+            if state.certificate.votes or state.hash != certificate.result.state_hash:
+                return "its consensus state does not match its certificate"
         except (*DECODE_ERRORS, OverflowError):
             return "its consensus state is malformed"
-        for votes, validators in ((certificate, state.validators), (state.certificate, state.last_validators)):
-            if problem := certificate_problem(votes, chain_id, validators, context.verify):
-                return f"a certificate is invalid: {problem}"
+        if problem := certificate_problem(certificate, context.genesis.hash, state.validators, context.verify):
+            return f"its certificate is invalid: {problem}"
         name = hash_of("snapshot", state.height, offer.size, offer.hashes)
-        trusted = self._trusted and (self._trusted.header, self._trusted.validators)
-        return Snapshot(msgspec.structs.replace(offer, trusted=trusted), state, name)
+        return Snapshot(msgspec.structs.replace(offer, trusted=self._trusted), state, name)
 
     def _trust(self, offer: SnapshotOffer) -> str | None:
         """Take the trusted header from an offer if it is still missing, and return why no offer can be verified."""
@@ -253,11 +254,10 @@ class Download:
             header, validators = offer.trusted
             if (header.height, header.hash) != (settings.trusted_height, settings.trusted_hash):
                 return "that peer's block at the trusted height has another hash than trusted_hash"
-            try:
-                self._trusted, self.validators = TrustedHeader(header, validators), validators
-            except InvalidHeader as error:
-                return str(error)
-        if self._trusted.header.time_ms + 1_000 * settings.trust_period_s > self._context.wall_ms:
+            if validators.hash != header.validators_hash:
+                return f"these are not the validators of header {header.height}"
+            self._trusted, self.validators = offer.trusted, validators
+        if self._trusted[0].time_ms + 1_000 * settings.trust_period_s > self._context.wall_ms:
             return None
         raise TrustExpired(f"the trust period of header {settings.trusted_height} has ended; configure a newer one")
 
@@ -364,7 +364,30 @@ class Download:
             self._context.outputs.append(KeepChunk(index, chunk.data))
         self._advance()
 
-    def give_up(self, reason: str) -> None:
+    def on_restored(self, snapshot: Snapshot, value: object, error: ApplicationError | None) -> bool:
+        """Return whether the application has restored the certified state. If not, give the snapshot up."""
+        state, offer, problem = snapshot.state, snapshot.offer, None
+        if error is not None:
+            problem = str(error)
+        elif not isinstance(value, Executed):
+            raise ApplicationError(f"restore must return an Executed, not {value!r:.200}")
+        elif value.height != state.height:
+            problem = f"restore has returned height {value.height}"
+        elif not isinstance(value, DeferredResult):
+            if value.app_hash != state.app_hash:
+                problem = f"the certified app hash is {state.app_hash.hex()}, but restore has {value.app_hash.hex()}"
+        else:
+            try:
+                problem = divergence(
+                    state.result_of(offer.block, value, self._context.genesis), offer.certificate.result
+                )
+            except ApplicationError as invalid:
+                problem = str(invalid)
+        if problem is not None:
+            self._give_up(problem)
+        return problem is None
+
+    def _give_up(self, reason: str) -> None:
         """Forget the current snapshot, and suspend all peers that offer it."""
         if self.current is not None:
             text = f"the snapshot at height {self.current.state.height} is unusable: {reason}"

@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass
 
-from bftkit.chain.protocol.block import EngineChoice, Header, SwapRequest
+from bftkit.chain.protocol.block import BlockParameters, BlockResult, EngineChoice, SwapRequest
+from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.events import Call
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.validator_set import ValidatorSet
@@ -15,9 +16,9 @@ class ValidatorStatus:
     """What one node knows about the chain."""
 
     height: int
-    """The last block that the application has finalized."""
+    """The last block that the application has committed."""
     app_hash: bytes
-    """The application's hash after that block."""
+    """The certified app hash after that block, which is empty before the first block."""
     time_ms: int
     """The time of the last final block, in Unix milliseconds."""
     first_block: int
@@ -27,7 +28,7 @@ class ValidatorStatus:
     missed_votes: dict[bytes, int]
     """For each validator, the blocks since this node's start whose agreed certificate lacks its vote."""
     missed_proposals: dict[bytes, int]
-    """For each validator, the turns that this node has seen end with neither its block nor its pass."""
+    """For each validator, how often this node has suspected it as a leader."""
     dropped_messages: int
     """The messages that this node has dropped since its start, because their senders were too fast."""
     mempool_transactions: int
@@ -36,12 +37,20 @@ class ValidatorStatus:
     """What they count towards the mempool's `max_bytes`."""
     snapshot_progress: tuple[int, int] | None
     """During state sync, the downloaded and the total bytes of the snapshot, which are 0 until one is found."""
-    snapshot_header: Header | None
-    """During state sync, the certified header after that snapshot, with the app hash that `restore` must reach."""
+    snapshot_result: BlockResult | None
+    """During state sync, the certified result of the block after that snapshot."""
     is_catching_up: bool
-    """Whether this node is restoring a snapshot, or its application is more than one block behind the chain."""
+    """Whether this node is restoring a snapshot, or its application is more than `depth` blocks behind the chain."""
     engine: EngineChoice
     """The engine that orders the next block."""
+    leader: bytes | None
+    """The public key of the engine's leader, or None between leaders and on a full node."""
+    leader_timeout_ms: int
+    """How long this node now waits for a block that is due. It exceeds the configured value after it has expired."""
+    parameters: BlockParameters
+    """The intervals and the payload limit of the next block."""
+    trusts_validators: bool
+    """Whether a majority certifies the next block. A single Byzantine validator can then fork the chain."""
     validators: dict[bytes, int]
     """The voting power of each validator of the next block, by public key."""
     power: int
@@ -49,13 +58,13 @@ class ValidatorStatus:
     swap_requests: dict[bytes, SwapRequest]
     """What each validator's configuration is asking for, by public key. Only equal engines and versions add up."""
     tolerated_power: int
-    """The total power of the validators that may be down while the chain continues. It is less than a third."""
+    """The total power that may be down while the chain continues: under a third, or half with `trusts_validators`."""
     tolerated_crashes: int
-    """The number of validators that may be down, whichever they are. Under Raft it is less than a majority allows."""
+    """The number of validators that may be down, whichever they are."""
     tolerated_byzantine: int
     """How many of those may be Byzantine without halting the chain: none under Raft, or if the engine is not installed.
 
-    With every engine, validators with less than a third of the power cannot fork the chain.
+    Unless `trusts_validators`, validators with less than a third of the power cannot fork the chain with any engine.
     """
     waiting_for: str
     """What this node is waiting for, or an empty string if the chain is idle."""
@@ -66,7 +75,7 @@ class ValidatorStatus:
 def tolerated_crashes(validators: ValidatorSet) -> int:
     """Return how many of the heaviest validators can be down while the rest still make certificates."""
     keys = sorted(validators.keys, key=validators.powers.__getitem__, reverse=True)
-    return next(down - 1 for down in range(len(keys) + 1) if not validators.is_supermajority(keys[down:]))
+    return next(down - 1 for down in range(len(keys) + 1) if not validators.is_quorum(keys[down:]))
 
 
 def status_of(machine: Machine) -> ValidatorStatus:
@@ -74,26 +83,31 @@ def status_of(machine: Machine) -> ValidatorStatus:
     validators, engine = machine.state.validators, machine.state.epoch.engine
     crashes = tolerated_crashes(validators)
     waiting_for, waiting_on = _what_is_missing(machine)
-    snapshot, height = machine.syncing.current if machine.syncing else None, machine.result.height
-    ahead = set(machine.peers.reaching(height + 2))
-    is_behind = machine.state.height > height + 1 or not validators.is_supermajority(
+    snapshot, execution = machine.syncing.current if machine.syncing else None, machine.execution
+    within = execution.height + machine.context.genesis.depth
+    ahead = set(machine.peers.reaching(within + 1))
+    is_behind = machine.state.height > within or not validators.is_quorum(
         key for key in validators.keys if key not in ahead
     )
     return ValidatorStatus(
-        height=machine.result.height,
-        app_hash=machine.result.app_hash,
+        height=execution.height,
+        app_hash=execution.state.app_hash if execution.state.height == execution.height else b"",
         time_ms=machine.state.time_ms,
         first_block=machine.first_block,
         peers=machine.peers.heard(),
         missed_votes={key: machine.missed_votes[key] for key in validators.keys},
-        missed_proposals={key: machine.missed_proposals[key] for key in validators.keys},
+        missed_proposals={key: machine.watchdog.suspected[key] for key in validators.keys},
         dropped_messages=machine.context.dropped_messages,
         mempool_transactions=len(machine.intake.pool.entries) if machine.intake else 0,
         mempool_bytes=machine.intake.pool.size if machine.intake else 0,
         snapshot_progress=machine.syncing.progress() if machine.syncing else None,
-        snapshot_header=snapshot.offer.header if snapshot else None,
+        snapshot_result=snapshot.offer.certificate.result if snapshot else None,
         is_catching_up=machine.syncing is not None or is_behind,
         engine=engine,
+        leader=machine.ordering.leader if machine.ordering else None,
+        leader_timeout_ms=machine.watchdog.timeout_ms,
+        parameters=machine.state.epoch.parameters,
+        trusts_validators=validators.majority,
         validators=validators.powers,
         power=validators.powers.get(machine.context.key, 0),
         swap_requests={
@@ -117,38 +131,48 @@ def _is_byzantine(machine: Machine, engine: EngineChoice) -> bool:
 
 
 def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
-    height, ordering, keys = machine.height, machine.ordering, machine.state.validators.keys
+    state, peers, height = machine.state, machine.peers, machine.state.height + 1
     if isinstance(machine.call, Call):
         return f"the application's {machine.call.__struct_config__.tag}", []
     if machine.syncing is not None:
         return machine.syncing.waiting_for()
-    ahead = machine.peers.reaching(height.number)
-    if ahead and not any(machine.peers.keeps(key, height.number) for key in ahead):
-        return f"a peer that has not pruned block {height.number}", ahead
+    ahead = peers.reaching(height)
+    if ahead and not any(peers.keeps(key, height) for key in ahead):
+        return f"a peer that has not pruned block {height}", ahead
     if machine.engine_error is not None:
         return f"an engine that works: {machine.engine_error}", []
-    if ordering is not None and machine.peers.lacks_validators():  # a full node hears only a few validators
-        return "validators with more than two thirds of the power", [key for key in keys if machine.peers.is_away(key)]
-    if ahead := [key for key in ahead if key in machine.state.validators]:
-        pruned = sum(machine.peers.first_block(key) > height.number for key in ahead)
+    if machine.proposals is not None and not peers.hears_quorum():  # a full node hears only a few validators
+        share = "half" if state.validators.majority else "two thirds"
+        return f"validators with more than {share} of the power", peers.silent()
+    if ahead := [key for key in ahead if key in state.validators]:
+        pruned = sum(peers.first_block(key) > height for key in ahead)
         hint = f", which {pruned} of {len(ahead)} validators have pruned" if pruned else ""
-        return f"the final blocks from height {height.number}{hint}", ahead
-    if ordering is None:
-        return "", []
-    if height.vote is not None:
-        voters = height.votes.of(height.vote.block_hash)
-        return f"votes for block {height.number}", [key for key in keys if key not in voters]
-    if height.offered is None and height.refusal:
-        return f"a valid block for height {height.number}; it has refused one, because {height.refusal}", []
-    if ordering.is_decided:
-        return f"the decided block {height.number}, which is missing, invalid or ahead of the clock", []
-    if height.offered is not None or ordering.requests:
+        return f"the final blocks from height {height}{hint}", ahead
+    what, keys = ("", []) if machine.proposals is None else _what_consensus_lacks(machine, machine.proposals)
+    if not what and (question := next(reversed(machine.barriers.rounds.values()), None)):
+        silent = [key for key in state.validators.keys if key not in question.answers]
+        return "the answers of a quorum to a barrier", silent
+    return what, keys
+
+
+def _what_consensus_lacks(machine: Machine, proposals: Proposals) -> tuple[str, list[bytes]]:
+    ordering, votes, keys = proposals.ordering, machine.votes, machine.state.validators.keys
+    height, leader = machine.state.height + 1, [ordering.leader] if ordering.leader else []
+    if votes.next.is_split:
+        return f"a new genesis from restart_genesis, because the results for block {height} differ", []
+    if (result := machine.execution.result) is not None:
+        voters = votes.next.of(result.hash)
+        return f"votes for block {height}", [key for key in keys if key not in voters]
+    if ordering.ordered[0] >= height:
+        return f"the ordered block {height}, which is missing, refused or ahead of the clock", []
+    if proposals.refusal:
+        return f"a valid block for height {height}; it has refused one, because {proposals.refusal}", leader
+    if proposals.is_proposed() or ordering.requests or (machine.proposer.has_work and not leader):
         status = ordering.status()
-        what = f"the engine's decision for height {height.number}: {status.waiting_for or status.mode}"
+        what = f"the engine's decision for height {height}: {status.waiting_for or status.mode}"
         return what, [key for index, key in enumerate(keys) if index in status.waiting_on]
-    earliest = machine.state.earliest_time_ms(machine.context.genesis)
-    if earliest > machine.context.wall_ms + machine.context.drift_ms:
-        return f"the clock to reach the time of block {height.number}, {earliest} ms", []
-    if height.turns.has_passed and not height.turns.has_work:
-        return "", []
-    return f"a valid proposal for height {height.number}", height.turns.awaited(machine.context.key)
+    if machine.state.time_ms > machine.context.wall_ms + machine.context.drift_ms:
+        return f"the clock to reach the time of block {height}, {machine.state.earliest_time_ms()} ms", []
+    if machine.proposer.is_unheard(proposals):
+        return "a leader that proposes this node's work, which the other validators must know too", leader
+    return (f"a proposal for height {height}", leader) if machine.watchdog.is_running else ("", [])

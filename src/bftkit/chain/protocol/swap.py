@@ -3,13 +3,15 @@
 A request does not depend on the validators or their powers, so it survives a change of stakes in every block.
 """
 
-from bftkit.chain.protocol.block import EngineChoice, SwapRequest, request_bytes
+from collections.abc import Sequence
+
+from bftkit.chain.protocol.barrier import Barriers
+from bftkit.chain.protocol.block import Block, EngineChoice, SwapRequest, request_bytes
+from bftkit.chain.protocol.consensus.engines import check_usable, without_defaults
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.engines import check_usable, without_defaults
 from bftkit.chain.protocol.events import Report, Write
-from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.records import Preference
-from bftkit.chain.protocol.state import REQUEST_MAX_AGE, ChainState, is_signed_request
+from bftkit.chain.protocol.state import REQUEST_MAX_AGE, ChainState, is_signed_request, requests_problem
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.errors import EngineError
 
@@ -24,14 +26,16 @@ class SwapRequests:
     would undo each swap that the application requests. A node that is behind dates an edit when it has caught up.
     """
 
-    def __init__(self, context: Context, peers: Peers, preference: Preference | None) -> None:
+    def __init__(self, context: Context, barriers: Barriers, preference: Preference | None) -> None:
         self._context = context
-        self._peers = peers
+        self._barriers = barriers
         self._preference = preference
-        self._edited_at = 0
-        """The serial of the last status before the edit. Earlier statuses may hide a swap."""
+        self._ticket = barriers.request() if self.is_undated else 0
+        """The barrier after which this node knows every swap from before the edit."""
         self.requests: dict[bytes, SwapRequest] = {}
         """The verified requests by public key, including this validator's."""
+        self._forwarded: tuple[SwapRequest, ...] = ()
+        """The last complete set of requests that another validator has sent."""
 
     def configure(self, engine: EngineChoice | None) -> None:
         """Note which engine the configuration names, and log it if it is new."""
@@ -45,13 +49,13 @@ class SwapRequests:
             bool(context.genesis.parent_hash) or self._is_same(engine, context.genesis.engine_choice)
         )
         self._preference = Preference(engine, -1 if engine is None or is_unedited else None)
-        self._edited_at = self._peers.serial
+        self._ticket = self._barriers.request() if self.is_undated else 0
         self.requests.pop(context.key, None)
         context.outputs.append(Write(self._preference))
 
     @property
     def is_undated(self) -> bool:
-        """Whether an edit is waiting for the statuses that show the chain's height."""
+        """Whether an edit is waiting for the barrier that shows the chain's height."""
         return self._preference is not None and self._preference.height is None
 
     def _is_same(self, preferred: EngineChoice | None, other: EngineChoice) -> bool:
@@ -65,7 +69,7 @@ class SwapRequests:
     def advance(self, state: ChainState) -> bool:
         """Drop the requests that no longer count, renew this validator's, and return whether it has signed one."""
         context, preference = self._context, self._preference
-        if preference is not None and self.is_undated and self._peers.is_level(state.height, self._edited_at):
+        if preference is not None and self.is_undated and self._barriers.passed >= self._ticket:
             preference = self._preference = Preference(preference.engine, state.height)
             context.outputs.append(Write(preference))
         self.requests = {
@@ -89,7 +93,7 @@ class SwapRequests:
             context.outputs.append(Report("unusable-engine", f"cannot request a hot swap: {problem}"))
             return False
         fields = state.height, preference.engine, context.find_engine(preference.engine.name).version
-        signature = context.sign(request_bytes(context.genesis.chain_id, *fields))
+        signature = context.sign(request_bytes(context.genesis.hash, *fields))
         self.requests[context.key] = SwapRequest(context.key, *fields, signature)
         return True
 
@@ -99,24 +103,40 @@ class SwapRequests:
         if request is None:
             self.requests.pop(peer, None)
         elif request != self.requests.get(peer):
-            if request.validator == peer and is_signed_request(request, context.genesis.chain_id, context.verify):
+            if request.validator == peer and is_signed_request(request, context.genesis.hash, context.verify):
                 self.requests[peer] = request
             else:
                 context.reject(peer, "a swap request has an invalid signature")
 
-    def granted(self, state: ChainState) -> tuple[SwapRequest, ...]:
-        """Return equal requests from more than two thirds of the power, if there are any."""
+    def on_granted(self, state: ChainState, requests: tuple[SwapRequest, ...]) -> None:
+        """Keep the requests for which a validator expects a block. A Byzantine one may have hidden its own here."""
+        if not requests_problem(requests, (), state, self._context.genesis, self._context.verify):
+            self._forwarded = requests
+
+    def granted(self, state: ChainState, ancestors: Sequence[Block]) -> tuple[SwapRequest, ...]:
+        """Return equal requests from more than two thirds of the power, if there are any and this node can obey."""
         groups: dict[tuple[EngineChoice, str], list[bytes]] = {}
         for key, request in self.requests.items():
-            if state.admits_request(request):
+            if state.admits_request(request, ancestors):
                 groups.setdefault((request.engine, request.version), []).append(key)
         keys = next((keys for keys in groups.values() if state.validators.is_supermajority(keys)), [])
-        return tuple(self.requests[key] for key in sorted(keys))
+        requests = tuple(self.requests[key] for key in sorted(keys))
+        forwarded = tuple(each for each in self._forwarded if state.admits_request(each, ancestors))
+        if forwarded and not requests and state.validators.is_supermajority(each.validator for each in forwarded):
+            requests = forwarded
+        return () if requests and self.request_problem(requests[0], state.validators) else requests
+
+    def request_problem(self, request: SwapRequest, validators: ValidatorSet) -> str | None:
+        """Return why this node could not run what a request names, or None."""
+        if problem := self.problem(request.engine, validators):
+            return problem
+        installed = self._context.find_engine(request.engine.name).version
+        return None if installed == request.version else "it names a version of the engine that is not installed here"
 
     def problem(self, engine: EngineChoice, validators: ValidatorSet) -> str | None:
         """Return why a requested engine cannot run here with these validators, or None."""
         try:
-            check_usable(self._context.find_engine(engine.name), engine, validators)
+            check_usable(self._context.find_engine(engine.name), engine, validators, self._context.genesis)
         except EngineError as error:
             return str(error)
         return None

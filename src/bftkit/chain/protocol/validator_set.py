@@ -11,7 +11,6 @@ from msgspec import Meta, Struct
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.core.bounds import MAX_POWER, Power, PublicKey
 from bftkit.core.ids import MAX_MEMBERS, PUBLIC_KEY_BYTES
-from bftkit.core.leader_schedule import LeaderSchedule, rotation_by_power
 from bftkit.core.public_key import SMALL_ORDER_KEYS, public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum
 
@@ -22,7 +21,7 @@ def short(key: bytes) -> str:
 
 
 class ValidatorSet(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, dict=True):
-    """Between 1 and 256 validators, whose powers add up to at most 2**60.
+    """Between 1 and 256 validators, whose powers add up to at most 2**60, and the rule by which they certify.
 
     Raises:
         ValueError: The set is empty, too large or unsorted, or a key or a power is invalid.
@@ -30,6 +29,11 @@ class ValidatorSet(Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
     stakes: Annotated[tuple[tuple[PublicKey, Power], ...], Meta(max_length=MAX_MEMBERS)]
     """Each validator's Ed25519 public key and voting power, in ascending order of keys."""
+    majority: bool = False
+    """Whether more than half of the power certifies a block, instead of more than two thirds.
+
+    Such a chain trusts its validators: a single Byzantine one can fork it. See `Genesis.majority_engines`.
+    """
 
     def __post_init__(self) -> None:
         if not 0 < len(self.stakes) <= MAX_MEMBERS:
@@ -85,18 +89,18 @@ class ValidatorSet(Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
     @cached_property
     def hash(self) -> bytes:
-        """The 32-byte hash that headers contain."""
+        """The 32-byte hash that headers and results contain."""
         return hash_of("validators", self)
 
     @cached_property
     def quorum(self) -> Quorum:
-        """The thresholds for Byzantine faults, which apply to the chain with every engine."""
-        return Quorum.of(FaultModel.BYZANTINE, [power for _, power in self.stakes])
+        """The thresholds, which are those for Byzantine faults with every engine unless `majority` is set."""
+        return Quorum.of(self.fault_model, [power for _, power in self.stakes])
 
-    @cached_property
-    def rotation(self) -> LeaderSchedule:
-        """A schedule of indices in which each validator appears in proportion to its power."""
-        return rotation_by_power(self.quorum.powers)
+    @property
+    def fault_model(self) -> FaultModel:
+        """The faults despite which these validators cannot certify two blocks at one height."""
+        return FaultModel.CRASH if self.majority else FaultModel.BYZANTINE
 
     def by_power(self, keys: Iterable[bytes], seed: int) -> list[bytes]:
         """Shuffle validators, so that each is about as likely to come first as its share of the power.
@@ -118,6 +122,37 @@ class ValidatorSet(Struct, frozen=True, array_like=True, forbid_unknown_fields=T
             keys: Public keys. A repeated key counts once, and a key outside the set does not count.
 
         Returns:
-            Whether their votes would make a certificate.
+            Whether their power is more than two thirds of the total.
         """
-        return self.quorum.is_supermajority(self.indices[key] for key in keys if key in self.indices)
+        return self.quorum.is_supermajority(self._indices_of(keys))
+
+    def is_quorum(self, keys: Iterable[bytes], following: "ValidatorSet | None" = None) -> bool:
+        """Check whether the votes of these keys make a certificate.
+
+        Args:
+            keys: Public keys, as for `is_supermajority`.
+            following: The validators after the block, if they differ.
+
+        Returns:
+            Whether the keys hold more than two thirds of the power. More than half is enough if the validators on both
+            sides of the block certify by majority. So the same validators cannot certify two exits from such an epoch
+            at one height.
+        """
+        if self.majority and (following is None or following.majority):
+            return self.quorum.is_quorum(self._indices_of(keys))
+        return self.is_supermajority(keys)
+
+    def includes_correct(self, keys: Iterable[bytes]) -> bool:
+        """Check whether keys hold more power than Byzantine validators may.
+
+        Args:
+            keys: Public keys, as for `is_supermajority`.
+
+        Returns:
+            Whether they hold at least a third of the power or, with `majority`, any power.
+        """
+        return self.quorum.includes_correct(self._indices_of(keys))
+
+    def _indices_of(self, keys: Iterable[bytes]) -> list[int]:
+        indices = self.indices
+        return [indices[key] for key in keys if key in indices]

@@ -7,6 +7,7 @@ import inspect
 import time
 import traceback
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
@@ -26,6 +27,12 @@ from bftkit.errors import ApplicationError, ConfigurationError
 
 MAX_TURN_MESSAGES = 256
 """Number of received messages after which the transport must wait for the next turn."""
+
+PEERS_INTERVAL_MS = 20
+"""Minimum time between two looks at the transport's peers, in milliseconds."""
+
+Notice = events.Work | events.Outcome | events.Fresh | events.Report
+"""The outputs for workers, submitters, readers and operators."""
 
 Done = Callable[[Any, BaseException | None], None]
 """Receives the result of a job, or its exception, on the event loop."""
@@ -96,6 +103,8 @@ class Caller:
         self.thread: WorkerThread = WorkerThread()
         self._pending: tuple[Callable[[], Awaitable[Any]], Done] | None = None
         self._has_call = Signal()
+        self._scope: anyio.CancelScope | None = None
+        """Encloses the current call of `propose`, as far as it is a coroutine."""
 
     def call(self, name: str, arguments: tuple[Any, ...], done: Done) -> None:
         """Start a call, after the previous one has ended. An exception reaches `done` as an `ApplicationError`."""
@@ -104,7 +113,8 @@ class Caller:
             if error is None and inspect.isawaitable(value):
                 self._start(lambda: value, finish)
             elif error is not None and not isinstance(error, (ApplicationError, KeyboardInterrupt, SystemExit)):
-                where = f" at height {arguments[0].height}" if name in ("propose", "validate", "finalize") else ""
+                has_height = name in ("propose", "validate", "execute", "commit")
+                where = f" at height {arguments[0].height}" if has_height else ""
                 wrapped = ApplicationError(f"{name} raised {type(error).__name__}{where}: {error}{_place_of(error)}")
                 wrapped.__cause__ = error
                 done(None, wrapped)
@@ -113,7 +123,13 @@ class Caller:
 
         method = self.admit if name == "admit" and self.admit else getattr(self._application, name)
         start = self._start if inspect.iscoroutinefunction(method) else self.thread.submit
+        self._scope = anyio.CancelScope() if name == "propose" else None
         start(partial(method, *arguments), finish)
+
+    def cancel(self) -> None:
+        """Cancel the running `propose`. A plain method cannot be interrupted."""
+        if self._scope is not None:
+            self._scope.cancel()
 
     def _start(self, function: Callable[[], Any], done: Done) -> None:
         self._pending = function, done
@@ -141,8 +157,9 @@ class Caller:
             while self._pending is None:
                 await self._has_call.wait()
             (function, done), self._pending = self._pending, None
+            scope, value = self._scope, None
             try:
-                with foreign_cancellation():
+                with scope or nullcontext(), foreign_cancellation():
                     value = await function()
             except Exception as error:
                 done(None, error)
@@ -160,7 +177,7 @@ class Driver:
         caller: Calls the application.
         outboxes: Sends to the peers.
         read_clocks: Returns the monotonic time and the Unix time, in milliseconds.
-        perform: Performs the outputs for workers, submitters and operators.
+        perform: Performs the outputs for workers, submitters, readers and operators.
         after_turn: Is called when a turn's outputs have been performed.
     """
 
@@ -172,7 +189,7 @@ class Driver:
         caller: Caller,
         outboxes: Outboxes,
         read_clocks: Callable[[], tuple[int, int]],
-        perform: Callable[[events.Work | events.Outcome | events.Report], None],
+        perform: Callable[[Notice], None],
         after_turn: Callable[[], None],
     ) -> None:
         self._ingress, self._store, self._disk, self._caller = ingress, store, disk, caller
@@ -187,7 +204,8 @@ class Driver:
         """The outputs of the last turn, until they are performed."""
         self._is_flushing = False
         self._failure: BaseException | None = None
-        self._alarm = 0
+        self._alarm = self._peers_at = 0
+        self._peers: tuple[bytes, ...] | None = None
 
     def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
         """Queue an input for the next turn."""
@@ -218,6 +236,11 @@ class Driver:
         now, context = self._read_clocks(), self._ingress.machine.context
         inputs, self._inputs, self._input_bytes = self._inputs, [], 0
         self._has_room.notify()
+        if now[0] >= self._peers_at:
+            self._peers_at, peers = now[0] + PEERS_INTERVAL_MS, self._outboxes.peers()
+            if peers != self._peers:
+                self._peers = peers
+                inputs.insert(0, events.Connected(peers))
         self._held = self._store.stage(self._ingress.turn(inputs, *now))
         if self._store.needs_flush:
             self._is_flushing = True
@@ -237,11 +260,13 @@ class Driver:
                 self._outboxes.send(output.peers, output.data)
             elif isinstance(output, events.Call):
                 self._caller.call(str(output.__struct_config__.tag), self._store.arguments_of(output), self._on_answer)
+            elif isinstance(output, events.Cancel):
+                self._caller.cancel()
             elif isinstance(output, events.Serve):
                 self._outboxes.serve(output)
             elif isinstance(output, events.Load):
-                self._disk.submit(partial(self._store.read, output.first), self._on_loaded)
-            elif isinstance(output, events.Outcome | events.Work | events.Report):
+                self._disk.submit(partial(self._store.load, output.first), self._on_loaded)
+            elif isinstance(output, Notice):
                 self._perform(output)
             elif isinstance(output, events.Halt):
                 raise output.error
@@ -257,8 +282,8 @@ class Driver:
         else:
             self._resume(events.Answered(value), error)
 
-    def _on_loaded(self, blocks: Any, error: BaseException | None) -> None:
-        self._resume(events.Loaded(blocks), error)
+    def _on_loaded(self, loaded: events.Loaded | None, error: BaseException | None) -> None:
+        self._resume(loaded, error)
 
     def _resume(self, event: events.Input | None, error: BaseException | None) -> None:
         self._failure = self._failure or error

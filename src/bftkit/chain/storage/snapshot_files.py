@@ -98,7 +98,7 @@ class ChunkFiles:
         with suppress(MalformedMessage):
             if (
                 isinstance(offer := CODEC.decode(self._read(_OFFER_FILE)), SnapshotOffer)
-                and offer.header.height > height + 1
+                and offer.block.height > height + 1
             ):
                 self._size = offer.size
                 hashes = [offer.hashes[at : at + DIGEST_BYTES] for at in range(0, len(offer.hashes), DIGEST_BYTES)]

@@ -1,4 +1,4 @@
-"""A node's durable state: a write-ahead log for the height in progress, and a database of final blocks."""
+"""A node's durable state: a write-ahead log for the blocks in progress, and a database of final blocks."""
 
 import os
 import re
@@ -18,6 +18,7 @@ from bftkit.chain.protocol.events import (
     KeepChunk,
     KeepOffer,
     KeepSuspects,
+    Loaded,
     Output,
     Restore,
     Shelve,
@@ -87,9 +88,10 @@ def storage_at(place: str | os.PathLike[str] | Storage) -> Storage:
     return FileStorage(place) if isinstance(place, (str, os.PathLike)) else place
 
 
-def directory_of(chain_id: str) -> str:
+def directory_of(genesis: Genesis) -> str:
     """Return a chain's own directory within a data directory. A chain that is restarted gets a new one."""
-    return f"{re.sub(r'[^a-z0-9]+', '-', chain_id.lower())[:32]}.{hash_of('directory', chain_id).hex()[:8]}"
+    name = re.sub(r"[^a-z0-9]+", "-", genesis.chain_id.lower())[:32]
+    return f"{name}.{hash_of('directory', genesis.chain_id, genesis.restarts).hex()[:8]}"
 
 
 class ChainStore:
@@ -123,7 +125,7 @@ class ChainStore:
         self.live: LiveRecords = LiveRecords()
         """The records that a restart needs."""
         # The log is created first. Without it, a validator would not know what it has signed.
-        self.directory: str = directory_of(genesis.chain_id)
+        self.directory: str = directory_of(genesis)
         self._genesis, self._shelf = genesis, Shelf(chunk_bytes)
         self._chunks = ChunkFiles(storage, join(self.directory, SNAPSHOT_DIRECTORY), chunk_bytes)
         """The snapshot that is being downloaded."""
@@ -330,6 +332,12 @@ class ChainStore:
                 raise
         return tuple(blocks)
 
+    def load(self, first: int) -> Loaded:
+        """Return stored blocks for the application, which has not asked to prune them."""
+        if (found := self._with_state(first)) is None:
+            raise StorageError(f"block {first} in {BLOCKS_FILE} is missing", BLOCKS_FILE)
+        return Loaded(found[1], self.read(first))
+
     def reply(self, request: Fetch) -> bytes | None:
         """Return the encoded answer to a peer's request, if any. One thread at a time may ask for snapshots."""
         if isinstance(request, FetchBlocks):
@@ -338,19 +346,19 @@ class ChainStore:
             return CODEC.encode(Chunk(request.height, request.index, self._shelf.chunk(request.height, request.index)))
         trusted = None
         if found := self._with_state(request.trusted_height):
-            trusted = found[0].block.header, found[0].block.header.next_validators or found[1].validators
+            trusted = found[0].block.header, found[1].validators
         for height in self._shelf.heights():
             if height >= self._genesis.initial_height and (found := self._with_state(height + 1)):
-                proof = found[0].block.header, found[0].certificate, msgspec.msgpack.encode(found[1])
+                proof = replace(found[0].block, payload=b""), found[0].certificate, msgspec.msgpack.encode(found[1])
                 return CODEC.encode(SnapshotOffer(trusted, *proof, *self._shelf.manifest(height)))
         return None
 
     def _with_state(self, height: int) -> tuple[FinalBlock, ChainState] | None:
-        """Return a block, possibly without its payload, and the state before it."""
+        """Return a block, possibly without its payload, and the state before it, without votes."""
         if not self.first_block <= height <= self.durable_height or not (blob := self._database.blob(height)):
             return None
         final, before = _decoded(_blocks, blob, f"block {height}")
-        return final, replace(_states.decode(before), certificate=final.block.parent_certificate)
+        return final, _states.decode(before)
 
     def arguments_of(self, call: Call) -> tuple[Any, ...]:
         """Return the arguments for a call of the application."""

@@ -115,7 +115,9 @@ _OPTIONS = (
     _list("--engine", click.STRING, "Engines.", "pbft", "NAMES"),
     _list("--validators", click.IntRange(1, MAX_VALIDATORS), "Numbers of validators.", "4"),
     _named("--option", "An option of the engines that have it, such as rules=jolteon,three_chain. Repeatable."),
-    _named("--limit", "block_interval_ms or proposer_timeout_ms, such as block_interval_ms=0,100. Repeatable."),
+    _named(
+        "--limit", "block_interval_ms, depth, term_ms, majority or leader_timeout_ms, such as depth=1,4. Repeatable."
+    ),
     _list("--block-size", click.IntRange(1024, 1 << 24), "The most bytes of calls in one block."),
     _list(
         "--power", click.STRING, "Voting powers of validators: equal, zipf, or numbers such as 3:1:1:1.", None, "KINDS"
@@ -135,7 +137,9 @@ _OPTIONS = (
     ),
     _list("--link-ms", Number(0), "One-way delay between regions; without --regions, on every link, also of clients."),
     _list("--link-mbit", Number(0), "Bandwidth of each link and direction, in Mbit/s."),
-    _list("--leader-region", click.STRING, "Move the first leader to this region.", None, "NAMES"),
+    _list(
+        "--leader-region", click.STRING, "Move the first leader to this region, and keep it in office.", None, "NAMES"
+    ),
     click.option(
         "--fault",
         metavar="KIND:TARGET@SECOND",

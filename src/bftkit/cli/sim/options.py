@@ -41,7 +41,7 @@ def profile_option(function: F) -> F:
         "--profile",
         default="all",
         show_default=True,
-        help="Fault profile: calm, network, crash, disk, clock, byzantine or all.",
+        help="Fault profile: calm, network, crash, disk, clock, application, byzantine or all.",
     )(function)
 
 

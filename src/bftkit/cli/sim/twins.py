@@ -105,9 +105,9 @@ def twins(
 def _options(engine: str, settings: tuple[tuple[str, str], ...]) -> Any:
     """Parse `settings` into engine options, or return None if there are no settings."""
     from bftkit.plugins import load_engine
-    from bftkit.testing.engine_specs import scripted_options
+    from bftkit.testing.engine_specs import options_of
 
-    return scripted_options(load_engine(engine), settings) if settings else None
+    return options_of(load_engine(engine), settings) if settings else None
 
 
 def _max_twins(engine: str, members: int) -> int:

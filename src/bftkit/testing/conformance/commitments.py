@@ -15,7 +15,7 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import contained_batches
 from bftkit.core.ids import canonical
-from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, TimerFired
+from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, SuspectLeader, TimerFired
 from bftkit.core.outputs import (
     Broadcast,
     CancelTimer,
@@ -51,7 +51,7 @@ class _Member(EngineSandbox):
         self._recording = recording
         self._timers: set[str] = set()
         self._wanted: list[BatchRef] = []
-        self._stored: dict[BatchRef, None] = {}
+        self._offered: dict[BatchRef, None] = {}
         self._stable = stable
         self._unsynced = 0
         self.proposals: set[bytes] = set()
@@ -84,7 +84,8 @@ class _Member(EngineSandbox):
                 return {}
             self._timers.remove(event.timer)
         elif type(event) is BatchesAvailable:
-            self._stored.update(dict.fromkeys(event.refs))
+            kept = (ref for ref in self._offered if ref not in event.refs)
+            self._offered = dict.fromkeys(kept if event.decided else (*self._offered, *event.refs))
         elif type(event) is CheckpointStable:
             if not self.stable < event.checkpoint.position <= self.position:
                 return {}
@@ -94,7 +95,6 @@ class _Member(EngineSandbox):
             if not self._wanted:
                 break
             refs, self._wanted = self._wanted, []
-            self._stored.update(dict.fromkeys(refs))
             for each in self._available(refs):
                 outputs += self.step(each) + self.receive_own()
         found = [(place, key, vote) for place, key, vote in self._votes_in(event, outputs) if key not in self.votes]
@@ -111,9 +111,9 @@ class _Member(EngineSandbox):
         return {ref for entry in self._recording.entries[: self.position] for ref in entry.refs}
 
     def _available(self, refs: Sequence[BatchRef]) -> Iterator[BatchesAvailable]:
-        decided = self.decided()
+        offered = self._offered.keys() - self.decided()
         for is_decided in (False, True):
-            if some := tuple(ref for ref in refs if (ref in decided) is is_decided):
+            if some := tuple(ref for ref in refs if (ref in offered) is not is_decided):
                 yield BatchesAvailable(self.now, some, is_decided)
 
     def _votes_in(self, event: EngineInput, outputs: list[EngineOutput]) -> Iterator[tuple[int, Hashable, Any]]:
@@ -138,7 +138,7 @@ class _Member(EngineSandbox):
         if entries := self._recording.entries[self.stable : self.position]:
             new.feed(caught_up(self.now, self.position, entries))
         decided = self.decided()
-        new.feed(BatchesAvailable(self.now, tuple(ref for ref in self._stored if ref not in decided)))
+        new.feed(BatchesAvailable(self.now, tuple(ref for ref in self._offered if ref not in decided)))
         return new
 
 
@@ -295,6 +295,8 @@ class _Comparison:
                     lines.append(f"    n{sender} {describe_message(message, names)}")
                 case TimerFired(_, timer):
                     lines.append(f"    timer {timer}")
+                case SuspectLeader(_, member):
+                    lines.append(f"    a suspicion of n{member}")
                 case BatchesAvailable(_, refs):
                     lines.append(f"    batches {describe_batches(refs, names)}")
                 case _:

@@ -27,9 +27,6 @@ def declared(trial: Trial) -> None:
     expect(spec.version, "the version is empty")
     expect(isinstance(spec.fault_model, FaultModel), f"{spec.fault_model!r} is not a fault model")
     expect(spec.min_members >= 1, f"min_members must be at least 1, not {spec.min_members}")
-    problem = spec.leaders_problem(membership_of(spec, trial.members), spec.options_type())
-    expect(spec.consecutive_leaders_needed(spec.options_type()) >= 1, "consecutive_leaders_needed must be at least 1")
-    expect(problem is None, f"{problem}")
     interval = 16
     context = EngineContext(
         0, membership_of(spec, trial.members), spec.options_type(), EngineLimits(checkpoint_interval=interval)

@@ -16,7 +16,7 @@ import msgspec
 from bftkit.core.batch import BatchRef
 from bftkit.core.engine import EngineSpec, contained_batches
 from bftkit.core.ids import canonical
-from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, TimerFired
+from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, SuspectLeader, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.conformance.case import Trial, expect, promise
@@ -133,7 +133,7 @@ class _Audit:
         for event in self._inputs[:count]:
             if isinstance(event, BatchesAvailable) and decided.issuperset(event.refs):
                 continue
-            if isinstance(event, Received | BatchesAvailable | TimerFired):
+            if isinstance(event, Received | BatchesAvailable | SuspectLeader | TimerFired):
                 outputs = box.step(msgspec.structs.replace(event, now=event.now + offset_ms))
                 for vote in _votes(self._spec, event, outputs):
                     if vote.record is not None and vote.record == self._cast.get(vote.identity):

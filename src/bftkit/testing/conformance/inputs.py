@@ -1,8 +1,8 @@
-"""Properties of replica inputs: checkpoints, catch-up, batch bodies and timers may arrive in any order."""
+"""Properties of replica inputs: checkpoints, catch-up, batches, suspicions and timers may arrive in any order."""
 
 from __future__ import annotations
 
-from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, MembersAway, TimerFired
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, SuspectLeader, TimerFired
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Commit, EngineOutput, Persist
 from bftkit.testing.conformance.case import Trial, expect, promise
@@ -50,16 +50,13 @@ class _Replica:
     def _available(self) -> EngineInput:
         refs = list(self._recording.refs.values())
         count = self._trial.random.randint(0, min(3, len(refs)))
-        return BatchesAvailable(self._box.now, tuple(self._trial.random.sample(refs, count)))
+        decided = self._trial.random.random() < 1 / 2
+        return BatchesAvailable(self._box.now, tuple(self._trial.random.sample(refs, count)), decided)
 
     def _other(self) -> EngineInput:
         random = self._trial.random
-        if self._trial.spec.skips_away_members and random.random() < 1 / 3:
-            away, unreachable = (
-                random.sample(range(self._trial.members), random.randrange(min(3, self._trial.members + 1)))
-                for _ in range(2)
-            )
-            return MembersAway(self._box.now, tuple(away), tuple(unreachable))
+        if random.random() < 1 / 3:
+            return SuspectLeader(self._box.now, random.randrange(self._trial.members))
         return TimerFired(self._box.now, random.choice([*self._recording.timers, "no such timer"]))
 
     def _judge(self, position: int, outputs: list[EngineOutput]) -> None:
@@ -86,7 +83,7 @@ class _Replica:
 
 @promise("any-input", "inputs", eventful)
 def any_input(trial: Trial) -> None:
-    """Checkpoints, catch-up, batch bodies and late timers are accepted in any order."""
+    """Checkpoints, catch-up, batches, suspicions and late timers are accepted in any order."""
     recording = Recording(trial)
     started = [number for number, inputs in recording.inputs.items() if inputs]
     for _ in range(_SANDBOXES):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bftkit.core.engine import EngineStatus
-from bftkit.core.inputs import BatchesAvailable, EngineInput
+from bftkit.core.inputs import EngineInput
 from bftkit.core.outputs import EngineOutput
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import long_cut, rough, under_loss, with_followers_gone, with_gone
@@ -37,27 +37,11 @@ def heals(trial: Trial) -> None:
     trial.play()
 
 
-class _KnownBatches:
-    """Batches that each engine has learned of since its last start."""
-
-    def __init__(self) -> None:
-        self._known: dict[int, tuple[int, dict[bytes, None]]] = {}
-
-    def note(self, instance: Instance, event: EngineInput) -> None:
-        """Record the batches that an input announces."""
-        life, known = self._known.get(instance.number, (-1, {}))
-        if life != instance.life:
-            known = {}
-            self._known[instance.number] = (instance.life, known)
-        if isinstance(event, BatchesAvailable):
-            known.update((ref.digest, None) for ref in event.refs)
-
-    def is_pending(self, instance: Instance) -> bool:
-        """Return whether an engine has an undecided batch that it is currently allowed to order."""
-        life, known = self._known.get(instance.number, (-1, {}))
-        # At the end of a checkpoint interval, an engine may have to wait for a stable checkpoint first.
-        full = instance.position >= instance.stable.position + instance.context.limits.checkpoint_interval
-        return not full and life == instance.life and any(digest not in instance.decided for digest in known)
+def _has_offers(instance: Instance) -> bool:
+    """Return whether an engine has been offered a batch that it is currently allowed to order."""
+    # At the end of a checkpoint interval, an engine may have to wait for a stable checkpoint first.
+    is_full = instance.position >= instance.stable.position + instance.context.limits.checkpoint_interval
+    return bool(instance.supervisor.offered) and not is_full
 
 
 @promise("armed", "liveness", rough)
@@ -66,17 +50,18 @@ def armed(trial: Trial) -> None:
 
     Check after each step that an engine with pending work has a timer, in case no further message arrives.
     """
-    known = _KnownBatches()
 
     def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
         if not instance.alive:
-            return  # it has crashed in this step, and receives its batches again after the restart
+            return  # it has crashed in this step
         assert trial.group is not None
         if instance.honest and isinstance(watch := trial.group.watch, KnowsItsTimers):
             work = watch.forgotten(instance.engine, instance.timers)
             expect(work is None, f"{instance.name} has {work} pending, and no timer for them")
-        known.note(instance, event)
-        if known.is_pending(instance):
+        # The host withdraws the offers of a deposed leader, or of an earlier view, only after this step.
+        status = instance.engine.status()
+        is_current = (status.view, status.leader) == (instance.supervisor.offered_in, instance.identity)
+        if _has_offers(instance) and is_current:
             expect(trial.group.has_pending_events(instance), f"{instance.name} has pending work, but no timer is armed")
 
     trial.play(check)
@@ -88,13 +73,11 @@ def explains(trial: Trial) -> None:
 
     Check the status of engines after each step, and again when the network is down.
     """
-    known = _KnownBatches()
     views: dict[tuple[int, int, int], int] = {}
 
     def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
         if not instance.alive:
             return
-        known.note(instance, event)
         status: EngineStatus = instance.engine.status()
         name = f"{instance.name} reports {status}"
         life = (instance.number, instance.life, status.position)  # a round may return to zero at each position
@@ -113,7 +96,8 @@ def explains(trial: Trial) -> None:
     group.submit("stuck")
     group.run(_STUCK_MS)
     for instance in group.instances:
-        if known.is_pending(instance):
+        # A member with work has been offered it, or has suspected its leader by now.
+        if _has_offers(instance) or (instance.work and trial.spec.replaces_leader):
             status = instance.engine.status()
             expect(status.waiting_for, f"{instance.name} has pending work, but `waiting_for` is empty: {status}")
             # Without any message, an engine must be waiting for other members, unless it is a quorum by itself.

@@ -1,7 +1,11 @@
 """Recovery properties: an engine can restart from its records without contradicting an earlier statement."""
 
+from bftkit.core.inputs import EngineInput
+from bftkit.core.outputs import Broadcast, EngineOutput, Send
+from bftkit.core.statement import SignedMessage
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import crashes_at_outputs, power_cuts, rough
+from bftkit.testing.engines.group import Instance
 
 
 @promise("restarts", "records", crashes_at_outputs, seeds=8)
@@ -23,7 +27,13 @@ def rebuilt(trial: Trial) -> None:
     Build each engine twice from its records, and check that both are equal and have not gone back in views.
     """
     raises = max((rule.raises_floor or 0 for rule in trial.spec.signing.values()), default=0)
-    group = trial.play()
+    signed_in: dict[int, int] = {}
+
+    def note(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
+        if any(isinstance(one, Send | Broadcast) and isinstance(one.message, SignedMessage) for one in outputs):
+            signed_in[instance.number] = instance.engine.view
+
+    group = trial.play(note)
     # The minimum view of the signing guard is ahead of the last signed view by at most `raises`.
     for instance in group.instances:
         built = []
@@ -36,6 +46,7 @@ def rebuilt(trial: Trial) -> None:
         expect(built[0] == built[1], f"{instance.name} differs between two builds from the same records")
         view = built[0][1].view
         signed = max(instance.guard.min_view, instance.guard.min_view_at(instance.position + 1)) - raises
+        signed = min(signed, signed_in.get(instance.number, 0))  # a statement may name one of the many rounds of a view
         expect(view >= signed, f"{instance.name} is in view {view} after a restart, but has signed in view {signed}")
 
 

@@ -5,7 +5,7 @@ Start with `group.py`. The adversary consists of `moves.py`, `adversarial_group.
 
 * `barriers.py`: which messages the adversary holds back.
 * `coalition.py`, `forger.py`: the votes of Byzantine members; forged messages.
-* `group.py`: running engines without replicas.
+* `group.py`, `supervisor.py`: running engines without replicas; offering batches to leaders, and suspecting them.
 * `moves.py`, `adversarial_group.py`: the adversary's moves; making them, phase by phase.
 * `invariants.py`: the checks that an engine's own package supplies.
 * `message_kinds.py`, `mutation.py`: classifying and describing messages; changing one of their fields.

@@ -20,7 +20,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.inputs import EngineInput
 from bftkit.core.log import CommitEntry
-from bftkit.core.outputs import Commit, EngineOutput, FetchBatches, ForwardBatches, Persist, SetTimer
+from bftkit.core.outputs import Commit, EngineOutput, FetchBatches, Persist, SetTimer
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.barriers import Barriers, Packet
@@ -29,9 +29,10 @@ from bftkit.testing.engines.forger import Forger
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Handler, Instance
 from bftkit.testing.engines.message_kinds import describe_batches
 from bftkit.testing.engines.moves import BODIES, DECISION, Move, Phase, Tactic
+from bftkit.testing.engines.supervisor import WATCHDOG, Work
 from bftkit.testing.violation import Violation
 
-HOSTED = (FetchBatches, ForwardBatches, CommitEntry, CheckpointCertificate)
+HOSTED = (Work, FetchBatches, CommitEntry, CheckpointCertificate)
 """Payloads that replicas exchange for their engines."""
 
 Strategy = Callable[["AdversarialGroup", Phase], Iterable[Move]]
@@ -202,6 +203,8 @@ class AdversarialGroup(EngineGroup):
 
     def _is_useful(self, handler: Handler, instance: Instance, life: int, argument: Any) -> bool:
         is_timer = handler == self._fire and not self._is_void(handler, instance, life, argument)
+        if is_timer and argument[0] == WATCHDOG:
+            return not instance.supervisor.suspects
         return is_timer and argument[0] not in self._idle_timers
 
     def _fire(self, instance: Instance, timer: tuple[str, int]) -> None:
@@ -254,7 +257,11 @@ class AdversarialGroup(EngineGroup):
 
     def _submit_own(self, instance: Instance) -> None:
         self._batches += 1
-        self._own_batch[instance.number] = self.submit(f"b{self._batches}", instance.identity, [instance.number]).digest
+        if instance.alive:
+            ref = self.batch(f"b{self._batches}", instance.identity)
+            self._own_batch[instance.number] = ref.digest
+            instance.prefer((ref,))
+            self.add_bodies(instance, (ref,))
 
     def _keep_busy(self) -> bool:
         """Keep an undecided batch at each member that no other member has, so that leaders propose rival values."""
@@ -396,7 +403,7 @@ class AdversarialGroup(EngineGroup):
     def _forget(self, instance: Instance, commits: list[Commit]) -> None:
         for commit in commits:
             entry = CommitEntry(commit.position, commit.refs, commit.proof)
-            if self._proof_problem(instance, entry) is None:
+            if self.signing.proof_problem(instance.context, entry) is None:
                 if self.traced:
                     batches = describe_batches(entry.refs, self.names)
                     self.add_trace(f"{instance.name} PROVES {entry.position} {batches}")
@@ -460,7 +467,7 @@ class AdversarialGroup(EngineGroup):
     def _passes(self, sender: Instance, receiver: Instance, what: Any) -> bool:
         is_cut = self.barriers.is_isolated(sender) or self.barriers.is_isolated(receiver)
         # A member that received the batches of the others would propose the same value as they do.
-        if self._attacking and sender is not receiver and (is_cut or type(what) is ForwardBatches):
+        if self._attacking and sender is not receiver and (is_cut or type(what) is Work):
             return False
         return super()._passes(sender, receiver, what)
 

@@ -2,7 +2,8 @@
 
 `EngineGroup` does what replicas do for engines: it signs and verifies messages, makes records durable and executes
 batches instantly, creates checkpoints, delivers batch bodies and decided positions, and checks the safety rules at each
-step. It knows an engine only through its `EngineSpec`.
+step. It offers batches only to leaders, and suspects a leader that orders none (`bftkit.testing.engines.supervisor`).
+It knows an engine only through its `EngineSpec`.
 
 Bodies, checkpoints and log entries are not sent as messages. An instance reads them directly from its peers, subject to
 `deliverable` and the network delay.
@@ -27,7 +28,7 @@ from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.epoch import EpochStart
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.inputs import BatchesAvailable, CheckpointStable, EngineInput, Received, TimerFired
-from bftkit.core.log import CommitEntry, extend_log_root
+from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Membership
 from bftkit.core.outputs import (
     Broadcast,
@@ -35,7 +36,6 @@ from bftkit.core.outputs import (
     Commit,
     EngineOutput,
     FetchBatches,
-    ForwardBatches,
     Persist,
     Reject,
     ReportEquivocation,
@@ -43,12 +43,13 @@ from bftkit.core.outputs import (
     SetTimer,
     StartCatchUp,
 )
-from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.core.quorum import Quorum
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.engines.instance import NEVER, START, GroupSettings, Instance, Rewrite, genesis_of, membership_of
 from bftkit.testing.engines.invariants import EngineInvariants, JudgesProofs, RemembersRecords, load_invariants
 from bftkit.testing.engines.message_kinds import describe_batches, describe_message
 from bftkit.testing.engines.signing import GroupSigning
+from bftkit.testing.engines.supervisor import REPEAT_MS, WATCHDOG, Work
 from bftkit.testing.engines.values import Values
 from bftkit.testing.violation import Violation
 
@@ -57,7 +58,7 @@ __all__ = ["START", "Deliverable", "EngineGroup", "GroupSettings", "Instance", "
 Deliverable = Callable[[int, int, Any], bool]
 """A predicate that decides whether to deliver a payload, given the sender, the receiver and the payload.
 
-The payload is an engine message, a `FetchBatches` or `ForwardBatches` for batch bodies, a `CommitEntry` for decided
+The payload is an engine message, a `Work` or `FetchBatches` for batch bodies, a `CommitEntry` for decided
 positions, or a `CheckpointCertificate` for stable checkpoints.
 """
 
@@ -183,6 +184,7 @@ class EngineGroup:
         for instance in self.instances:
             if instance.alive:
                 self._build(instance)
+                self._resume(instance)
             if instance.alive and period is not None:
                 first = 1 + instance.number * period // len(self.instances)
                 self._after(first, self._exchange, instance)
@@ -220,10 +222,10 @@ class EngineGroup:
             instance: The instance to check.
 
         Returns:
-            Whether a timer or a local event is pending.
+            Whether one of the engine's timers or a local event is pending.
         """
-        return bool(instance.timers) or any(
-            one is instance and life == one.life and handler not in (self._exchange, self._fire)
+        return any(name != WATCHDOG for name in instance.timers) or any(
+            one is instance and life == one.life and handler not in (self._exchange, self._share_again, self._fire)
             for _, _, handler, one, life, _ in self._events
         )
 
@@ -289,7 +291,7 @@ class EngineGroup:
         return ref
 
     def submit(self, name: str, origin: ReplicaIndex = 0, to: Sequence[int] | None = None) -> BatchRef:
-        """Create a batch, and make it available to engines.
+        """Create a batch, and give it to instances as work. They pass it on, and a leader is offered it.
 
         Args:
             name: The batch's name in traces.
@@ -300,8 +302,11 @@ class EngineGroup:
             The batch reference.
         """
         ref = self.batch(name, origin)
-        for number in range(len(self.instances)) if to is None else to:
-            self.add_bodies(self.instances[number], (ref,))
+        holders = [one for one in self.instances if one.alive and (to is None or one.number in to)]
+        for instance in holders:
+            instance.store((ref,))
+        for instance in holders:
+            self._resume(instance)
         return ref
 
     def step(self, instance: Instance, event: EngineInput) -> None:
@@ -315,7 +320,10 @@ class EngineGroup:
             return
         self.steps += 1
         self.values.note_input(instance.number, event)
+        view = instance.engine.view
         outputs = instance.engine.step(event)
+        if instance.engine.view != view:
+            instance.asked.clear()  # the engine must repeat the requests that it still needs
         if outputs:
             self._perform(instance, outputs)
             # A change without an output is checked with the next output.
@@ -325,6 +333,18 @@ class EngineGroup:
                     self._remembering.recorded(instance.identity, instance.engine)
         if self.on_step is not None:
             self.on_step(instance, event, outputs)
+        self._supervise(instance)
+
+    def _supervise(self, instance: Instance) -> None:
+        """Bring an instance's offers and its watchdog up to date with the engine's view and leader."""
+        if not instance.alive:
+            return
+        supervisor, view = instance.supervisor, instance.engine.view
+        leader = instance.engine.status().leader if instance.work else None
+        if (offer := supervisor.next_offer(self.now, view, leader, instance.work)) is not None:
+            self.step(instance, offer)
+        elif (change := supervisor.watch(self.now, view, leader, len(instance.decided))) is not None:
+            self._performers[type(change)](instance, change)
 
     def _expect_none(self, instance: Instance, problem: str | None) -> None:
         if problem is not None:
@@ -341,11 +361,7 @@ class EngineGroup:
         instance = self.instances[number]
         if self.traced:
             self.add_trace(f"{instance.name} crashes")
-        instance.alive = False
-        instance.life += 1
-        instance.crash_after = NEVER
-        instance.timers.clear()
-        instance.asked.clear()
+        instance.crash()
         if self.watch is not None:
             self.watch.restarted(instance.identity)
 
@@ -368,9 +384,7 @@ class EngineGroup:
         self._build(instance)
         if instance.life == life and instance.position > instance.stable.position:
             self.step(instance, instance.decisions_after(instance.stable.position, self.now))
-        waiting = tuple(ref for digest, ref in instance.bodies.items() if digest not in instance.decided)
-        if waiting and instance.life == life:
-            self.step(instance, BatchesAvailable(self.now, waiting))
+        self._resume(instance)
         if instance.life == life:
             self._exchange(instance)
             for position, certificate in self.certificates.items():  # the crash may have lost every copy
@@ -392,7 +406,6 @@ class EngineGroup:
             CancelTimer: self._on_cancel_timer,
             Commit: self._on_commit,
             FetchBatches: self._fetch,
-            ForwardBatches: self._forward,
             StartCatchUp: self._on_start_catch_up,
             ReportEquivocation: self._on_report_equivocation,
             Reject: self._on_reject,
@@ -426,11 +439,17 @@ class EngineGroup:
 
     def _fire(self, instance: Instance, timer: tuple[str, int]) -> None:
         name, number = timer
-        if instance.timers.get(name) == number:
-            del instance.timers[name]
-            if self.traced:
-                self.add_trace(f"{instance.name} timer {name}")
-            self.step(instance, TimerFired(self.now, name))
+        if instance.timers.get(name) != number:
+            return
+        del instance.timers[name]
+        if name == WATCHDOG:
+            event: EngineInput = instance.supervisor.suspect(self.now)
+            self._on_set_timer(instance, SetTimer(WATCHDOG, REPEAT_MS))
+        else:
+            event = TimerFired(self.now, name)
+        if self.traced:
+            self.add_trace(f"{instance.name} timer {name}")
+        self.step(instance, event)
 
     def _on_cancel_timer(self, instance: Instance, output: CancelTimer) -> None:
         instance.timers.pop(output.timer, None)
@@ -586,7 +605,7 @@ class EngineGroup:
         if position != len(instance.log) + 1:
             raise Violation(f"log gap: {instance.name} commits position {position} after {len(instance.log)}")
         entry = CommitEntry(position, output.refs, output.proof)
-        if (problem := self._proof_problem(instance, entry)) is not None:
+        if (problem := self.signing.proof_problem(instance.context, entry)) is not None:
             raise Violation(f"{instance.name} commits position {position} with a bad proof: {problem}")
         if instance.honest:
             self._compare(instance, entry)
@@ -607,24 +626,9 @@ class EngineGroup:
                 f"{instance.name} decides {mine} at position {entry.position}, but another instance decided {theirs}"
             )
 
-    def _proof_problem(self, instance: Instance, entry: CommitEntry) -> str | None:
-        if (problem := self.spec.commit_problem(instance.context, entry)) is not None:
-            return problem
-        if entry.proof.certificate is None:
-            crash = self.spec.fault_model is FaultModel.CRASH
-            return None if crash else "a BFT engine must include a quorum certificate"
-        claims = self.spec.proof_claims(entry)
-        forged = next((claim for claim in claims if not self.signing.is_signed(claim)), None)
-        return None if forged is None else f"n{forged.signer} has not signed it"
-
     def _append(self, instance: Instance, entry: CommitEntry) -> None:
         """Append a decided position with its bodies to an instance's log, and vote for a checkpoint if one is due."""
-        instance.log.append(entry)
-        for ref in entry.refs:
-            instance.height += 1
-            instance.log_root = extend_log_root(instance.log_root, instance.height, ref.digest)
-            instance.bodies[ref.digest] = ref
-            instance.decided[ref.digest] = entry.position
+        instance.append(entry)
         if entry.position % instance.context.limits.checkpoint_interval == 0:
             self._vote(instance, entry.position)
 
@@ -664,27 +668,54 @@ class EngineGroup:
     # --- Bodies ---
 
     def add_bodies(self, instance: Instance, refs: tuple[BatchRef, ...]) -> None:
-        """Store batch bodies at an instance, and notify its engine.
+        """Store batch bodies at an instance, and answer its engine's requests for them.
 
         Args:
             instance: The target instance.
             refs: The batches to store.
         """
-        if instance.alive:
-            for ref in refs:
-                instance.bodies[ref.digest] = ref
-                instance.asked.pop(ref.digest, None)
-            for decided in (False, True):
-                some = tuple(ref for ref in refs if (ref.digest in instance.decided) is decided)
-                if some:
-                    self.step(instance, BatchesAvailable(self.now, some, decided))
+        if not instance.alive:
+            return
+        instance.store(refs)
+        answers = [ref for ref in refs if instance.asked.pop(ref.digest, None) is not None]
+        # An answer must not withdraw an open offer.
+        for decided in (False, True):
+            if some := tuple(ref for ref in answers if (ref.digest in instance.supervisor.offered) is not decided):
+                self.step(instance, BatchesAvailable(self.now, some, decided))
+        self._supervise(instance)
+        self._keep_sharing(instance)
+
+    def _resume(self, instance: Instance) -> None:
+        """Pass an instance's work on to its peers, and offer it to the engine if the member leads."""
+        self._share(instance)
+        self._supervise(instance)
+
+    def _share(self, instance: Instance) -> None:
+        for peer in self.instances if instance.alive else ():
+            work = Work(tuple(ref for digest, ref in instance.work.items() if digest not in peer.bodies))
+            if work.refs and self._passes(instance, peer, work) and not self._is_lost():
+                self.after_any_life(self._delay(), self.add_bodies, peer, work.refs)
+        self._keep_sharing(instance)
+
+    def _keep_sharing(self, instance: Instance) -> None:
+        if instance.alive and instance.work and not instance.is_sharing:
+            instance.is_sharing = True
+            self._after(REPEAT_MS, self._share_again, instance)
+
+    def _share_again(self, instance: Instance, _: Any) -> None:
+        instance.is_sharing = False
+        self._share(instance)
 
     def _fetch(self, instance: Instance, output: FetchBatches) -> None:
-        """Fetch the batch bodies that an engine lacks, retrying until they are found."""
+        """Answer a request at once if the bodies are stored, or else fetch them until the view ends."""
+        is_offered = all(ref.digest in instance.supervisor.offered for ref in output.refs)
+        if is_offered and output.sources == (instance.identity,):
+            return  # a validator does not answer for the leader's own proposal, because the offer was the answer
         first = any(ref.digest not in instance.asked for ref in output.refs)
         instance.asked.update((ref.digest, ref) for ref in output.refs)
         # Two delays: one for the request, and one for the body.
-        self._after(2 * self._delay(), self._try_fetch, instance, (output, first))
+        delay = 0 if instance.holds(output.refs) else 2 * self._delay()
+        self._after(delay, self._try_fetch, instance, (output, first))
 
     def _try_fetch(self, instance: Instance, wanted: tuple[FetchBatches, bool]) -> None:
         output, repeat = wanted
@@ -695,26 +726,6 @@ class EngineGroup:
         if repeat and instance.alive and any(ref.digest in instance.asked for ref in refs):
             from_all = FetchBatches(output.refs, tuple(range(self.members)))
             self._after(FETCH_AGAIN_MS, self._try_fetch, instance, (from_all, True))
-
-    def _forward(self, instance: Instance, output: ForwardBatches) -> None:
-        """Offer batch bodies to a member, which then fetches any undecided batches that it lacks."""
-        for receiver in self.of_identity[output.to]:
-            if receiver is not instance and self._passes(instance, receiver, output) and not self._is_lost():
-                self.after_any_life(self._delay(), self._offered, receiver, (instance, output))
-
-    def _offered(self, instance: Instance, offered: tuple[Instance, ForwardBatches]) -> None:
-        sender, output = offered
-        new = tuple(ref for ref in output.refs if ref.digest not in instance.bodies)
-        if new and instance.alive:
-            if self.traced:
-                self.add_trace(f"{sender.name} offers {describe_batches(new, self.names)} -> {instance.name}")
-            self._after(2 * self._delay(), self._fetch_offered, instance, FetchBatches(new, (sender.identity,)))
-
-    def _fetch_offered(self, instance: Instance, output: FetchBatches) -> None:
-        found = self._find(instance, output, output.refs)
-        new = tuple(ref for ref in found if ref.digest not in instance.decided)
-        if new:
-            self.add_bodies(instance, new)
 
     def _find(self, instance: Instance, output: FetchBatches, refs: tuple[BatchRef, ...]) -> tuple[BatchRef, ...]:
         """Return the requested batches that are available locally or from a reachable source."""
@@ -749,7 +760,7 @@ class EngineGroup:
         before = len(instance.log)
         for entry in best.log[before:]:
             # Peers verify what a Byzantine member sends, and keep what was valid before the first bad proof.
-            if not best.honest and self._proof_problem(instance, entry) is not None:
+            if not best.honest and self.signing.proof_problem(instance.context, entry) is not None:
                 break
             if instance.honest:
                 self._compare(instance, entry)

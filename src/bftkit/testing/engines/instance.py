@@ -13,9 +13,10 @@ from bftkit.core.epoch import EngineLimits, EpochConfig, EpochStart
 from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
 from bftkit.core.inputs import CaughtUp
 from bftkit.core.leader_schedule import LeaderSchedule
-from bftkit.core.log import CommitEntry
+from bftkit.core.log import CommitEntry, extend_log_root
 from bftkit.core.membership import Member, Membership
 from bftkit.core.signing_guard import SigningGuard
+from bftkit.testing.engines.supervisor import Supervisor
 
 START = CheckpointCertificate(EMPTY_CHECKPOINT, None)
 """The stable checkpoint from which every engine starts."""
@@ -56,14 +57,30 @@ class Instance:
         self.timers: dict[str, int] = {}
         self.asked: dict[bytes, BatchRef] = {}
         """Batch bodies that the engine is waiting for."""
+        self.supervisor: Supervisor = Supervisor(identity)
+        self.is_sharing: bool = False
+        """Whether the instance is scheduled to pass its work on again."""
         self.rewrite: Rewrite | None = None
         self.forget()
+
+    def crash(self) -> None:
+        """Stop the instance, and erase its volatile state."""
+        self.alive = self.is_sharing = False
+        self.life += 1
+        self.crash_after = NEVER
+        self.timers.clear()
+        self.asked.clear()
+        self.supervisor = Supervisor(self.identity)
+        # A validator builds new blocks after a restart, so an engine must not rely on getting the same offers again.
+        self.prefer(list(self.work.values())[::-1])
 
     def forget(self) -> None:
         """Erase the instance's durable state."""
         self.records: Sequence[Any] = ()
         self.stable: CheckpointCertificate = START
         self.bodies: dict[bytes, BatchRef] = {}
+        self.work: dict[bytes, BatchRef] = {}
+        """The stored batches that are not decided, in the order in which a leader is offered them."""
         self.log: list[CommitEntry] = []
         self.decided: dict[bytes, int] = {}
         """The log position of each decided batch, keyed by digest."""
@@ -79,6 +96,28 @@ class Instance:
     def decisions_after(self, position: int, now: int) -> CaughtUp:
         """Return the input that reports the log after `position`, which must not be the last one."""
         return caught_up(now, self.position, self.log[position:])
+
+    def store(self, refs: Sequence[BatchRef]) -> None:
+        """Store batch bodies. Those that are not decided become work."""
+        for ref in refs:
+            self.bodies[ref.digest] = ref
+            if ref.digest not in self.decided:
+                self.work[ref.digest] = ref
+
+    def prefer(self, refs: Sequence[BatchRef]) -> None:
+        """Put new batches before all other work, so that this member proposes other values than earlier leaders."""
+        self.work = {ref.digest: ref for ref in refs} | self.work
+
+    def append(self, entry: CommitEntry) -> None:
+        """Append a decided position with its bodies to the log."""
+        self.log.append(entry)
+        for ref in entry.refs:
+            self.height += 1
+            self.log_root = extend_log_root(self.log_root, self.height, ref.digest)
+            self.bodies[ref.digest] = ref
+            self.decided[ref.digest] = entry.position
+            self.work.pop(ref.digest, None)
+            self.supervisor.offered.pop(ref.digest, None)
 
     def holds(self, refs: Sequence[BatchRef]) -> bool:
         """Return whether the instance stores all the given batch bodies."""

@@ -88,8 +88,8 @@ class KnowsItsTimers(EngineInvariants, Protocol):
     def forgotten(self, engine: Any, running: Container[str]) -> str | None:
         """Describe pending work that no running timer will resume, or return None.
 
-        The next message may never arrive, so each kind of work needs its own timer. For example, a Raft follower's
-        election timer replaces a silent leader but does not forward a batch that the leader lacks.
+        The next message may never arrive, so each kind of work needs its own timer. For example, a member that
+        waits for a batch must repeat its request.
         """
         ...
 

@@ -6,9 +6,11 @@ from typing import Any
 import msgspec
 
 from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.engine import EngineSpec
+from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.ids import ReplicaIndex, canonical
+from bftkit.core.log import CommitEntry
 from bftkit.core.membership import Membership
+from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement
 from bftkit.testing.engines.instance import Instance
 from bftkit.testing.engines.invariants import EngineInvariants
@@ -71,3 +73,13 @@ class GroupSigning:
             if not self.is_signed(claim):
                 return f"n{claim.signer} has not signed its {claim.statement.kind}"
         return None
+
+    def proof_problem(self, context: EngineContext, entry: CommitEntry) -> str | None:
+        """Return why a member must reject the proof of a decision, or None."""
+        if (problem := self._spec.commit_problem(context, entry)) is not None:
+            return problem
+        if entry.proof.certificate is None:
+            crash = self._spec.fault_model is FaultModel.CRASH
+            return None if crash else "a BFT engine must include a quorum certificate"
+        forged = next((claim for claim in self._spec.proof_claims(entry) if not self.is_signed(claim)), None)
+        return None if forged is None else f"n{forged.signer} has not signed it"

@@ -2,9 +2,9 @@
 
 During the scenario, a message belongs to the view that it names, or else to the latest view that its sender has named,
 and is delivered only within one block of that view. Decided positions and checkpoints are not delivered at all. Since
-an engine may keep its leader, each view is ended by force: after a while the leader's messages are dropped, and
-view-change messages are delivered to all. Afterwards the network heals, honest members lead in turn, and every batch
-must be decided everywhere.
+an engine may keep its leader, each view is ended by force: after a while the leader's messages are dropped, and every
+member gets new work, so that its watchdog sends `SuspectLeader`. View-change messages are then delivered to all.
+Afterwards the network heals, honest members lead in turn, and every batch must be decided everywhere.
 """
 
 import traceback
@@ -13,13 +13,11 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.log import CommitEntry
 from bftkit.plugins import load_engine
-from bftkit.testing.engine_specs import scripted_options
 from bftkit.testing.engines.group import START, EngineGroup
 from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.engines.message_kinds import sort_of
@@ -28,6 +26,9 @@ from bftkit.testing.violation import Violation
 
 _LEARNT = (CommitEntry, CheckpointCertificate)
 """Payload types that are withheld until the network heals."""
+
+_INTERVAL = 12
+"""The checkpoint interval, of about four views. A stable checkpoint hides the faults of a view change below it."""
 
 
 class TwinsTiming(msgspec.Struct, frozen=True):
@@ -90,18 +91,15 @@ def run_twins_case(
 
 
 class ScenarioLeaders:
-    """A leader schedule that follows the scenario, and rotates among honest members outside the scenario's views."""
+    """A leader schedule that follows the scenario, and rotates among honest members after the scenario's views."""
 
     def __init__(self, scenario: TwinsScenario) -> None:
         self._views = scenario.views
         self._others = range(scenario.twins, scenario.members) or range(scenario.members)
-        self.first: int | None = None
-        """The engine's number for the first view of the scenario, once it is known."""
 
     def leader(self, view: int) -> ReplicaIndex:
-        """Return the leader of a view, given in the engine's numbering."""
-        place = -1 if self.first is None else view - self.first
-        return self._views[place].leader if 0 <= place < len(self._views) else self._others[view % len(self._others)]
+        """Return the leader of a view, counted from 0."""
+        return self._views[view].leader if 0 <= view < len(self._views) else self._others[view % len(self._others)]
 
 
 _VIEWS = ("view", "term", "round")
@@ -124,13 +122,12 @@ class _Play:
         self._identity = scenario.identity
         self._timing = timing
         leaders = ScenarioLeaders(scenario)
-        options = scripted_options(spec) if options is None else options
-        settings = GroupSettings(options=options, leaders=leaders, invariants=True, traced=traced)
+        settings = GroupSettings(options=options, interval=_INTERVAL, leaders=leaders, invariants=True, traced=traced)
         self.group = EngineGroup(spec, scenario.members, timing.seed, identity=self._identity, settings=settings)
         for instance in self.group.instances:
             instance.name = instance_name(scenario, instance.number)
         begin = spec.build(self.group.instances[0].context, self.group.genesis, START, ())
-        self._first = leaders.first = begin.status().view
+        self._first = begin.status().view
         """The engine's initial view number, which is 0 or 1 depending on the protocol."""
         self.group.delay_ms = timing.delay_ms
         self.group.deliverable = self._passes
@@ -158,7 +155,7 @@ class _Play:
         while self.frontier < len(self._views) and group.now - self._entered_at < timing.timeout_ms:
             group.run(timing.slice_ms)
         self._whole = True
-        self._hand_out(self._batch("last"))
+        self._hand_out("last")
         end = group.now + timing.bound_ms
         while not self._all_ordered():
             if group.now >= end:
@@ -178,7 +175,7 @@ class _Play:
 
         Twins never receive each other's messages, because a member does not connect to itself.
         """
-        view = self._view_of(what)
+        view = self._view_of(sender, what)
         if view is None:
             view = max(self._named[sender], 0)
         elif view > self._named[sender]:
@@ -193,10 +190,13 @@ class _Play:
         is_silenced = ended and self._identity[sender] == rule.leader
         return not is_silenced and rule.delivers(sender, receiver, sort_of(type(what)), has_ended=ended)
 
-    def _view_of(self, what: Any) -> int | None:
-        """Return a message's view relative to the start of the scenario, or None."""
+    def _view_of(self, sender: int, what: Any) -> int | None:
+        """Return a message's view relative to the start of the scenario, or None.
+
+        The sender's view is the limit, because a message may name one of the many rounds of a view.
+        """
         named = named_view(what)
-        return None if named is None else max(0, named - self._first)
+        return None if named is None else max(0, min(named, self.group.instances[sender].engine.view) - self._first)
 
     # -- events of a view ---------------------------------------------------------------------
 
@@ -224,14 +224,8 @@ class _Play:
         self.group.after_any_life(delay, lambda *_: action(view), self.group.instances[0])
 
     def _begin(self, view: int) -> None:
-        """Submit two batches at the start of a view.
-
-        The two instances of a twin receive the batches in opposite orders, which makes the member equivocate.
-        """
-        first, second = self._batch(f"a{view}"), self._batch(f"b{view}")
-        for instance in self.group.instances:
-            is_second = instance.number >= self._scenario.members
-            self.group.add_bodies(instance, (second, first) if is_second else (first, second))
+        """Submit new batches at the start of a view."""
+        self._hand_out(f"a{view}", f"b{view}")
 
     def _end(self, view: int) -> None:
         """End a view by silencing its leader, performing any planned restart, and submitting a new batch."""
@@ -242,19 +236,18 @@ class _Play:
         if restart is not None:
             self.group.crash(restart)
             self.group.restart(restart, memory=not self._scenario.is_twin(restart))
-        self._hand_out(self._batch(f"c{view}"))
+        self._hand_out(f"c{view}")
 
     # -- batches ----------------------------------------------------------------------------------
 
-    def _batch(self, name: str) -> BatchRef:
-        """Create a batch for the scenario.
+    def _hand_out(self, *names: str) -> None:
+        """Give new batches to every instance, ahead of its older work, so that each view has values of its own.
 
-        All batches have the same origin, so that engines order them by arrival.
+        The two instances of a twin receive the batches in opposite orders, which makes the member equivocate.
         """
-        ref = self.group.batch(name, self._scenario.members - 1)
-        self._batches.append(ref.digest)
-        return ref
-
-    def _hand_out(self, ref: BatchRef) -> None:
+        refs = tuple(map(self.group.batch, names))
+        self._batches += (ref.digest for ref in refs)
         for instance in self.group.instances:
-            self.group.add_bodies(instance, (ref,))
+            own = refs[::-1] if instance.number >= self._scenario.members else refs
+            instance.prefer(own)
+            self.group.add_bodies(instance, own)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from bftkit.core.batch import BatchRef
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, canonical
-from bftkit.core.inputs import BatchesAvailable, EngineInput, Received, TimerFired
+from bftkit.core.inputs import BatchesAvailable, EngineInput, Received, SuspectLeader, TimerFired
 from bftkit.core.statement import SignedMessage, Statement
 from bftkit.testing.engines.message_kinds import describe_batches
 
@@ -95,7 +95,7 @@ class Values:
         if type(self._event) is BatchesAvailable:
             arrived = set(self._event.refs)
             proposals = [each for each in proposals if arrived.issubset(self._spec.references(each))][:1]
-        return proposals[-1] if proposals and type(self._event) is not TimerFired else None
+        return proposals[-1] if proposals and not isinstance(self._event, TimerFired | SuspectLeader) else None
 
     def is_proposal(self, message: Any) -> bool:
         """Return whether a message may introduce new batches."""

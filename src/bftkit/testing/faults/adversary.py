@@ -53,7 +53,8 @@ def label_of(spec: EngineSpec, sender: ReplicaIndex, message: Any, sender_view: 
         statement = next((claim.statement for claim in spec.claims(sender, message)), None)
     if statement is None:
         return Label(sender_view, type(message).__name__)
-    return Label(statement.view, type(message).__name__ if type(message) in spec.proposals else statement.kind)
+    view = getattr(message, "view", statement.view)  # a statement may name one of the many rounds of a view
+    return Label(view, type(message).__name__ if type(message) in spec.proposals else statement.kind)
 
 
 class Action(StrEnum):

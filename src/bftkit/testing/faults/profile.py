@@ -46,7 +46,7 @@ class Profile(msgspec.Struct, frozen=True):
     cuts: int = 0
     """Number of link failures that drop all messages in one direction."""
     flaps: int = 0
-    """Number of connections that repeatedly break and reopen, about once per view timeout."""
+    """Number of connections that repeatedly break and reopen, about twice per leader timeout."""
     clogs: int = 0
     """Number of rounds in which links are blocked one by one, without loss, and released in random order."""
     throttles: int = 0
@@ -81,6 +81,14 @@ class Profile(msgspec.Struct, frozen=True):
     """Number of times that a node freezes and later resumes."""
     clock_leaps: int = 0
     """Number of forward clock jumps."""
+    refusals: int = 0
+    """Number of periods in which some applications refuse the blocks of all other validators."""
+    price_moves: int = 0
+    """Number of times that all earlier blocks become invalid, which each application notices at another time."""
+    slow_builders: int = 0
+    """Number of periods in which some applications' `propose` is slow, or hangs."""
+    outage_ms: int = 0
+    """Duration of one long fault that follows the others, such as a partition or applications that all disagree."""
     clock_rates: tuple[int, ...] = (1_000,)
     """Clock rates for nodes to draw from, in microseconds per millisecond of virtual time."""
     byzantine: int = 0
@@ -99,6 +107,8 @@ class Profile(msgspec.Struct, frozen=True):
     """Number of hot swaps that operators request through the configuration."""
     transactions: int = 12
     """Number of transactions that are submitted during the fault phase."""
+    barriers: int = 6
+    """Number of barriers that random nodes request during the fault phase."""
     real_signatures: bool = False
     """Whether to use Ed25519 instead of simulated signatures, which are faster and also unforgeable."""
 
@@ -125,6 +135,9 @@ _MAX_FAULTS = {
     "throttles": 3,
     "lost_bulk": 4,
     "resets": 6,
+    "refusals": 3,
+    "price_moves": 4,
+    "slow_builders": 3,
 }
 """Maximum number of planned faults of each kind."""
 
@@ -144,6 +157,7 @@ _CRASH = ("crashes", "crashes_at_output", "crashes_in_disk", "crashes_in_recover
 _DISK = ("sync_errors", "full_disks", "stalled_disks", "short_writes", "io_errors", "slow_disk", "crashes_in_disk",
          "power_cuts")  # fmt: skip
 _CLOCK = ("clock_rates", "clock_leaps", "pauses")
+_APPLICATION = ("refusals", "price_moves", "slow_builders", "slow_apply")
 
 _CLASSES = {
     "calm": (),
@@ -151,8 +165,9 @@ _CLASSES = {
     "crash": _CRASH + _DISK,
     "disk": _DISK,
     "clock": _CLOCK,
-    "byzantine": (*_NETWORK, "byzantine"),
-    "all": (*_NETWORK, *_CRASH, *_DISK, *_CLOCK, "byzantine"),
+    "application": (*_APPLICATION, "outage"),
+    "byzantine": (*_NETWORK, "outage", "byzantine"),
+    "all": (*_NETWORK, *_CRASH, *_DISK, *_CLOCK, *_APPLICATION, "outage", "byzantine"),
 }
 """The faults from which each named profile draws."""
 
@@ -162,10 +177,10 @@ PROFILES = tuple(_CLASSES)
 _SHARES = (0.15, 0.3, 0.5)
 """Possible values for the fraction of a profile's fault kinds that a seed enables."""
 
-_FIXED_SHARES = {"adversarial": 0.5, "crashes_in_disk": 0.5}
+_FIXED_SHARES = {"adversarial": 0.5, "crashes_in_disk": 0.5, "byzantine": 0.45, "outage": 0.12}
 """The fraction of seeds that enable a fault, for faults that do not depend on the seed's share."""
 
-_ATTACK_MS = 2_500
+_ATTACK_MS = 1_500
 """Extra duration of the fault phase under the adversarial scheduler, because each failed view takes a timeout."""
 
 _REAL_SIGNATURES = 100
@@ -193,12 +208,13 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
     rates: dict[str, Any] = {kind: random.random() * most for kind, most in _RATES.items() if kind in on}
     return Profile(
         name=profile,
-        duration_ms=(random.randint(1_000, 4_000) if possible else 1_500) + _ATTACK_MS * ("adversarial" in on),
+        duration_ms=(random.randint(800, 2_500) if possible else 1_000) + _ATTACK_MS * ("adversarial" in on),
         link_us=(random.choice((50, 200, 1_000)), random.choice((200, 1_000, 5_000, 20_000))),
         in_order="reorder" not in on,
         adversarial="adversarial" in on,
         **rates,
         **counts,
+        outage_ms=random.randint(120_000, 300_000) * ("outage" in on),
         clock_rates=random.choice(((900, 1_100), (990, 1_010), (900, 1_000))) if "clock_rates" in on else (1_000,),
         byzantine=byzantine,
         twins=twins,

@@ -9,11 +9,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from bftkit.chain.protocol.block import Block, FinalBlock, body_hashes, signed_bytes
+from bftkit.chain.protocol.block import Block, FinalBlock, body_hashes, proposal_bytes
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import (
     Acknowledgement,
     Blocks,
+    Certified,
     Chunk,
     EngineMessage,
     EpochMessage,
@@ -39,10 +40,10 @@ FLOOD = 12
 
 def signed(machine: Machine, block: Block) -> Proposal:
     """Return a proposal for a changed block, with matching hashes and a valid signature."""
-    hashes = body_hashes(block.payload, block.parent_certificate, block.evidence, block.swap_requests)
+    hashes = body_hashes(block.payload, block.last_certificate, block.evidence, block.swap_requests)
     block = replace(block, header=replace(block.header, payload_hash=hashes[0], consensus_hash=hashes[1]))
     context = machine.context
-    return Proposal(block, context.sign(signed_bytes("proposal", context.genesis.chain_id, block.height, block.hash)))
+    return Proposal(block, context.sign(proposal_bytes(context.genesis.hash, block.height, block.hash)))
 
 
 def _is_own(machine: Machine, message: Message) -> bool:
@@ -56,24 +57,19 @@ def equivocate(machine: Machine, random: Random, message: Any) -> list[Any]:
         payload = random.choice((message.block.payload, b"one", b"other", INVALID))
         return [signed(machine, replace(message.block, payload=payload))]
     if isinstance(message, Vote) and random.random() < 0.5:
-        other = random.choice([*machine.height.candidates, bytes(32)])
-        return [
-            Vote(
-                message.height,
-                other,
-                context.sign(signed_bytes("vote", context.genesis.chain_id, message.height, other)),
-            )
-        ]
+        blocks = [*(machine.proposals.candidates if machine.proposals else ()), bytes(32)]
+        other = replace(message.result, block_hash=random.choice(blocks))
+        return [Vote(other, context.sign(other.signed_bytes()))]
     return [message]
 
 
 def flood(machine: Machine, random: Random, message: Any) -> list[Any]:
-    """Send many valid versions of each proposal and unpaced transactions, and announce blocks that do not exist."""
+    """Send many valid versions of each proposal, and unpaced transactions."""
     if _is_own(machine, message):
         return [message, *(signed(machine, replace(message.block, payload=random.randbytes(8))) for _ in range(FLOOD))]
     if isinstance(message, Status):
         junk = tuple(random.choice((INVALID, b"junk")) + b" %d" % random.getrandbits(32) for _ in range(FLOOD))
-        return [replace(message, offered=random.randbytes(32)), *[Transactions(0, junk)] * 2]
+        return [message, *[Transactions(0, junk)] * 2]
     return [message]
 
 
@@ -81,7 +77,7 @@ def withhold(machine: Machine, random: Random, message: Any) -> list[Any]:
     """Run the engine and claim progress, but send most peers no block, finality vote, chunk or acknowledgement."""
     return (
         []
-        if isinstance(message, Proposal | Vote | Blocks | Chunk | Acknowledgement) and random.random() < 0.8
+        if isinstance(message, Proposal | Vote | Certified | Blocks | Chunk | Acknowledgement) and random.random() < 0.8
         else [message]
     )
 
@@ -100,13 +96,14 @@ def forge_history(machine: Machine, random: Random, message: Any) -> list[Any]:
     block, certificate = message.blocks[0].block, message.blocks[0].certificate
     changed = replace(block, payload=INVALID)
     other, context = signed(machine, changed).block, machine.context
-    vote = context.key, context.sign(signed_bytes("vote", context.genesis.chain_id, other.height, other.hash))
+    result = replace(certificate.result, block_hash=other.hash)
+    vote = context.key, context.sign(result.signed_bytes())
     forgeries = (
         FinalBlock(changed, certificate),
         FinalBlock(other, certificate),
-        FinalBlock(other, replace(certificate, block_hash=other.hash)),
-        FinalBlock(other, replace(certificate, block_hash=other.hash, votes=(vote,))),
-        FinalBlock(other, replace(certificate, block_hash=other.hash, votes=(vote,) * len(certificate.votes))),
+        FinalBlock(other, replace(certificate, result=result)),
+        FinalBlock(other, replace(certificate, result=result, votes=(vote,))),
+        FinalBlock(other, replace(certificate, result=result, votes=(vote,) * len(certificate.votes))),
     )
     return [Blocks((random.choice(forgeries),))]
 

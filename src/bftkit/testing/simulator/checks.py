@@ -3,14 +3,15 @@
 from collections import defaultdict
 from collections.abc import Iterable
 
-from bftkit.chain.protocol.application import Finalized
-from bftkit.chain.protocol.block import Block, Certificate, EngineChoice
+from bftkit.chain.protocol import events
+from bftkit.chain.protocol.application import Executed
+from bftkit.chain.protocol.block import Block, BlockResult, Certificate, EngineChoice, FinalBlock
+from bftkit.chain.protocol.consensus.ordering import REQUESTS_PER_DEPTH
 from bftkit.chain.protocol.events import Report
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.light_client import TrustedHeader, follow_headers
 from bftkit.chain.protocol.machine import MAX_EARLY_MESSAGES, Machine
-from bftkit.chain.protocol.messages import MAX_BLOCKS, MAX_TRANSACTIONS, Proposal, Vote
-from bftkit.chain.protocol.ordering import REQUESTS_PER_VALIDATOR
+from bftkit.chain.protocol.messages import MAX_BLOCKS, MAX_TRANSACTIONS, Vote
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.chain.storage.store import ChainStore
@@ -21,12 +22,15 @@ from bftkit.testing.violation import Violation
 INVALID = b"invalid"
 """The prefix of the payloads that a correct simulated application refuses."""
 
+MAX_RIVALS = 16
+"""Number of one proposer's blocks for one height that no simulated validator may have accepted."""
+
 MAX_LOG_BYTES = 4 << 20
 """Size that no simulated validator's log may reach."""
 
 
 class ChainChecks:
-    """Sees everything that correct nodes sign and finalize. Each method raises `Violation`."""
+    """Sees everything that correct nodes sign and commit. Each method raises `Violation`."""
 
     def __init__(self, genesis: Genesis, verify: VerifySignature) -> None:
         self._genesis = genesis
@@ -37,10 +41,15 @@ class ChainChecks:
         """Whether no engine is broken or run outside its fault model, so that no correct node may be blamed."""
         self.blocks: dict[int, Block] = {}
         """The final blocks by height."""
+        self.results: dict[int, BlockResult] = {}
+        """Their certified results."""
+        self.state: ChainState = ChainState.at(genesis)
+        """The state after the highest final block."""
         self._trusted: dict[int, Genesis | TrustedHeader] = {genesis.initial_height - 1: genesis}
-        self._signed: dict[tuple[bytes, type, int], bytes] = {}
-        self._voters: defaultdict[int, dict[bytes, list[bytes]]] = defaultdict(dict)
-        self._accepted: set[tuple[bytes, bytes]] = set()
+        self._signed: dict[tuple[bytes, int], bytes] = {}
+        self._voters: defaultdict[int, dict[BlockResult, list[bytes]]] = defaultdict(dict)
+        self._accepted: set[bytes] = set()
+        self._executed: set[tuple[bytes, bytes, bytes]] = set()
         self._reported: set[tuple[bytes, int]] = set()
 
     @property
@@ -56,41 +65,44 @@ class ChainChecks:
     @property
     def engine(self) -> EngineChoice:
         """The engine of the next block."""
-        last = self.blocks.get(self.height)
-        return self._genesis.engine_choice if last is None else last.header.next_engine or last.header.engine
+        return self.state.epoch.engine
 
-    def accepted(self, key: bytes, block: Block) -> None:
-        """Note that a node's application has accepted a block."""
-        self._accepted.add((key, block.hash))
+    def accepted(self, block: Block) -> None:
+        """Note that a correct application has accepted a block."""
+        self._accepted.add(block.hash)
 
-    def sent(self, key: bytes, message: Vote | Proposal) -> None:
-        """Check a vote or a proposal that leaves a correct node."""
-        if isinstance(message, Vote):
-            self.one_signature(key, Vote, message.height, message.block_hash)
-            self.signs_accepted(key, message.block_hash)
-            self.one_certificate(key, message)
-        elif message.block.proposer == key:
-            self.one_signature(key, Proposal, message.block.height, message.block.hash)
-            self.signs_accepted(key, message.block.hash)
+    def executed(self, key: bytes, block: Block, result: Executed) -> None:
+        """Note the app hash that a node's application has computed for a block."""
+        self._executed.add((key, block.hash, result.app_hash))
 
-    def one_signature(self, key: bytes, kind: type, height: int, block_hash: bytes) -> None:
-        """Check that a key signs one block at each height, as a proposer and as a voter."""
-        if self._signed.setdefault((key, kind, height), block_hash) != block_hash:
-            raise Violation(f"one_signature: a correct key signed a second {kind.__name__} at height {height}")
+    def sent(self, key: bytes, vote: Vote) -> None:
+        """Check a vote that leaves a correct node."""
+        self.one_signature(key, vote.result)
+        self.signs_accepted(key, vote.result)
+        self.one_certificate(key, vote.result)
 
-    def signs_accepted(self, key: bytes, block_hash: bytes) -> None:
-        """Check that a key signs only what its application has accepted."""
-        if (key, block_hash) not in self._accepted:
-            raise Violation(f"signs_accepted: a block was signed without the application's consent, by {short(key)}")
+    def one_signature(self, key: bytes, result: BlockResult) -> None:
+        """Check that a key signs one result at each height."""
+        if self._signed.setdefault((key, result.height), result.hash) != result.hash:
+            raise Violation(f"one_signature: a correct key signed a second result at height {result.height}")
 
-    def one_certificate(self, key: bytes, vote: Vote) -> None:
-        """Check that the Byzantine keys could not complete certificates for two blocks at a height."""
-        voters = self._voters[vote.height]
-        voters.setdefault(vote.block_hash, []).append(key)
-        if len(voters) > 1 and vote.height - 1 in self._trusted:
-            validators = self.validators_of(vote.height)
-            if sum(validators.is_supermajority([*keys, *self.byzantine]) for keys in voters.values()) > 1:
-                raise Violation(f"one_certificate: two blocks have enough votes at height {vote.height}")
+    def signs_accepted(self, key: bytes, result: BlockResult) -> None:
+        """Check that a key signs only its application's result, for a block that a correct application has accepted."""
+        if (key, result.block_hash, result.app_hash) not in self._executed:
+            raise Violation(
+                f"signs_accepted: a result was signed that the application has not computed, by {short(key)}"
+            )
+        if result.block_hash not in self._accepted:
+            raise Violation(f"signs_accepted: a block was signed that no correct application accepts, by {short(key)}")
+
+    def one_certificate(self, key: bytes, result: BlockResult) -> None:
+        """Check that the Byzantine keys could not complete certificates for two results at a height."""
+        voters = self._voters[result.height]
+        voters.setdefault(result, []).append(key)
+        if len(voters) > 1 and result.height - 1 in self._trusted:
+            is_quorum = self.validators_of(result.height).is_quorum
+            if sum(is_quorum([*keys, *self.byzantine], each.next_validators) for each, keys in voters.items()) > 1:
+                raise Violation(f"one_certificate: two results have enough votes at height {result.height}")
 
     def certified(self, block: Block, certificate: Certificate) -> None:
         """Check a block that a correct node has stored, as a light client would, and against all other nodes."""
@@ -98,16 +110,19 @@ class ChainChecks:
         if height - 1 not in self._trusted:
             raise Violation(f"certified: the parent of a final block is not final, at height {height}")
         try:
-            trusted = follow_headers(self._trusted[height - 1], [(block.header, certificate)], None, self._verify)
+            trusted = follow_headers(
+                self._trusted[height - 1], [(block.header, certificate)], None, self._verify, allow_majority=True
+            )
         except InvalidHeader as error:
             raise Violation(f"certified: {error}") from None
         if not block.matches_header():
             raise Violation(f"certified: a final block does not match its header, at height {height}")
         if height not in self.blocks:
             self._check_contents(block)
-            self.blocks[height], self._trusted[height] = block, trusted
-        if self.blocks[height].hash != block.hash:
-            raise Violation(f"one_certificate: two different blocks are final at height {height}")
+            self.blocks[height], self.results[height], self._trusted[height] = block, certificate.result, trusted
+            self.state = self.state.after(FinalBlock(block, certificate), self._genesis)
+        if self.results[height] != certificate.result:
+            raise Violation(f"one_certificate: two different results are final at height {height}")
 
     def _check_contents(self, block: Block) -> None:
         if block.payload.startswith(INVALID):
@@ -119,15 +134,36 @@ class ChainChecks:
                 raise Violation(f"a block repeats earlier evidence, at height {block.height}")
             self._reported.add((evidence.validator, evidence.height))
 
-    def in_order(self, tip: int, stored: int, height: int) -> None:
-        """Check that the application is asked about the block after its tip, and `finalize` about a durable one."""
-        if height != tip + 1 or height > stored:
-            raise Violation(f"in_order: the application got block {height} at tip {tip}, with {stored} blocks stored")
+    def in_order(self, call: events.Call, committed: int, executed: Executed | None, stored: int) -> None:
+        """Check a call of the application against what it has committed and executed, and what is durable."""
+        if isinstance(call, events.Execute):
+            if executed is not None or call.block.height != committed + 1:
+                raise Violation(f"in_order: execute got block {call.block.height} out of turn, after block {committed}")
+        elif isinstance(call, events.Commit):
+            height = call.block.height
+            if executed is None or (executed.height, executed.app_hash) != (height, call.certificate.result.app_hash):
+                raise Violation(f"in_order: commit got block {height} without a certificate for the executed result")
+            if height > stored:
+                raise Violation(f"in_order: commit got block {height}, with {stored} blocks stored")
+        elif isinstance(call, events.Propose | events.Validate):
+            subject = call.context if isinstance(call, events.Propose) else call
+            height = call.context.height if isinstance(call, events.Propose) else call.block.height
+            first = committed + 1 + (executed is not None)
+            if [*(block.height for block in subject.pending), height] != [*range(first, height + 1)]:
+                raise Violation(f"in_order: block {height} and its pending ancestors do not start at height {first}")
+            if height > committed + self._genesis.depth:
+                raise Violation(f"in_order: the application got block {height}, beyond the depth after {committed}")
 
-    def restored(self, state: ChainState, result: Finalized) -> None:
-        """Check the states with which a node continues from a snapshot against the chain's next block."""
-        header = self.blocks[state.height + 1].header if state.height + 1 in self.blocks else None
-        if header is None or (header.state_hash, header.app_hash) != (state.hash(), result.app_hash):
+    def fresh(self, final_height: int, height: int) -> None:
+        """Check the height of a barrier against the highest block that was final at its request."""
+        if height < final_height:
+            raise Violation(f"fresh: a barrier has passed at height {height}, but block {final_height} was final")
+
+    def restored(self, state: ChainState, result: Executed, *, is_deferred: bool = False) -> None:
+        """Check the states with which a node continues from a snapshot against the chain."""
+        following = self.results.get(state.height + 1)
+        app_hash = following.app_hash if following and is_deferred else state.app_hash
+        if following is None or (following.state_hash, app_hash) != (state.hash, result.app_hash):
             raise Violation(
                 f"restored: a node continues from a state that the chain did not have at height {state.height}"
             )
@@ -156,11 +192,12 @@ class ChainChecks:
         validators, rules = len(machine.state.validators.keys), machine.context.mempool
         inboxes = machine.intake.inboxes.values() if machine.intake else ()
         batches = [len(each.waiting) + len(each.taken) for each in inboxes if each.key != machine.context.key]
+        candidates, depth = machine.proposals.candidates if machine.proposals else (), self._genesis.depth
         sizes: Iterable[tuple[str, int, int]] = (
-            ("candidates", len(machine.height.candidates), (REQUESTS_PER_VALIDATOR + 2) * validators + 2),
-            ("logged proposals", len(store.live.proposals), (REQUESTS_PER_VALIDATOR + 1) * validators + 2),
+            ("candidates", len(candidates), (2 * REQUESTS_PER_DEPTH + MAX_RIVALS) * depth * validators),
+            ("logged proposals", len(store.live.proposals), MAX_RIVALS * depth * validators),
             ("early messages of one peer", max(map(len, machine.early.values()), default=0), MAX_EARLY_MESSAGES),
-            ("blocks in the backlog", len(machine.backlog), MAX_BLOCKS),
+            ("blocks in the backlog", len(machine.execution.backlog), MAX_BLOCKS + 1),
             (
                 "bytes in the mempool",
                 machine.intake.pool.size if machine.intake else 0,

@@ -23,6 +23,8 @@ class Environment:
         """The active fault profile, which changes from `drawn` to `CALM` when the faults end."""
         self.healed: bool = False
         """Whether the fault phase has ended."""
+        self.timer_step_us: int = 1
+        """The nodes' timers fire only at multiples of this time."""
         self.hits: Counter[str] = Counter()
         """Number of faults that actually took effect, by kind."""
         self.counters: Counter[str] = Counter()

@@ -7,7 +7,7 @@ from bftkit.testing.simulator.environment import Environment
 from bftkit.testing.simulator.network import Network
 
 FLAP_US = 400_000
-"""Interval between disconnections of a flapping link, roughly one view timeout."""
+"""Interval between disconnections of a flapping link, less than one leader timeout."""
 
 SLOWEST_PACE_US = 30_000
 """Maximum transmission time of one message on a throttled link."""

@@ -161,6 +161,10 @@ class Network:
 
     # -- sessions ---------------------------------------------------------------------------------
 
+    def peers_of(self, member: int) -> list[int]:
+        """List the instances with which an instance has a session."""
+        return [peer for peer, session in enumerate(self._session[member]) if session]
+
     def start(self, member: int) -> None:
         """Connect a newly started instance to its peers after a short delay."""
         self._alive[member] = True

@@ -1,16 +1,18 @@
 """One simulated machine of a chain: the production state machine and store, on a simulated disk in virtual time."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from bftkit.chain.deferred import DeferredExecution
 from bftkit.chain.protocol import events
+from bftkit.chain.protocol.application import Executed
 from bftkit.chain.protocol.block import EngineChoice
 from bftkit.chain.protocol.context import Context, MempoolRules, StateSync
 from bftkit.chain.protocol.ingress import Ingress, run_task
 from bftkit.chain.protocol.machine import Machine
-from bftkit.chain.protocol.messages import CODEC, Proposal, Vote, has_type
+from bftkit.chain.protocol.messages import CODEC, Vote, has_type
 from bftkit.chain.storage.store import ChainStore
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ApplicationError, BftkitError, StorageError
@@ -19,7 +21,7 @@ from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from bftkit.testing.simulator.checks import ChainChecks
 from bftkit.testing.simulator.clock import BEGINNING_MS, VirtualClock
 from bftkit.testing.simulator.environment import Environment
-from bftkit.testing.simulator.ledger import Ledger
+from bftkit.testing.simulator.ledger import FinalizingLedger, Ledger
 from bftkit.testing.simulator.network import Network
 from bftkit.testing.violation import Violation
 
@@ -44,10 +46,29 @@ class ChainNode:
         checks: The run's invariants.
         network: Is told when the node starts and crashes.
         send: Sends bytes from this instance to the nodes with these keys, or to all.
+        keys: The key of each instance.
     """
 
     has_small_limits: bool = True
     """Whether the store compacts its log, and writes payload files, much sooner than in production."""
+    skew_ms: int = 0
+    """How far the wall clock is ahead."""
+    engine: EngineChoice | None = None
+    """The engine that the configuration names."""
+    workers: int = 0
+    """The number of workers, which are slow and often finish only a part of a job."""
+    mempool: MempoolRules | None = None
+    state_sync: StateSync | None = None
+    is_deferred: bool = False
+    """Whether the application runs under `DeferredExecution`. All nodes must agree on this."""
+    before_turn: Callable[[Machine], None] | None = None
+    """What a Byzantine node does to its machine before each turn."""
+    is_retired: bool = False
+    """Whether the node stays down."""
+    may_halt: bool = False
+    """Whether such an error is expected. Otherwise it is a violation."""
+    crash_at_output: int = -1
+    """Number of outputs after which the node crashes, if not negative."""
 
     def __init__(
         self,
@@ -58,41 +79,40 @@ class ChainNode:
         checks: ChainChecks,
         network: Network,
         send: Callable[[int, tuple[bytes, ...] | None, bytes], None],
+        keys: Sequence[bytes],
     ) -> None:
         self._environment = environment
         self._new_context = new_context
         self._checks = checks
         self._network = network
         self._send = send
+        self._keys = keys
         self.instance: int = instance
         self.key: bytes = new_context().key
         self.ledger: Ledger = ledger
         self.disk: SimulatedDisk = SimulatedDisk(environment.choices.random("disk", instance))
         rate = environment.choices.clock.among("rate", instance, environment.profile.clock_rates)
         self.clock: VirtualClock = VirtualClock(environment.events, 1_000 * instance, rate)
-        self.skew_ms: int = 0
-        """How far the wall clock is ahead."""
-        self.engine: EngineChoice | None = None
-        """The engine that the configuration names."""
         self.plugins: dict[str, EngineSpec] = {}
         """The engines that this machine alone has in another release. Change them only before a restart."""
-        self.workers: int = 0
-        """The number of workers, which are slow and often finish only a part of a job."""
-        self.mempool: MempoolRules | None = None
-        self.state_sync: StateSync | None = None
         self.outcomes: dict[bytes, events.Outcome] = {}
         """The last outcome of each submitted transaction, by its hash."""
+        self.call_us: dict[str, int] = {}
+        """How long some methods of the application take, in place of the profile's time."""
+        self.fresh: events.Fresh = events.Fresh(0, 0)
+        """The last barrier that has passed."""
+        self._barriers: dict[int, int] = {}
+        """For each waiting barrier, the highest block that was final at its request."""
+        self._barrier_count = 0
+        self._connected: list[int] | None = None
+        self._running: events.Call | None = None
+        self._adapter: DeferredExecution | None = None
+        self._executed: Executed | None = None
         self.ingress: Ingress | None = None
         self.machine: Machine | None = None
         """The state machine, or None while the node is down."""
-        self.is_retired: bool = False
-        """Whether the node stays down."""
         self.error: BftkitError | None = None
         """The error with which the node has halted."""
-        self.may_halt: bool = False
-        """Whether such an error is expected. Otherwise it is a violation."""
-        self.crash_at_output: int = -1
-        """Number of outputs after which the node crashes, if not negative."""
         self.reports: list[events.Report] = []
         """The latest reports."""
         self._store: ChainStore | None = None
@@ -110,7 +130,7 @@ class ChainNode:
     @property
     def height(self) -> int:
         """The application's height."""
-        return self.ledger.tip().height
+        return self.ledger.height
 
     def _clocks(self) -> tuple[int, int]:
         return self.clock.now_ms(), BEGINNING_MS + self._environment.events.now_us // 1_000 + self.skew_ms
@@ -136,8 +156,10 @@ class ChainNode:
         context.mempool, context.state_sync, context.chunk_bytes = self.mempool, self.state_sync, CHUNK_BYTES
         context.can_export, chunks = True, store.saved_download(self.state_sync)
         self._check_stored(store, self._checks.height + 1)
+        self._adapter = DeferredExecution(FinalizingLedger(self.ledger)) if self.is_deferred else None
+        tip, self._executed = (self._adapter or self.ledger).tip(), None
         try:
-            self.machine = Machine(context, store.state, store.live, self.ledger.tip(), store.first_block, chunks)
+            self.machine = Machine(context, store.state, store.live, tip, store.first_block, chunks)
         except BftkitError as error:
             self._halt(error)
             return
@@ -152,6 +174,7 @@ class ChainNode:
         self._life += 1
         self.machine = self.ingress = self._store = self._alarm = None
         self._inputs, self._is_busy, self.crash_at_output = [], False, -1
+        self._connected, self._running, self._barriers = None, None, {}
         self.disk.crash(mode)
         self._lose_results()
         environment.counters["crashes"] += 1
@@ -203,6 +226,13 @@ class ChainNode:
         self.engine = engine
         self.submit(events.Configured(engine))
 
+    def barrier(self) -> int:
+        """Ask for a barrier, and return the number that `fresh` reaches when it has passed."""
+        self._barrier_count += 1
+        self._barriers[self._barrier_count] = self._checks.height
+        self.submit(events.Barrier(self._barrier_count))
+        return self._barrier_count
+
     def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
         """Queue an input, unless the node is down."""
         if self.machine is not None:
@@ -218,13 +248,19 @@ class ChainNode:
         machine, store, environment = self.machine, self._store, self._environment
         assert machine is not None and store is not None and self.ingress is not None
         inputs, self._inputs = self._inputs, []
+        if (connected := self._network.peers_of(self.instance)) != self._connected:
+            self._connected = connected
+            inputs.insert(0, events.Connected(tuple(self._keys[peer] for peer in connected)))
         environment.counters["inputs"] += len(inputs)
+        if self.before_turn is not None:
+            machine.context.now, machine.context.wall_ms = self._clocks()
+            self.before_turn(machine)
         outputs = self.ingress.turn(inputs, *self._clocks())
         for output in outputs:
             if isinstance(output, events.Install) and self.is_correct:
                 environment.counters["state syncs"] += 1
-                self._checks.restored(output.state, self.ledger.tip())
-        if self.is_correct and self.has_small_limits:
+                self._checks.restored(output.state, self.ledger.results[-1], is_deferred=self.is_deferred)
+        if outputs and self.is_correct and self.has_small_limits:
             self._checks.bounded(machine, store)
         others = store.stage(outputs)
         environment.counters["writes"] += len(outputs) - len(others)
@@ -263,27 +299,44 @@ class ChainNode:
         deadline = machine.context.deadline
         if self._alarm is None or deadline < self._alarm:
             self._alarm = deadline
-            self._later(self.clock.virtual_us(max(1, deadline - self.clock.now_ms())), self._ring, deadline)
+            delay_us, environment = self.clock.virtual_us(max(1, deadline - self.clock.now_ms())), self._environment
+            delay_us += -(environment.events.now_us + delay_us) % environment.timer_step_us
+            self._later(delay_us, self._ring, deadline)
         self._is_busy = bool(self._inputs) or (self.ingress is not None and self.ingress.has_work)
         if self._is_busy:
             self._later(0, self._turn)
 
+    def reset_alarm(self) -> None:
+        """Give the machine a tick, and set its timer anew."""
+        self._alarm = None
+        self.submit(events.Tick())
+
     def _ring(self, deadline: int) -> None:
         if self._alarm == deadline:
-            self._alarm = None
-            self.submit(events.Tick())
+            self.reset_alarm()
 
     def _perform(self, output: events.Output, store: ChainStore) -> None:
         if isinstance(output, events.Send):
-            if self.is_correct and has_type(output.data, Proposal, Vote):
+            if self.is_correct and has_type(output.data, Vote):
                 message = CODEC.decode(output.data)
-                assert isinstance(message, Vote | Proposal)
+                assert isinstance(message, Vote)
                 self._checks.sent(self.key, message)
             self._send(self.instance, output.peers, output.data)
         elif isinstance(output, events.Call):
-            self._later(self._delay_us("apply", self._environment.profile.apply_us), self._call, output, store)
+            self._running, delay_us = output, self._delay_us("apply", self._environment.profile.apply_us)
+            self._later(self.call_us.get(str(output.__struct_config__.tag), delay_us), self._call, output, store)
+        elif isinstance(output, events.Cancel):
+            if isinstance(self._running, events.Propose):
+                self._running = None
+                self.submit(events.Answered(None))
+        elif isinstance(output, events.Fresh):
+            self.fresh = output
+            for number in [number for number in self._barriers if number <= output.number]:
+                final_height = self._barriers.pop(number)
+                if self.is_correct:
+                    self._checks.fresh(final_height, output.height)
         elif isinstance(output, events.Load):
-            self.submit(events.Loaded(store.read(output.first)))
+            self.submit(store.load(output.first))
         elif isinstance(output, events.Serve):
             if data := store.reply(output.request):
                 self._send(self.instance, (output.peer,), data)
@@ -310,19 +363,24 @@ class ChainNode:
         self.submit(events.Worked(job.shard, list(map(run, job.tasks[:done]))))
 
     def _call(self, call: events.Call, store: ChainStore) -> None:
-        name, height = str(call.__struct_config__.tag), 0
-        if isinstance(call, events.Propose | events.Validate | events.Finalize):
-            height = call.context.height if isinstance(call, events.Propose) else call.block.height
-        if self.is_correct and height:
-            self._checks.in_order(self.height, store.durable_height + (name != "finalize"), height)
+        if call is not self._running:
+            return  # it was cancelled
+        name, self._running = str(call.__struct_config__.tag), None
+        if self.is_correct:
+            self._checks.in_order(call, self.ledger.height, self._executed, store.durable_height)
         self._environment.counters[name] += 1
+        application = self.ledger if isinstance(call, events.Admit) else self._adapter or self.ledger
         try:
-            value = getattr(self.ledger, name)(*store.arguments_of(call))
+            value = getattr(application, name)(*store.arguments_of(call))
         except ApplicationError as error:
             self.submit(events.Answered(None, error))
             return
-        if isinstance(call, events.Validate) and value:
-            self._checks.accepted(self.key, call.block)
-        elif isinstance(call, events.Finalize):
-            self._environment.trace("x", self.instance, height, call.block.hash)
+        if isinstance(call, events.Validate) and value and self.is_correct:
+            self._checks.accepted(call.block)
+        elif isinstance(call, events.Execute):
+            self._executed = value
+            self._checks.executed(self.key, call.block, value)
+        elif isinstance(call, events.Commit):
+            self._executed = None
+            self._environment.trace("x", self.instance, call.block.height, call.block.hash)
         self.submit(events.Answered(value))

@@ -1,7 +1,8 @@
 """One random run of a chain, drawn from a seed: stakes, changes, swaps, plugins, Byzantine validators and faults.
 
 First the faults strike. Then they heal, while Byzantine validators stay Byzantine. All correct nodes must now agree,
-include a lone transaction, complete a swap by configuration, and continue with as many validators down as may be.
+pass a barrier, complete a swap by configuration, include a lone transaction, and continue with as many validators down
+as may be. Finally the rate of blocks and each validator's share must be within their bounds.
 """
 
 import json
@@ -11,8 +12,9 @@ from functools import partial
 from hashlib import sha256
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
+from bftkit.chain.protocol.block import Block, BlockParameters
 from bftkit.chain.protocol.status import status_of
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.engine import EngineSpec
@@ -26,31 +28,42 @@ from bftkit.testing.faults.profile import Profile, profile_of
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.simulator.byzantine import BEHAVIOURS, mutate_engine
 from bftkit.testing.simulator.checks import INVALID
+from bftkit.testing.simulator.clock import BEGINNING_MS
 from bftkit.testing.simulator.journal import Journal
 from bftkit.testing.simulator.ledger import SNAPSHOT_INTERVAL
 from bftkit.testing.simulator.link_faults import LinkFaults
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.outcome import Outcome
+from bftkit.testing.simulator.progress import expect_progress
 from bftkit.testing.simulator.replay import replay_line
+from bftkit.testing.simulator.strategies import FOR_EVER_MS, STRATEGIES
 from bftkit.testing.simulator.world import ChainWorld, short_choice
 from bftkit.testing.violation import Violation
 
-TIMEOUT_MS = 200
-"""The proposer timeout, which is short compared with the faults."""
+TIMEOUT_MS = 400
+"""The leader timeout, which is short compared with the faults."""
 
 MAX_VALIDATORS = 31
 """Maximum number of validators in the genesis."""
 
 SPARE_NODES = 2
-"""Number of nodes that start without power."""
+"""Maximum number of nodes that start without power, and may get some."""
 
-IDLE_MS = 2_000
+IDLE_MS = 2 * TIMEOUT_MS
 """How long an idle chain is watched for writes."""
+
+OUTAGE_STEPS = 24
+"""How often the timers fire during a fault that lasts minutes."""
+
+TURNS = 16
+"""Number of turns in which the rate and the shares are checked, if each is a block. Otherwise it is a quarter."""
+
+_INTERVALS_MS = (40, 100, 200)
 
 _POWERS = ((1,), (1, 2, 3), (1, 10, 12, 30), (1, 2**50, 2**50 + 1))
 """The values from which one run draws its powers."""
 
-ROLES = (*BEHAVIOURS, "cheats", "runs ahead", "is silent")
+ROLES = (*BEHAVIOURS, *STRATEGIES, "cheats", "runs ahead", "is silent")
 """What a Byzantine validator may do."""
 
 _HOUR_MS = 3_600_000
@@ -58,6 +71,10 @@ _HOUR_MS = 3_600_000
 
 def _tolerated(powers: int | list[int]) -> int:
     return Quorum.of(FaultModel.BYZANTINE, powers).faults
+
+
+def _is_own(node: ChainNode, block: Block) -> bool:
+    return block.proposer == node.key
 
 
 def _holds_transactions(node: ChainNode) -> bool:
@@ -90,7 +107,7 @@ def run_schedule(
     """
     expect_possible(engine, validators, settings)
     outcome = ChainSchedule(Choices(seed), profile_of(profile, seed), engine, validators, settings).finish()
-    return msgspec.structs.replace(outcome, replay=replay_line(seed, engine, validators, profile, settings))
+    return replace(outcome, replay=replay_line(seed, engine, validators, profile, settings))
 
 
 def expect_possible(engine: str | EngineSpec, validators: int, settings: Settings = ()) -> None:
@@ -138,7 +155,7 @@ class ChainSchedule:
         is_sound: bool = True,
     ) -> None:
         self._random = random = choices.random("chain")
-        self._size = validators
+        self._size, self._candidates = validators, validators + random.randint(0, SPARE_NODES)
         spec = spec_of(engine)
         self._values = random.choice(_POWERS)
         self._byzantine = random.sample(range(validators), min(profile.byzantine, _tolerated(validators)))
@@ -149,9 +166,10 @@ class ChainSchedule:
         if attacks_engine:  # a crash-tolerant engine would only halt
             others = [each for each in others if each.fault_model is FaultModel.BYZANTINE]
         self._engines = [short_choice(spec, settings), *map(short_choice, others)]
-        self._is_live = (
-            is_sound and spec.replaces_leader and not (attacks_engine and spec.fault_model is FaultModel.CRASH)
-        )
+        # Outside its fault model, an engine may order rivals, and a node that has executed the wrong one halts.
+        may_halt = not is_sound or (attacks_engine and spec.fault_model is FaultModel.CRASH)
+        self._is_live = spec.replaces_leader and not may_halt
+        crash_tolerant = [each.name for each in (spec, *others) if each.fault_model is FaultModel.CRASH]
         self.world: ChainWorld = ChainWorld(
             self._draw_powers(range(validators)),
             spec.name,
@@ -162,11 +180,15 @@ class ChainSchedule:
             timeout_ms=TIMEOUT_MS,
             journal=journal,
             engine_options=json.loads(self._engines[0].options),
-            block_interval_ms=random.choice((25, 60, 150)),
-            empty_blocks=random.random() < 0.2,
-            initial_height=random.choice((1, 1, 1_000)),
-            evidence_max_age=random.choice((2, 10_000)),
+            majority_engines=crash_tolerant * (random.random() < 0.5 and not self._byzantine),
+            **self._draw_rules(),
         )
+        self._price_ms = 0
+        """The time of the last move of the price. Applications refuse earlier blocks, as stale."""
+        self._parameters: BlockParameters | None = None
+        """The parameters that the applications return once they no longer draw any."""
+        self._parameter_rate = random.choice((0.0, 0.0, 0.2))
+        self.world.parameters = self._draw_parameters
         self.world.checks.blames_fairly = self._is_live
         self._change_rate = random.choice((0.0, 0.0, 0.1, 1.0))
         self._swap_rate = random.choice((0.0, 0.0, 0.05)) * is_sound
@@ -177,22 +199,44 @@ class ChainSchedule:
             self._swap_rate = self._swaps = 0
         self._is_busy = random.random() < 0.6
         self.world.changes = self._draw_change
-        self._newcomer = self.world.nodes[validators + SPARE_NODES]
+        self._newcomer = self.world.nodes[self._candidates]
         """A node that never has power, and may join by state sync."""
         self._newcomer.is_retired = True
-        self._has_state_sync = random.random() < 0.5
+        self._has_state_sync = random.random() < 0.3
         if random.random() < 0.5:
             self.world.use_mempools(random.choice((1 << 16, 1 << 20)))
         for instance, role in zip(self._byzantine, roles, strict=True):
-            self._corrupt(self.world.corrupt(instance, BEHAVIOURS.get(role)), role)
-        if attacks_engine:
-            self.world.replayers += self._byzantine
-        for node in self.world.nodes:
-            node.may_halt, node.workers = not is_sound, random.choice((0, 0, 1, 3))
-            node.skew_ms += random.randint(-TIMEOUT_MS // 4, TIMEOUT_MS // 4)
+            self._corrupt(instance, role)
+        self.world.replayers += self._byzantine * attacks_engine
+        self._equip(may_halt=may_halt)
 
-    def _corrupt(self, node: ChainNode, role: str) -> None:
-        self.world.environment.hits[f"validator {role}"] += 1
+    def _draw_rules(self) -> dict[str, Any]:
+        """Draw the rules of the genesis, and limits that are low enough to be reached."""
+        choice = self._random.choice
+        return {
+            "block_interval_ms": choice(_INTERVALS_MS),
+            "empty_block_interval_ms": choice((None, None, None, None, None, 0, 300)),
+            "term_ms": choice((0, 0, 300, 1_000)),
+            "depth": choice((1, 1, 2, 4)),
+            "collect_above": choice((2, 16)),
+            "checkpoint_interval": choice((4, 4, 16)),
+            "initial_height": choice((1, 1, 1_000)),
+            "evidence_max_age": choice((2, 10_000)),
+        }
+
+    def _equip(self, *, may_halt: bool) -> None:
+        random = self._random
+        is_deferred = random.random() < 0.2
+        for node in self.world.nodes:
+            node.may_halt, node.is_deferred, node.workers = may_halt, is_deferred, random.choice((0, 0, 1, 3))
+            node.skew_ms += random.randint(-TIMEOUT_MS // 8, TIMEOUT_MS // 8)
+
+    def _corrupt(self, instance: int, role: str) -> None:
+        world = self.world
+        world.environment.hits[f"validator {role}"] += 1
+        node = world.corrupt(instance, BEHAVIOURS.get(role))
+        if role in STRATEGIES:
+            world.attack(instance, STRATEGIES[role])
         node.ledger.cheats = role == "cheats"
         node.skew_ms = _HOUR_MS * (role == "runs ahead")
         node.is_retired = role == "is silent"
@@ -201,7 +245,7 @@ class ChainSchedule:
 
     def _draw_powers(self, members: Sequence[int]) -> list[int]:
         """Draw powers for some nodes, and halve the Byzantine ones' until they hold less than a third."""
-        powers = [self._random.choice(self._values) * (node in members) for node in range(self._size + SPARE_NODES)]
+        powers = [self._random.choice(self._values) * (node in members) for node in range(self._candidates)]
         while sum(powers[node] for node in self._byzantine) > _tolerated([power for power in powers if power]):
             powers[max(self._byzantine, key=powers.__getitem__)] //= 2
         return [*powers, 0]
@@ -211,7 +255,7 @@ class ChainSchedule:
         if random.random() < self._change_rate:
             members: Sequence[int] = range(self._size)
             if random.random() < 0.3:
-                correct = [node for node in range(self._size + SPARE_NODES) if node not in self._byzantine]
+                correct = [node for node in range(self._candidates) if node not in self._byzantine]
                 members = [*random.sample(correct, random.randint(1, len(correct))), *self._byzantine]
             validators = self.world.stakes(self._draw_powers(members))
         if random.random() < self._swap_rate:
@@ -219,16 +263,25 @@ class ChainSchedule:
             swap = choice.name, json.loads(choice.options)
         return validators, swap
 
+    def _draw_parameters(self, height: int) -> BlockParameters | None:
+        random = self._random
+        if self._parameters is None and random.random() < self._parameter_rate:
+            empty_ms = self.world.genesis.empty_block_interval_ms
+            return BlockParameters(random.choice(_INTERVALS_MS), empty_ms, random.choice((256, 1 << 20)))
+        return self._parameters
+
     def _plan(self) -> None:
         world, random, environment = self.world, self._random, self.world.environment
         profile, nodes = environment.profile, range(len(self.world.nodes))
 
-        def sometime(function: Callable[..., None], *arguments: Any, at_us: int | None = None) -> None:
+        def sometime(function: Callable[..., Any], *arguments: Any, at_us: int | None = None) -> None:
             at_us = random.randrange(1_000 * profile.duration_ms) if at_us is None else at_us
             environment.events.after(at_us, environment.unless_healed, function, *arguments)
 
         for number in range(profile.transactions):
             sometime(world.submit, b"transaction %d" % number, *random.choice((nodes, [random.choice(nodes)])))
+        for _ in range(profile.barriers):
+            sometime(random.choice(world.nodes).barrier)
         if world.nodes[0].mempool is not None:
             sometime(self._burst, random.choice(nodes))
         if self._has_state_sync:
@@ -254,7 +307,7 @@ class ChainSchedule:
         world = self.world
         if node.machine is not None and node.height >= world.genesis.initial_height:  # the genesis has no version
             spec = world.find_engine(world.genesis.engine)
-            node.plugins[spec.name] = msgspec.structs.replace(spec, version=f"{spec.version}+")
+            node.plugins[spec.name] = replace(spec, version=f"{spec.version}+")
             node.crash(down_us=20_000)
             world.environment.hits["other version of the engine"] += 1
 
@@ -297,7 +350,48 @@ class ChainSchedule:
                 node.pause(fault.lasts_us)
             case "clock_leaps":
                 node.clock.jump(fault.lasts_us // 1_000)
+            case "refusals" | "slow_builders":
+                for member in fault.members[: fault.share]:
+                    self._disturb(world.nodes[member], fault)
+                    events.after(fault.lasts_us, self._calm, world.nodes[member])
+            case "price_moves":
+                self._price_ms = BEGINNING_MS + world.now_ms
+                for number, member in enumerate(fault.members):
+                    events.after(number * (fault.number % 20_000), self._calm, world.nodes[member])
         world.environment.hits[fault.kind] += 1
+
+    def _disturb(self, node: ChainNode, fault: Fault) -> None:
+        """Let an application accept only its own blocks, or take up to three timeouts to build one."""
+        if fault.kind == "refusals":
+            node.ledger.accepts = partial(_is_own, node)
+        else:
+            node.call_us["propose"] = fault.number % TIMEOUT_MS * 3_000
+
+    def _calm(self, node: ChainNode) -> None:
+        """End the faults of an application, and let it see the current price."""
+        price_ms = self._price_ms
+        node.ledger.accepts = lambda block: block.time_ms >= price_ms
+        node.call_us.pop("propose", None)
+
+    def _run_outage(self) -> None:
+        """Let a fault last for minutes, so that timeouts grow and anything that accumulates reaches its limit."""
+        world, random, duration_ms = self.world, self._random, self.world.environment.profile.outage_ms
+        kind = random.choice(("partition", "crash", "refusals", "hung builders"))
+        struck = random.sample(world.nodes, random.randint(1, len(world.nodes)))
+        for node in struck[:1] if kind == "crash" else struck:
+            if kind == "partition":
+                for other in (each for each in world.nodes if each not in struck):
+                    world.network.cut(node.instance, other.instance)
+                    world.network.cut(other.instance, node.instance)
+            elif kind == "crash":
+                node.crash()
+            elif kind == "refusals":
+                node.ledger.accepts = partial(_is_own, node)
+            else:
+                node.call_us["propose"] = 1_000 * FOR_EVER_MS
+        world.environment.hits[f"long {kind}"] += 1
+        world.run_coarsely(duration_ms, duration_ms // OUTAGE_STEPS)
+        self._price_ms = BEGINNING_MS + world.now_ms
 
     # --- The run ---------------------------------------------------------------------------------------------------
 
@@ -308,10 +402,10 @@ class ChainSchedule:
             heal_ms = self._run()
         except Violation as violation:
             violations.append(str(violation))
-        headers = [block.header for block in world.checks.blocks.values()]
+        results = list(world.checks.results.values())
         payloads = sum(bool(block.payload) for block in world.checks.blocks.values())
         counters = environment.counters + Counter(
-            validator_changes=sum(header.next_validators is not None for header in headers),
+            validator_changes=sum(result.next_validators is not None for result in results),
             evidence=sum(len(block.evidence) for block in world.checks.blocks.values()),
         )
         return Outcome(
@@ -322,13 +416,13 @@ class ChainSchedule:
             violations=tuple(violations),
             events=environment.events.taken,
             steps=counters["inputs"],
-            commits=len(headers),
+            commits=len(results),
             payloads=payloads,
             virtual_ms=world.now_ms,
             trace_hash=environment.trace_hash,
             counters=dict(counters),
             faults_hit=dict(environment.hits),
-            swaps=sum(header.next_engine is not None for header in headers),
+            swaps=sum(result.next_engine is not None for result in results),
             heal_ms=heal_ms,
         )
 
@@ -339,6 +433,8 @@ class ChainSchedule:
         world.set_busy(is_busy=self._is_busy)
         world.start()
         world.run(environment.profile.duration_ms)
+        if environment.profile.outage_ms:
+            self._run_outage()
         environment.heal()
         world.network.end_faults()
         self._newcomer.is_retired = True  # the validators may have changed too much for its trusted header
@@ -346,6 +442,7 @@ class ChainSchedule:
         for node in world.nodes:
             node.disk.end_faults()
             node.crash_at_output = -1
+            self._calm(node)
             if node.plugins:
                 node.plugins.clear()
                 node.crash()
@@ -355,22 +452,35 @@ class ChainSchedule:
             world.run(environment.drawn.duration_ms)
             return None
         healed_at = world.now_ms
+        barriers = [(node, node.barrier()) for node in world.correct]
         world.expect_blocks(2)
         heal_ms = world.now_ms - healed_at
-        self._expect_swap()
-        self._expect_lone_transaction()
+        world.expect("the barriers", lambda: all(node.fresh.number >= number for node, number in barriers))
+        self._swap_rate = 0.0
+        if self._random.random() < 0.5:
+            self._expect_swap()
+        self._settle()
+        if self._random.random() < 0.5:
+            self._expect_lone_transaction()
         if self._has_state_sync:
             world.set_busy(is_busy=True)
             world.expect_blocks(SNAPSHOT_INTERVAL + 1)
             world.join(self._newcomer.instance)
             world.expect_blocks(1)
-        self._expect_tolerance()
+        # The rate is measured either with all validators, or with as few as possible.
+        if self._random.random() < 0.5:
+            self._expect_rate()
+            self._expect_tolerance()
+        else:
+            self._expect_tolerance()
+            if not world.genesis.term_ms:
+                self._move_stake()
+            self._expect_rate()
         return heal_ms
 
     def _expect_swap(self) -> None:
         world, checks = self.world, self.world.checks
-        self._swap_rate = 0.0
-        world.expect_blocks(2)
+        world.expect_blocks(2)  # the applications may have drawn a swap that is not final yet
         # A withdrawal makes the next value an edit, even if it is the same as before.
         choice = self._random.choice(
             [each for each in self._engines if each.name != checks.engine.name] or self._engines
@@ -380,11 +490,17 @@ class ChainSchedule:
                 node.configure(engine)
         world.expect(f"the swap to {choice.name}", lambda: checks.engine.name == choice.name)
 
+    def _settle(self) -> None:
+        """End the changes of the validators and of the parameters."""
+        world, self._change_rate = self.world, 0.0
+        # With a few blocks in each term, the remaining phases are cheap.
+        interval_ms = max(_INTERVALS_MS[0], world.genesis.term_ms // 3)
+        self._parameters = replace(world.genesis.parameters, block_interval_ms=interval_ms)
+        world.expect_blocks(2 + self._newcomer.is_deferred)
+
     def _expect_lone_transaction(self) -> None:
         """Check that one validator's transaction is included, and that the chain then writes nothing."""
         world, counters = self.world, self.world.environment.counters
-        self._change_rate = 0.0
-        world.expect_blocks(2)
         world.set_busy(is_busy=False)
         for node in world.nodes:
             node.ledger.pool.clear()
@@ -394,8 +510,8 @@ class ChainSchedule:
             world.submit(b"lone \xff", lone.instance)
             digest = sha256(b"lone \xff").digest()
             world.expect("a gossiped transaction", lambda: digest in lone.outcomes and lone.outcomes[digest].height > 0)
-        if not world.genesis.empty_blocks and not self._byzantine:
-            world.submit(b"lone", lone.instance)
+        if world.genesis.empty_block_interval_ms is None and not self._byzantine:
+            world.submit(b"lone", *(node.instance for node in ([lone] if lone.mempool else world.correct)))
             world.expect("a lone transaction", lambda: not any(map(_holds_transactions, world.correct)))
             world.run(IDLE_MS)
             before = counters["writes"]
@@ -408,12 +524,27 @@ class ChainSchedule:
         world, validators = self.world, self._validators()
         running = [node for node in world.correct if node.key in validators]
         for node in self._random.sample(running, len(running)):
-            if validators.is_supermajority(each.key for each in running if each is not node):
+            if validators.is_quorum(each.key for each in running if each is not node):
                 running.remove(node)
                 node.is_retired = True
                 node.crash()
         world.set_busy(is_busy=True)
-        world.expect_blocks(3)
+        world.expect_blocks(2)
+
+    def _expect_rate(self) -> None:
+        world, validators = self.world, self._validators()
+        for node in world.correct:
+            if node.key not in validators:
+                node.crash()
+        world.set_busy(is_busy=True)
+        expect_progress(world, TURNS // 4 if world.genesis.term_ms else TURNS)
+
+    def _move_stake(self) -> None:
+        """Let the running correct validators exchange their powers with every block."""
+        powers = self._validators().powers
+        keys = [node.key for node in self.world.correct if node.key in powers]
+        values, sample = [powers[key] for key in keys], self._random.sample
+        self.world.changes = lambda height: (powers | dict(zip(keys, sample(values, len(keys)), strict=True)), None)
 
     def _validators(self) -> ValidatorSet:
-        return self.world.checks.validators_of(self.world.checks.height + 1)
+        return self.world.checks.state.validators

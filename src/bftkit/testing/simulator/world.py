@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from bftkit.chain.protocol.block import EngineChoice
+from bftkit.chain.protocol.block import BlockParameters, EngineChoice
 from bftkit.chain.protocol.context import Context, MempoolRules, StateSync
 from bftkit.chain.protocol.events import Received, Submitted, Woken
 from bftkit.chain.protocol.genesis import Genesis
@@ -26,10 +26,11 @@ from bftkit.testing.simulator.checks import ChainChecks
 from bftkit.testing.simulator.environment import Environment
 from bftkit.testing.simulator.epoch_schedule import CATCH_UP, EpochSchedule
 from bftkit.testing.simulator.journal import Journal
-from bftkit.testing.simulator.ledger import SNAPSHOT_INTERVAL, Ledger, check
+from bftkit.testing.simulator.ledger import SNAPSHOT_INTERVAL, Ledger, check, split
 from bftkit.testing.simulator.network import Network
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.signing import RealSignatures, SignatureRegistry, Signatures
+from bftkit.testing.simulator.strategies import Strategy
 from bftkit.testing.violation import Violation
 
 FINALITY = "finality vote"
@@ -51,9 +52,9 @@ class ChainWorld:
         choices: The source of all random decisions.
         specs: Engines that take the place of the installed ones with the same names.
         twins: Nodes that run twice with one key, as instances after all others. They are Byzantine.
-        timeout_ms: The proposer timeout.
+        timeout_ms: The leader timeout.
         journal: Records all events.
-        **rules: Further arguments for `Genesis`.
+        **rules: Further arguments for `Genesis`, and the limits `collect_above` and `checkpoint_interval` of `Context`.
     """
 
     # Benchmarks replace these in a subclass.
@@ -69,13 +70,14 @@ class ChainWorld:
         choices: Choices | None = None,
         specs: Sequence[EngineSpec] = (),
         twins: Sequence[int] = (),
-        timeout_ms: int = 500,
+        timeout_ms: int = 1_000,
         journal: Journal | None = None,
         **rules: Any,
     ) -> None:
         self.environment: Environment = Environment(choices or Choices(0), profile, journal)
         if journal is not None:
             journal.peek = _peek
+        limits = {name: rules.pop(name) for name in ("collect_above", "checkpoint_interval") if name in rules}
         signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
         self.keys: list[bytes] = sorted(signatures.public_key(f"v{number}") for number in range(len(powers)))
         """The public key of each node, in ascending order."""
@@ -85,7 +87,10 @@ class ChainWorld:
         own = {spec.name: spec for spec in specs}
         self.find_engine: Callable[[str], EngineSpec] = lambda name: own.get(name) or spec_of(name)
         self.changes: Callable[[int], Any] = lambda height: (None, None)
-        """Returns the changes for a height that is finalized for the first time; see `Changes`."""
+        """Returns the changes for a height that is executed for the first time; see `Changes`."""
+        self.parameters: Callable[[int], BlockParameters | None] = lambda height: None
+        """Returns the parameters for a height that is executed for the first time."""
+        self.timeout_ms: int = timeout_ms
         self.behaviours: dict[int, Behaviour] = {}
         """What each Byzantine instance makes of its messages."""
         self.replayers: list[int] = []
@@ -102,15 +107,17 @@ class ChainWorld:
             self.environment, len(keys), self._deliver, self.replayers, self._delay_us, _is_bulk
         )
         changes = cache(lambda height: self.changes(height))  # noqa: PLW0108  # the attribute may be replaced
+        parameters = cache(lambda height: self.parameters(height))  # noqa: PLW0108
         applied_at: dict[bytes, int] = {}
 
         def node(instance: int, key: bytes) -> ChainNode:
             parts = self.genesis, key, partial(signatures.sign, key), signatures.verify, self.find_engine
-            context, ledger = (
-                partial(Context, *parts, timeout_ms, timeout_ms),
-                Ledger(self.genesis.initial_height, changes, applied_at),
+            context = partial(Context, *parts, timeout_ms, timeout_ms // 2, **limits)
+            ledger = Ledger(self.genesis.initial_height, changes, applied_at)
+            ledger.parameters = parameters
+            return self.node_type(
+                self.environment, instance, context, ledger, self.checks, self.network, self._send, keys
             )
-            return self.node_type(self.environment, instance, context, ledger, self.checks, self.network, self._send)
 
         self.nodes: list[ChainNode] = [node(instance, key) for instance, key in enumerate(keys)]
 
@@ -143,6 +150,13 @@ class ChainWorld:
             self.behaviours[instance] = behaviour
         return self.nodes[instance]
 
+    def attack(self, instance: int, strategy: type[Strategy]) -> ChainNode:
+        """Let a node follow a Byzantine strategy, and return the node."""
+        steering = strategy(self.nodes[instance], self._random)
+        node = self.corrupt(instance, None if strategy.send is Strategy.send else steering.send)
+        node.before_turn = steering.before_turn
+        return node
+
     def set_busy(self, *, is_busy: bool) -> None:
         """Give all applications endless work, or none."""
         for node in self.nodes:
@@ -159,7 +173,7 @@ class ChainWorld:
     def use_mempools(self, max_bytes: int = 1 << 20, max_per_sender: int = 4_096) -> None:
         """Give each node a mempool from its next start on."""
         for node in self.nodes:
-            node.mempool = MempoolRules(check, max_bytes, max_per_sender)
+            node.mempool = MempoolRules(check, split, max_bytes, max_per_sender)
 
     def join(self, instance: int, back: int = SNAPSHOT_INTERVAL) -> ChainNode:
         """Start a node, again if it is running, and let it trust the header `back` blocks before the last."""
@@ -189,18 +203,26 @@ class ChainWorld:
 
         return must_stop() or events.run(events.now_us + 1_000 * duration_ms, must_stop)
 
+    def run_coarsely(self, duration_ms: int, step_ms: int) -> None:
+        """Advance the virtual time while timers fire only at multiples of `step_ms`, which makes a long wait cheap."""
+        self.environment.timer_step_us = 1_000 * step_ms
+        self.run(duration_ms)
+        self.environment.timer_step_us = 1
+        for node in self.nodes:
+            node.reset_alarm()
+
+    def waiting(self) -> str:
+        """Describe what each running correct node is waiting for."""
+        statuses = [(node.instance, status_of(node.machine)) for node in self.correct if node.machine]
+        return "; ".join(f"n{at} at {each.height} with {each.engine.name}: {each.waiting_for}" for at, each in statuses)
+
     def expect(self, what: str, until: Callable[[], bool], within_ms: int = 60_000) -> None:
         """Run until a condition holds, or raise `Violation` with what each node is waiting for."""
         if not self.run(within_ms, until):
-            statuses = [(node.instance, status_of(node.machine)) for node in self.correct if node.machine]
-            lines = [
-                f"n{instance} at {each.height} with {each.engine.name}: {each.waiting_for}"
-                for instance, each in statuses
-            ]
-            raise Violation(f"the chain has stalled before {what}; {'; '.join(lines)}")
+            raise Violation(f"the chain has stalled before {what}; {self.waiting()}")
 
     def expect_blocks(self, count: int, within_ms: int = 60_000) -> None:
-        """Run until every running correct node has finalized `count` blocks after the highest final one."""
+        """Run until every running correct node has committed `count` blocks after the highest final one."""
         goal, nodes = self.checks.height + count, self.correct
         self.expect(f"height {goal}", lambda: all(node.height >= goal for node in nodes), within_ms)
 

@@ -102,4 +102,4 @@ async def cluster_from(lines, factory=Shop, nodes=1, engine="raft", **more):
 async def first_app_hash(cluster):
     """Start and stop a cluster, and return the app hash of its first state."""
     async with cluster as running:
-        return running.nodes[0]._state.app_hash
+        return running.nodes[0]._state.committed.app_hash

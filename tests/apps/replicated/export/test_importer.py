@@ -181,7 +181,7 @@ class StateStorage(MemoryStorage):
         config = ValidatorConfig(Genesis("shop", {key.public_key: 1 for key in keys}, engine="raft"), self, workers=0)
         with closing(MemoryNetwork().connect(keys[0].public_key)) as transport:
             async with Node(config, keys[0], Shop(), initial_state=file, transport=transport) as node:
-                return node._state.app_hash
+                return node._state.committed.app_hash
 
 
 @pytest.mark.anyio

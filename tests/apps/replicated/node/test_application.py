@@ -1,4 +1,4 @@
-"""No proposer can forge, repeat or move a command."""
+"""No proposer can forge, repeat or move a command, at any depth."""
 
 import tracemalloc
 from contextlib import closing
@@ -8,7 +8,7 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit import Finalized, SigningKey, Validator
+from bftkit import Executed, SigningKey, Validator
 from bftkit.apps.replicated import encode_call
 from bftkit.apps.replicated.node.transaction import (
     COMMAND_OVERHEAD_BYTES,
@@ -45,13 +45,26 @@ def invalid_blocks():
         "two of one key": [signed(number=1), signed(number=2)],
         "long command": [signed(commands=(bytes(65_537),))],
         "many commands": [signed(commands=(b"",) * (MAX_COMMANDS + 1))],
+        "no commands": [signed(commands=())],
         "empty transaction": [b""],
         "many transactions": [b""] * 100_000,
     }
 
 
-async def accepts(node, payload):
-    return await node._application.validate(SimpleNamespace(payload=payload))
+def block_of(*transactions, time_ms=1):
+    header = SimpleNamespace(parent_hash=bytes(32))
+    fields = {"height": 1, "time_ms": time_ms, "hash": b"", "header": header, "proposer": KEYS[1].public_key}
+    return SimpleNamespace(payload=encode_payload([*transactions]), **fields)
+
+
+async def accepts(node, payload, *pending):
+    return await node._application.validate(SimpleNamespace(payload=payload), pending)
+
+
+async def proposed(node, offered=(), *pending, height=2, time_ms=0):
+    context = SimpleNamespace(transactions=offered, pending=pending, height=height, time_ms=time_ms)
+    payload = await node._application.propose(context)
+    return None if payload is None else decode_payload(payload)
 
 
 async def test_a_block_has_at_most_one_signed_transaction_of_each_validator():
@@ -67,7 +80,7 @@ async def test_a_final_transaction_is_neither_valid_nor_admitted_again():
     group = Group(1)
     async with group.node() as node:
         await call(node, Diary.write, "a")
-        payload = (await node.validator.block(1))[0].payload
+        payload = (await node.validator.block(node.validator.status().height))[0].payload
         assert payload and not await accepts(node, payload)
     async with group.node() as node:
         assert not await accepts(node, payload)
@@ -79,46 +92,65 @@ async def test_a_final_transaction_is_neither_valid_nor_admitted_again():
 async def test_a_proposer_takes_one_new_transaction_of_each_validator():
     offered = [signed(number=0), signed(number=2), signed(number=1), signed(KEYS[2])]
     async with Group().node() as node:
-        payload = await node._application.propose(SimpleNamespace(transactions=offered, time_ms=0))
-        assert decode_payload(payload) == [offered[1], offered[3]]
-        assert await node._application.propose(SimpleNamespace(transactions=offered[:1], time_ms=0)) is None
+        assert await proposed(node, offered) == [offered[1], offered[3]]
+        assert await proposed(node, offered[:1]) is None
+        assert await proposed(node, height=1) == []
+
+
+async def test_a_number_in_a_pending_or_an_executed_block_counts_as_used():
+    first, rival, second = signed(), signed(commands=(b"",)), signed(number=2)
+    async with Group().node() as node:
+        pending = block_of(first), block_of(signed(KEYS[2]))
+        for is_executed in (False, True):
+            if is_executed:
+                await node._application.execute(pending[0])
+                pending = pending[1:]
+            assert [await accepts(node, encode_payload([each]), *pending) for each in (first, rival)] == [False, False]
+            assert await accepts(node, encode_payload([second]), *pending)
+            assert await proposed(node, [rival, second], *pending) == [second]
+
+
+async def test_a_due_timer_needs_one_block_at_any_depth():
+    async with Group().node(clock=lambda: 0) as node:
+        await node._application.execute(block_of(signed(commands=(encode_call(Diary.write_in, 1, "a"),))))
+        assert await proposed(node, time_ms=1_000) is None
+        assert await proposed(node, time_ms=1_001) == []
+        assert await proposed(node, (), block_of(time_ms=1_000), time_ms=1_002) == []
+        assert await proposed(node, (), block_of(time_ms=1_001), time_ms=1_002) is None
 
 
 class Replayer:
     """A Byzantine validator's application: it learns each app hash from a correct node, and proposes old payloads."""
 
     def __init__(self, correct):
-        self.correct, self.payload, self.proposed = correct, None, 0
+        self.correct, self.payload = correct, None
 
     async def tip(self):
-        return Finalized(0, self.correct._state.app_hash)
+        return 0
 
     async def propose(self, context):
-        self.proposed += self.payload is not None
         return self.payload
 
-    async def validate(self, block):
+    async def validate(self, block, pending):
         return True
 
-    async def finalize(self, block, certificate):
+    async def execute(self, block):
+        return Executed(block.height, (await self.correct.validator.block(block.height))[1].result.app_hash)
+
+    async def commit(self, block, certificate):
         self.payload = block.payload or self.payload
-        await self.correct.validator.wait_for_height(block.height)
-        if self.correct._state.height == block.height:
-            return Finalized(block.height, self.correct._state.app_hash)
-        while self.correct.validator.status().height == block.height:
-            await anyio.sleep(0.001)
-        return Finalized(block.height, (await self.correct.validator.block(block.height + 1))[0].header.app_hash)
 
 
 @pytest.mark.full
-async def test_a_validator_that_proposes_old_transactions_repeats_no_command():
-    group = Group()
+@pytest.mark.parametrize("depth", [1, 4])
+async def test_a_validator_that_proposes_old_transactions_repeats_no_command(depth, caplog):
+    group = Group(term_ms=0, depth=depth)
     async with group.node(0) as first, group.node(1), group.node(2):
         liar = Replayer(first)
         with closing(group.network.connect(KEYS[3].public_key)) as transport, anyio.fail_after(PATIENCE_S):
             async with Validator(group.config(3), KEYS[3], liar, transport=transport):
                 count = 0
-                while liar.proposed < 2:
+                while "the application does not accept it" not in caplog.text:
                     assert await call(first, Diary.write, str(count)) == (count := count + 1)
         assert await call(first, Diary.read) == [str(number) for number in range(count)]
 
@@ -127,13 +159,10 @@ async def test_a_validator_that_proposes_old_transactions_repeats_no_command():
 async def test_the_results_of_another_validator_are_not_kept():
     group = Group(2)
     transaction = signed(commands=(encode_call(Diary.zeros, 1 << 20),) * 100, genesis=group.genesis)
-    header = SimpleNamespace(parent_hash=bytes(32))
-    block = SimpleNamespace(payload=encode_payload([transaction]), height=1, time_ms=1, hash=b"", header=header)
-    block.proposer = KEYS[1].public_key
     async with group.node() as node:
         tracemalloc.start()
         try:
-            await node._application.finalize(block, None)
+            await node._application.execute(block_of(transaction))
             assert 1 << 20 < tracemalloc.get_traced_memory()[1] < 20 << 20
         finally:
             tracemalloc.stop()

@@ -10,7 +10,7 @@ import pytest
 from bftkit import Cluster, ConfigurationError, NotReady, OutcomeUnknown
 from bftkit.apps.replicated.batteries import Dict
 from bftkit.testing import REGISTER, Operation, check_history
-from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, call, until
+from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full]
 
@@ -27,7 +27,18 @@ async def test_every_node_takes_commands_and_every_query_is_fresh(engine):
             assert (await call(node, Diary.context))[0] == KEYS[index].public_key
 
 
-async def test_no_command_is_lost_or_repeated_through_all_six_swaps_and_a_restart():
+@pytest.mark.parametrize("down", range(3))
+async def test_three_raft_nodes_serve_calls_with_one_down_if_a_majority_is_allowed(down):
+    async with Cluster.in_memory(KEYS[:3], Diary, engine="raft", majority_engines=["raft"]) as cluster:
+        await call(cluster, Diary.write, "a")
+        await cluster.stop_node(down)
+        assert await call(cluster.nodes[0], Diary.write, "b") == 2
+        assert await call(cluster.nodes[1], Diary.read) == ["a", "b"]
+        assert await call(await cluster.start_node(down), Diary.read) == ["a", "b"]
+
+
+@pytest.mark.parametrize("depth", [1, 4])
+async def test_no_command_is_lost_or_repeated_through_all_six_swaps_and_a_restart(depth):
     results, is_running = {}, True
 
     async def write(node, name):
@@ -35,7 +46,7 @@ async def test_no_command_is_lost_or_repeated_through_all_six_swaps_and_a_restar
             text = f"{name} {len(results)} {anyio.current_time()}"
             results[text] = await call(node, Diary.write, text)
 
-    async with Cluster.in_memory(4, Diary) as cluster:
+    async with Cluster(Group(depth=depth).genesis, KEYS, Diary) as cluster:
         async with anyio.create_task_group() as tasks:
             for name in range(9):
                 tasks.start_soon(write, cluster.nodes[name % 3], name)
@@ -64,7 +75,8 @@ async def test_calls_and_watches_move_to_the_next_node_and_all_nodes_restart(eng
         assert await call(cluster, Diary.read) == ["a", "b"]
 
 
-async def test_the_history_of_callers_at_all_nodes_is_linearizable_through_restarts():
+@pytest.mark.parametrize("depth", [1, 4])
+async def test_the_history_of_callers_at_all_nodes_is_linearizable_through_restarts(depth):
     history, moments, is_running = [], count(), True
 
     async def use(cluster, caller):
@@ -81,10 +93,10 @@ async def test_the_history_of_callers_at_all_nodes_is_linearizable_through_resta
                 history.append(Operation(caller, called, next(moments), given, None if given[1:] else answer))
 
     async def go_on():
-        wanted = len(history) + 24
-        await until(lambda: len(history) >= wanted)
+        calls, values = len(history) + 24, len({each.output for each in history}) + 2  # a query needs no block
+        await until(lambda: len(history) >= calls and len({each.output for each in history}) >= values)
 
-    async with Cluster.in_memory(4, Dict) as cluster, anyio.create_task_group() as tasks:
+    async with Cluster(Group(depth=depth).genesis, KEYS, Dict) as cluster, anyio.create_task_group() as tasks:
         for caller in range(8):
             tasks.start_soon(use, cluster, caller)
         for index in (0, 2):
@@ -104,8 +116,10 @@ async def test_advance_runs_the_timers_that_are_due_by_then_and_no_others():
         await cluster.advance(timedelta(hours=3), timeout=PATIENCE_S)
         assert await call(cluster.nodes[2], Diary.read) == ["1", "2"]
         target = datetime.now(UTC) + timedelta(hours=3.5, milliseconds=-2)
+        blocks, _ = await call(cluster, Diary.seen)
         await cluster.advance(timedelta(minutes=30), timeout=PATIENCE_S)
-        assert (await call(cluster, Diary.seen))[1] >= target
+        seen = await call(cluster, Diary.seen)
+        assert seen[0] == blocks + 1 and seen[1] >= target
 
 
 async def test_misuse_is_explained():

@@ -4,9 +4,10 @@ import asyncio
 import sqlite3
 import threading
 import time
-from contextlib import aclosing, closing
+from contextlib import AsyncExitStack, aclosing, closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from tempfile import TemporaryDirectory
 
 import anyio
 import pytest
@@ -29,7 +30,9 @@ from bftkit import (
     genesis,
     query,
 )
-from bftkit.apps.replicated import ErrorCode, Limits
+from bftkit.apps.replicated import ErrorCode, Limits, encode_call
+from bftkit.apps.replicated.model.calls import value_in
+from bftkit.apps.replicated.model.procedures import procedure_of
 from bftkit.apps.replicated.node.state import DATABASE_FILE
 from bftkit.chain import restart_genesis
 from bftkit.errors import StateDamaged, StorageFull, StorageLocked
@@ -87,7 +90,7 @@ async def test_the_limits_apply_to_commands_queries_and_answers():
 
 
 async def test_queries_and_empty_blocks_do_not_run_the_hooks():
-    async with Group(1, empty_blocks=True, block_interval_ms=5).node() as node:
+    async with Group(1, empty_block_interval_ms=0, block_interval_ms=5).node() as node:
         await call(node, Diary.write, "a")
         seen = await call(node, Diary.seen)
         await node.validator.wait_for_height(node.validator.status().height + 3)
@@ -95,13 +98,42 @@ async def test_queries_and_empty_blocks_do_not_run_the_hooks():
         assert seen[0] == 1
 
 
-async def test_the_chain_of_an_idle_class_stops_growing():
+async def test_the_block_of_a_command_proves_its_state_and_neither_queries_nor_idleness_add_one():
     async with Group(1).node() as node:
         await call(node, Diary.write, "a")
-        await node.validator.wait_for_height(2)
-        assert (await node.validator.block(2))[0].header.app_hash == node._state.app_hash
+        block, certificate = await node.validator.block(node.validator.status().height)
+        assert block.payload and certificate.result.app_hash == node._state.committed.app_hash
+        assert await call(node, Diary.read) == ["a"]
         await anyio.sleep(0.2)
-        assert node.validator.status().height == 2
+        assert node.validator.status().height == block.height
+
+
+async def test_an_executed_block_is_invisible_until_its_commit_and_a_stop_forgets_it():
+    group, diary, is_executed, results = Group(1), Diary(), anyio.Event(), []
+
+    async def never_commit(block, certificate):
+        is_executed.set()
+        await anyio.sleep_forever()
+
+    async def write():
+        results.append(await call(node, Diary.write, "b" * 5_000))
+
+    async with group.node(0, diary) as node, anyio.create_task_group() as tasks:
+        await call(node, Diary.write, "a")
+        seen = await call(node, Diary.seen)
+        node._application.commit = never_commit
+        tasks.start_soon(write)
+        await is_executed.wait()
+        assert node._state.executed.header.height == 2
+        answers = [await node._read(encode_call(method)) for method in (Diary.read, Diary.seen)]
+        assert list(map(value_in, map(procedure_of, (Diary.read, Diary.seen)), answers)) == [["a"], seen]
+        assert (list(diary.entries.values()), results) == (["a"], [])
+        with TemporaryDirectory() as directory:
+            await node.export(file := anyio.Path(directory, "file"), stale_ok=True)
+            assert "bbb" not in await file.read_text()
+        tasks.cancel_scope.cancel()
+    async with group.node() as node:
+        assert await call(node, Diary.read) == ["a", "b" * 5_000]
 
 
 async def test_the_class_never_runs_in_the_event_loop():
@@ -133,7 +165,7 @@ async def test_a_node_that_is_cut_off_answers_no_query_and_executes_its_command_
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(last.within(PATIENCE_S).call, Diary.write, "c")
             await until(lambda: last._sender._flight is not None and last._sender._flight.transaction.number == 2)
-            with pytest.raises(NotReady, match="no block has ordered it"):
+            with pytest.raises(NotReady, match="no quorum has confirmed"):
                 await last.within(0.2).call(Diary.read)
             with pytest.raises(NotReady, match="was not executed"):
                 await last.within(0.01).call(Diary.write, "never")
@@ -147,7 +179,25 @@ async def test_a_command_without_a_quorum_has_an_unknown_outcome_and_runs_when_t
         with pytest.raises(OutcomeUnknown, match="may still be executed"):
             await first.within(0.5).call(Diary.write, "a")
         async with group.node(1):
-            assert await call(first, Diary.read) == ["a"]
+            assert await call(first, Diary.write, "b") == 2
+
+
+@pytest.mark.full
+async def test_a_timer_runs_although_the_leader_does_not_propose_it(monkeypatch):
+    ahead_s, group = 0, Group(term_ms=3_600_000)
+    async with AsyncExitStack() as stack:
+        nodes = [
+            await stack.enter_async_context(group.node(at, clock=lambda: time.time() + ahead_s)) for at in range(4)
+        ]
+        await call(nodes[0], Diary.write_in, 600, "a")
+        block, _ = await nodes[0].validator.block(nodes[0].validator.status().height)
+        (leader,) = (node for node in nodes if node.validator.public_key == block.proposer)
+        monkeypatch.setattr(leader._application, "propose", lambda context: anyio.sleep(0))
+        ahead_s = 601
+        async with aclosing(nodes[0].watch(Diary.read)) as watch:
+            with anyio.fail_after(PATIENCE_S):
+                while await anext(watch) != ["a"]:
+                    pass
 
 
 async def test_a_watch_yields_each_change_and_ends_with_the_node():
@@ -164,12 +214,12 @@ async def test_a_watch_yields_each_change_and_ends_with_the_node():
             await anext(watch)
 
 
-async def test_a_watch_ends_if_the_node_begins_to_stop_during_its_first_block(monkeypatch):
-    async def order_and_stop(command, timeout):
+async def test_a_watch_ends_if_the_node_begins_to_stop_at_the_barrier(monkeypatch):
+    async def stop(timeout):
         node._sender = None
 
     async with Group(1).node() as node:
-        monkeypatch.setattr(node, "_order", order_and_stop)
+        monkeypatch.setattr(node, "_catch_up", stop)
         with pytest.raises(NotReady, match="not running"):
             await anext(node.watch(Diary.read))
 
@@ -281,8 +331,7 @@ async def test_a_state_belongs_to_its_chain_and_to_a_restart_of_it(tmp_path):
     group = alone_on_disk(tmp_path)
     async with group.node() as node:
         await call(node, Diary.write, "a")
-        await node.validator.wait_for_height(2)
-    first, restarted = group.genesis, restart_genesis(group.config(0), KEYS[0].public_key, "again")
+    first, restarted = group.genesis, restart_genesis(group.config(0), KEYS[0].public_key)
     group.genesis = replace(first, chain_id="other")
     with pytest.raises(ConfigurationError, match="another genesis"):
         await group.node().__aenter__()
@@ -305,6 +354,7 @@ async def test_a_full_disk_stops_the_node_and_loses_nothing(monkeypatch):
     group = Group(1)
     with pytest.raises(StorageError, match="the disk is full"), monkeypatch.context() as patch:
         async with group.node() as node:
+            await call(node, Diary.read)
             patch.setattr(node._state._database, "commit", refuse)
             await call(node, Diary.write, "a")
     async with group.node() as node:
@@ -326,7 +376,8 @@ async def test_a_fault_of_the_machine_stops_the_node_and_hides_the_half_of_the_b
             await call(node, Fragile.fail)
     assert "failed while it executed a block" in str(node._state._rows.failure)
     async with group.node(0, Fragile()) as node:
-        assert (await call(node, Diary.seen))[0] == 1
+        await call(node, Diary.write, "a")
+        assert (await call(node, Diary.seen))[0] == 2
 
 
 class Funded(Diary):
@@ -347,6 +398,8 @@ async def test_a_node_with_another_first_state_stops_before_it_answers():
         with pytest.raises(StateDiverged, match="the same class"):
             async with group.node(3, Funded(), genesis_arguments={"text": "b"}) as last:
                 await call(last, Diary.read)
+        async with group.node(3, Funded(), **arguments) as last:
+            assert await call(last, Diary.write, "corrected") == 2
 
 
 async def test_a_node_that_is_cancelled_at_any_point_of_its_start_can_start_again(tmp_path):
@@ -359,24 +412,50 @@ async def test_a_node_that_is_cancelled_at_any_point_of_its_start_can_start_agai
         assert await call(node, Diary.write, "a") == 1
 
 
-async def test_a_first_state_can_be_corrected_until_a_block_has_been_executed():
-    group = Group(1)
+async def test_a_first_state_can_be_corrected_until_a_block_has_been_committed():
+    group = Group(2)
     async with group.node(0, Funded(), genesis_arguments={"text": "wrong"}):
         pass
     for text in ("right", "too late"):
-        async with group.node(0, Funded(), genesis_arguments={"text": text}) as node:
-            assert await call(node, Diary.read) == ["right"]
+        arguments = {"genesis_arguments": {"text": text}}
+        async with group.node(0, Funded(), **arguments) as first, group.node(1, Funded(), **arguments) as second:
+            assert await call(first, Diary.read) == await call(second, Diary.read) == ["right"]
+
+
+async def test_no_query_is_answered_from_a_first_state_that_splits_the_votes_and_a_restart_repairs_it():
+    group = Group(2)
+    async with (
+        group.node(0, Funded(), genesis_arguments={"text": "right"}) as first,
+        group.node(1, Funded(), genesis_arguments={"text": "wrong"}) as second,
+    ):
+        await until(lambda: first._state.executed.position.height == second._state.executed.position.height == 1)
+        with pytest.raises(NotReady, match="no quorum has confirmed"):
+            await second.within(0.2).call(Diary.read)
+    group.genesis, arguments = restart_genesis(group.config(0), KEYS[0].public_key), {"text": "right"}
+    async with (
+        group.node(0, Funded(), genesis_arguments=arguments),
+        group.node(1, Funded(), genesis_arguments=arguments) as second,
+    ):
+        assert await call(second, Diary.read) == ["right"]
+
+
+async def test_a_query_waits_for_the_first_block():
+    node = Node(Group(1).config(0), KEYS[0], Diary())
+    node._application.propose = lambda context: None
+    async with node:
+        await node.validator.barrier()
+        with pytest.raises(NotReady, match="no quorum has confirmed"):
+            await node.within(0.2).call(Diary.read)
 
 
 async def test_a_chain_can_be_restarted_again_before_its_first_block():
     group = Group(3)
     async with group.node(0) as node, group.node(1), group.node(2):
         await call(node, Diary.write, "a")
-        await node.validator.wait_for_height(2)
-    group.genesis = restart_genesis(group.config(0), KEYS[0].public_key, "second", without=[KEYS[2].public_key])
+    group.genesis = restart_genesis(group.config(0), KEYS[0].public_key, without=[KEYS[2].public_key])
     async with group.node(0):
         pass
-    group.genesis = restart_genesis(group.config(0), KEYS[0].public_key, "third", without=[KEYS[1].public_key])
+    group.genesis = restart_genesis(group.config(0), KEYS[0].public_key, without=[KEYS[1].public_key])
     async with group.node(0) as node:
         assert await call(node, Diary.write, "b") == 2
 

@@ -61,13 +61,13 @@ async def scripted(number=0):
 
 async def test_calls_that_arrive_during_a_flight_share_the_next_transaction():
     async with scripted(6) as script:
-        for command in (b"a", b"b", None, b"c"):
+        for command in (b"a", b"b", b"c"):
             await script.order(command)
         await script.execute(script.sent[0])
-        assert script.outcomes == {b"a": b"A"}, "a query does not join a transaction that is older than it"
+        assert script.outcomes == {b"a": b"A"}
         await script.execute(script.sent[1])
         assert [(each.number, each.commands) for each in script.sent] == [(7, (b"a",)), (8, (b"b", b"c"))]
-        assert script.outcomes == {b"a": b"A", b"b": b"B", None: b"", b"c": b"C"}
+        assert script.outcomes == {b"a": b"A", b"b": b"B", b"c": b"C"}
 
 
 async def test_a_transaction_of_an_earlier_run_is_not_taken_for_the_one_in_flight():
@@ -96,11 +96,11 @@ async def test_calls_are_signed_again_only_once_their_transaction_can_never_run(
 async def test_a_timeout_says_whether_the_command_may_still_run():
     async with scripted() as script:
         await script.order(b"first")
-        await script.order(b"never sent", None, timeout=0)
+        await script.order(b"never sent", timeout=0)
         await script.order(b"a")
         await script.execute(script.sent[0])
         assert script.sent[1].commands == (b"a",)
-        assert (script.outcomes[b"never sent"], script.outcomes[None]) == (NotReady, NotReady)
+        assert script.outcomes[b"never sent"] is NotReady
 
 
 async def test_a_cancelled_call_does_not_shift_the_results_and_is_not_signed_again():
@@ -122,10 +122,10 @@ async def test_a_cancelled_call_does_not_shift_the_results_and_is_not_signed_aga
 async def test_closing_ends_all_calls():
     async with scripted() as script:
         await script.order(b"sent")
-        await script.order(b"waiting", None)
+        await script.order(b"waiting")
         script.sender.close()
         await script.order(b"late")
-        assert script.outcomes == {b"sent": OutcomeUnknown, b"waiting": NotReady, None: NotReady, b"late": NotReady}
+        assert script.outcomes == {b"sent": OutcomeUnknown, b"waiting": NotReady, b"late": NotReady}
 
 
 @pytest.mark.parametrize(("count", "length", "fitting"), [(MAX_COMMANDS + 5, 4, MAX_COMMANDS), (9, 65_536, 7)])

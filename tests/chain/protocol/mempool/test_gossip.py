@@ -10,7 +10,7 @@ from bftkit.chain.protocol.mempool.intake import MAX_OTHER_BATCHES
 from bftkit.chain.protocol.messages import CODEC, Acknowledgement, Transactions
 from bftkit.testing.simulator.checks import INVALID
 from bftkit.testing.simulator.world import ChainWorld
-from tests.chain.test_costs import EXACT
+from tests.chain.worlds import EXACT
 
 
 def started(powers=(1, 1, 1, 1, 0, 0), engine="pbft", **rules) -> ChainWorld:
@@ -53,7 +53,7 @@ def test_a_transaction_outlives_the_pools_of_all_validators():
     del world.nodes[0].ledger.propose
     world.drops = lambda sender, receiver, _: (sender, receiver) == (2, 1)
     world.start()
-    world.expect("its block", lambda: height_of(world, 2, b"kept") > 0, within_ms=500 * REPEAT_TIMEOUTS + 2_000)
+    world.expect("its block", lambda: height_of(world, 2, b"kept") > 0, within_ms=1_000 * REPEAT_TIMEOUTS + 2_000)
 
 
 def test_what_exceeds_a_peers_share_is_offered_again_soon():

@@ -66,6 +66,13 @@ def test_a_transaction_that_does_not_fit_holds_back_its_successors_only():
     assert rig.best(3) == ["b"]
 
 
+def test_a_pending_transaction_takes_no_room_and_holds_back_no_successor():
+    rig = Rig()
+    for sequence in range(3):
+        rig.pay("a", sequence)
+    assert [entry.hash for entry in rig.pool.best(4 + FRAMING_BYTES, {b"a0"})] == [b"a1"]
+
+
 def test_only_a_higher_priority_replaces_a_transaction():
     rig = Rig()
     for name, priority in (("old", 1), ("same", 1), ("new", 2)):

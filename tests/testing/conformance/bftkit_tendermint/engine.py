@@ -10,15 +10,18 @@ from bftkit.core.engine import widest_window
 from bftkit.core.log import CommitProof
 
 from . import messages
-from .messages import MAX_BATCHES, Certified, Message, Proposal
+from .messages import Certified, Message, Proposal
 from .protocol import Tendermint
 from .state import PROPOSE, STEPS, Height
 
 
 class Options(Struct, frozen=True, forbid_unknown_fields=True):
-    """timeoutPropose of round 0. The other two timeouts are a quarter of it, and all grow with the round."""
+    """The interval of retransmissions, and the timeouts after a quorum's votes in round 0, which grow with the round.
 
-    view_timeout_ms: Annotated[int, Meta(ge=4, le=3_600_000)] = 1000
+    The replica's watchdog stands for timeoutPropose.
+    """
+
+    retry_ms: Annotated[int, Meta(ge=1, le=60_000)] = 250
 
 
 class Engine(Tendermint):
@@ -39,6 +42,8 @@ class Engine(Tendermint):
                 self.missing.difference_update(refs)
                 for ref in refs:
                     self.pending.discard(ref.digest) if decided else self.pending.add(ref)
+            case inputs.SuspectLeader(_, member) if member == self.leader(h) and self.has_room(h):
+                self.time_out(h, "propose")
             case inputs.TimerFired(_, "retry"):
                 self.armed = False
                 self.retry(h)
@@ -78,29 +83,26 @@ class Engine(Tendermint):
             self.precommit(h)
         h.trim()
         if self.is_busy(h):
-            timeout = self.context.options.view_timeout_ms
+            timeout = self.context.options.retry_ms
             for name in self.timeouts(h) if self.has_room(h) else ():
                 if self.timers.get(name) != (h.height, h.round):
                     self.timers[name] = (h.height, h.round)
-                    delay = timeout * (2 + h.round) // (2 if name == "propose" else 8)
-                    self.out.append(outputs.SetTimer(name, delay))
+                    self.out.append(outputs.SetTimer(name, timeout * (2 + h.round) // 2))
             if not self.armed:
                 self.armed = True
-                self.out.append(outputs.SetTimer("retry", timeout // 4))
+                self.out.append(outputs.SetTimer("retry", timeout))
 
     def has_room(self, h: Height) -> bool:
         return h.height <= self.stable + widest_window(self.context)
 
     def is_busy(self, h: Height) -> bool:
         """Return whether there is work. Without work, the timers stop and the member sends nothing."""
-        return bool(self.pending or h.valid or self.ahead > self.position)
+        return bool(self.pending or h.sent or h.proposals or h.valid or self.ahead > self.position)
 
     def retry(self, h: Height) -> None:
         """Repeat what the paper's gossip layer would deliver."""
         if self.is_busy(h):
             self.broadcast(self.decided, h.valid, *h.sent.values())
-            if refs := tuple(self.pending)[:MAX_BATCHES]:
-                self.out += [outputs.ForwardBatches(refs, member) for member in self.context.others]
             if self.ahead > self.position:
                 self.out.append(outputs.StartCatchUp(self.ahead, self.context.others))
             self.fetching = None  # request the batches again

@@ -70,11 +70,16 @@ def certified_problem(context: core.EngineContext, message: Certified, *kinds: s
     return value_problem(context, message.refs) or quorum_problem(context, message.certificate)
 
 
+def proposer(context: core.EngineContext, height: int, round: int) -> int:
+    """Return the leader of a round. The epoch's first height begins with the first member of the schedule."""
+    return context.leaders.leader(max(0, height - context.start.position - 1) + round)
+
+
 def check(context: core.EngineContext, sender: int, message: Message) -> str | None:
     """Return why the node must drop a message, or None."""
     match message:
         case Proposal(height, round, refs, valid_round):
-            if sender != context.leaders.leader(height + round) or valid_round >= round:
+            if sender != proposer(context, height, round) or valid_round >= round:
                 return "a proposal has the wrong sender or valid round"
             return value_problem(context, refs)
         case Certified():

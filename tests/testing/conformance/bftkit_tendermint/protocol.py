@@ -53,10 +53,9 @@ class Tendermint(State):
             self.start_round(h, round)
 
     def timeouts(self, h: Height) -> list[str]:
-        """21, 34-35, 47-48: the timeouts that should run. A member that is further on counts as having voted."""
+        """34-35, 47-48: the timeouts that should run. A member that is further on counts as having voted."""
         reached = self.quorum.reached_by_quorum(h.reached)
         due = {
-            "propose": h.step == PROPOSE,
             "prevote": h.step == PREVOTE and reached >= (h.round, PREVOTE),
             "precommit": reached >= (h.round, PRECOMMIT),
         }

@@ -6,7 +6,7 @@ from bftkit import core
 from bftkit.core import outputs
 from bftkit.core.block import block_of, refs_digest, round_of
 
-from .messages import Certified, Lock, Message, Proposal, Record, Vote
+from .messages import Certified, Lock, Message, Proposal, Record, Vote, proposer
 
 PROPOSE, PREVOTE, PRECOMMIT = range(3)
 STEPS = {"proposal": PROPOSE, "prevote": PREVOTE, "precommit": PRECOMMIT}
@@ -71,7 +71,7 @@ class State:
         self.context, self.quorum = context, context.membership.quorum
         self.position = self.stable = stable.position
         self.heights: dict[int, Height] = {}
-        self.pending = core.PendingBatches(len(context.membership))  # stored here, and not decided
+        self.pending = core.PendingBatches()  # offered to this member while it leads
         self.fetching: Proposal | None = None
         self.missing: set[core.BatchRef] = set()  # the batches of that proposal that have not arrived
         self.decided: Certified | None = None  # the latest decision
@@ -88,7 +88,7 @@ class State:
         return self.heights[height]
 
     def leader(self, h: Height) -> int:
-        return self.context.leaders.leader(h.height + h.round)
+        return proposer(self.context, h.height, h.round)
 
     def apply(self, record: Proposal | Vote | Lock) -> None:
         """Change the durable state. A restart replays the records through this method."""

@@ -128,7 +128,7 @@ def header(block: Block, before: State) -> Document:
         "chain_id": own.chain_id,
         "height": str(own.height),
         "time": block_time(own),
-        "last_block_id": block_id(own.parent_hash if block.parent_certificate.votes else b""),
+        "last_block_id": block_id(own.parent_hash if block.last_certificate.votes else b""),
         "last_commit_hash": "",
         "data_hash": upper_hex(own.payload_hash),
         "validators_hash": upper_hex(own.validators_hash),
@@ -145,16 +145,16 @@ def _evidence(offence: Offence) -> Document:
     own, listed = offence.evidence, in_order(offence.validators)
     votes = {
         name: {
-            "type": {"vote": 2, "proposal": 32}[own.kind],  # a precommit, or a proposal
+            "type": 2,  # a precommit
             "height": str(own.height),
             "round": 0,
-            "block_id": block_id(block_hash),
+            "block_id": block_id(result_hash),
             "timestamp": NO_TIME,
             "validator_address": upper_hex(address_of(own.validator)),
             "validator_index": [key for key, _, _ in listed].index(own.validator),
             "signature": signature,
         }
-        for name, (block_hash, signature) in (("vote_a", own.first), ("vote_b", own.second))
+        for name, (result_hash, signature) in (("vote_a", own.first), ("vote_b", own.second))
     }
     powers = offence.validators.powers
     stakes = {"TotalVotingPower": str(sum(powers.values())), "ValidatorPower": str(powers[own.validator])}
@@ -164,7 +164,7 @@ def _evidence(offence: Offence) -> Document:
 
 def whole_block(block: Block, before: State, offences: Iterable[Offence]) -> Document:
     """Describe a block with its identifier."""
-    votes = dict(block.parent_certificate.votes)
+    votes = dict(block.last_certificate.votes)
     signatures = [
         {
             "block_id_flag": messages.COMMIT if key in votes else messages.ABSENT,

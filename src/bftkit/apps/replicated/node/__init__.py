@@ -1,6 +1,6 @@
 """Run a class as the application of a `Validator` (decision 0157).
 
-Start with `application.py`, which proposes, validates and executes blocks.
+Start with `application.py`, which proposes, validates, executes and commits blocks.
 
 * `transaction.py`: the signed calls of one node.
 * `sender.py`: collects this node's calls into transactions, and gives each call its result.

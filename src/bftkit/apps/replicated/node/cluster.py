@@ -2,8 +2,8 @@
 
 import os
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, closing
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack, aclosing, asynccontextmanager, closing
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Self, cast
@@ -30,7 +30,7 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
     ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
 
     Calls go to the first running node. If a node fails, the body of ``async with`` is cancelled and that node's error
-    is raised. The chain needs more than two thirds of its nodes, with every engine.
+    is raised. The chain needs more than two thirds of its nodes, or more than half under one of its `majority_engines`.
 
     Args:
         genesis: The chain's genesis.
@@ -65,6 +65,7 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         *,
         engine: str = "pbft",
         engine_options: Mapping[str, Any] | None = None,
+        majority_engines: Collection[str] = (),
         genesis_arguments: Mapping[str, Any] | None = None,
         initial_state: str | os.PathLike[str] | None = None,
         limits: Limits | None = None,
@@ -76,6 +77,8 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
             factory: Returns a new instance of the class whenever a node starts. Usually it is the class itself.
             engine: The name of the first engine.
             engine_options: Its options that differ from the defaults.
+            majority_engines: As in `Genesis`. With `["raft"]`, three Raft nodes serve calls while one is down, but a
+                single Byzantine node could fork the chain.
             genesis_arguments: The arguments of the class's `@genesis` method.
             initial_state: A file that `Node.export` has written.
             limits: The limits on the sizes of calls, rows and results.
@@ -94,9 +97,13 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         keys = [SigningKey.generate() for _ in range(nodes)] if isinstance(nodes, int) else list(nodes)
         if len(powers := {key.public_key: 1 for key in keys}) < len(keys):
             raise ConfigurationError("each node needs a key of its own")
-        # A transaction may take half a payload, and the longest command must fit.
         genesis = Genesis(
-            "in-memory", powers, engine=engine, engine_options=engine_options or {}, max_payload_bytes=2 << 20
+            "in-memory",
+            powers,
+            engine=engine,
+            engine_options=engine_options or {},
+            majority_engines=majority_engines,
+            max_payload_bytes=2 << 20,  # a transaction may take half a payload, and the longest command must fit
         )
         return cls(
             genesis, keys, factory, genesis_arguments=genesis_arguments, initial_state=initial_state, limits=limits
@@ -210,7 +217,9 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         if by < timedelta() or target_ms >= MAX_TIME_MS:
             raise ConfigurationError(f"cannot advance by {by}: the time must not go back, or beyond the year 9999")
         self._ahead_s += by.total_seconds()
-        with anyio.move_on_after(timeout):
+        with anyio.move_on_after(timeout), ExitStack() as stack:
+            for each in self.nodes:
+                stack.enter_context(each._empty_blocks())  # noqa: SLF001
             return await node._reach(target_ms)  # noqa: SLF001
         raise NotReady(f"the agreed time and the timers have not caught up within {timeout:g} s")
 

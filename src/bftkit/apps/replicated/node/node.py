@@ -4,8 +4,8 @@ import math
 import os
 import threading
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -37,7 +37,8 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
     If the node fails, the body of ``async with`` is cancelled and the error is raised from it, as for `Validator`. A
     new `Node` on the same data directory continues. Call the methods in the event loop that runs the node.
 
-    All nodes of a chain need the same class, `limits`, and `genesis_arguments` or `initial_state`.
+    All nodes of a chain need the same class, `limits`, and `genesis_arguments` or `initial_state`. Calls need more than
+    two thirds of the power, or more than half while one of the genesis's `majority_engines` runs.
 
     Args:
         config: The genesis and this node's settings. The state is stored in its `data_dir`.
@@ -87,7 +88,7 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
         return f"<Node {self._key.public_key.hex()[:12]} of {self.validator.config.genesis.chain_id}>"
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> bytes:
-        """Submit an encoded command, and wait until this node has executed it. `call` encodes and decodes for you.
+        """Submit an encoded command, and wait until this node has committed it. `call` encodes and decodes for you.
 
         Args:
             command: The result of `encode_call`.
@@ -108,11 +109,11 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
         """Run an encoded query, which sees every command that has returned at any node before this call.
 
-        The node waits for a new block, and then runs the query on its own state.
+        The node waits at `Validator.barrier`, which needs no block, and then runs the query on its own state.
 
         Args:
             request: The result of `encode_call`.
-            timeout: Maximum time to wait for the block, in seconds.
+            timeout: Maximum time to wait for the other nodes, in seconds.
 
         Returns:
             The encoded answer.
@@ -123,12 +124,12 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             NotReady: The timeout has expired, or the node is not running.
         """
         self._require_short(request, ErrorCode.QUERY_TOO_LARGE)
-        await self._order(None, timeout)
+        await self._catch_up(timeout)
         return await self._read(request)
 
     async def _answers(self, request: bytes) -> AsyncGenerator[bytes, None]:
         self._require_short(request, ErrorCode.QUERY_TOO_LARGE)
-        await self._order(None, math.inf)
+        await self._catch_up(math.inf)
         while True:
             self._running()  # a node that is stopping can still be read, but announces no further block
             has_block = self._has_block
@@ -144,7 +145,7 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             path: The file.
             stale_ok: Whether to write this node's state at once, which also works while the chain is halted. By
                 default, the file has every command that has returned at any node before this call.
-            timeout: Maximum time to wait for a new block, in seconds.
+            timeout: Maximum time to wait for the other nodes, in seconds.
 
         Raises:
             ConfigurationError: The file exists, or its directory does not.
@@ -153,19 +154,30 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
         """
         self._running()
         if not stale_ok:
-            await self._order(None, timeout)
+            await self._catch_up(timeout)
         await anyio.to_thread.run_sync(self._state.export, Path(path), limiter=self._readers)
 
+    @contextmanager
+    def _empty_blocks(self) -> Iterator[None]:
+        """Keep a block due. The class does not see these blocks unless they run its timers."""
+        self._application.wants_blocks = True
+        self.validator.wake()
+        try:
+            yield
+        finally:
+            self._application.wants_blocks = False
+
     async def _reach(self, time_ms: int) -> None:
-        """Wait until the class has seen a block with at least this time, and the timers up to that time have run."""
-        state = self._state
-        await self._order(None, math.inf)
-        while (await self.validator.block(state.height))[0].time_ms < time_ms:
-            await anyio.sleep(TIMER_POLL_S[0])  # a proposer trusts its clock once its peers have reported theirs
-            await self._order(None, math.inf)
-        if state.time_ms < time_ms:
+        """Wait until the class has seen a block with at least this time, and the timers up to that time have run.
+
+        The nodes must be making `_empty_blocks`, because a leader trusts its clock only once its peers report theirs.
+        """
+        await self._catch_up(math.inf)
+        while (await self.validator.block(self._state.committed.position.height))[0].time_ms < time_ms:
+            await self.validator.wait_for_height(self._state.committed.position.height + 1)
+        if self._state.committed.header.time_ms < time_ms:
             await self._order(b"", math.inf)  # the class refuses an empty command, but sees its block
-        while state.due_ms is not None and state.due_ms <= time_ms:
+        while self._state.committed.is_due(time_ms):
             await self._has_block.wait()
 
     def _require_short(self, call: bytes, code: ErrorCode) -> None:
@@ -183,7 +195,18 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             )
         return self._sender
 
-    async def _order(self, command: bytes | None, timeout: float) -> Result:
+    async def _catch_up(self, timeout: float) -> None:
+        """Wait until this node has committed every block that any node had committed, and at least the first one."""
+        self._running()
+        with anyio.move_on_after(timeout):
+            try:
+                await self.validator.barrier()
+                return await self.validator.wait_for_height(self.validator.config.genesis.initial_height)
+            except NotReady:
+                raise NotReady("the query has no answer: the node has stopped", is_final=True) from None
+        raise NotReady(f"the query has no answer: no quorum has confirmed this node's state within {timeout:g} s")
+
+    async def _order(self, command: bytes, timeout: float) -> Result:
         result = await self._running().order(command, timeout)
         with suppress(NotReady):  # the result is final even if the validator stops now
             await self.validator.wait_for_height(self._ordered_at)  # so that its status and its blocks include the call
@@ -203,9 +226,10 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
         try:
             with single_error():
                 async with self.validator, anyio.create_task_group() as tasks:
-                    if (ahead_ms := state.time_ms - self._clock() * 1_000) > self.validator.config.clock_drift_ms:
+                    ahead_ms = state.committed.header.time_ms - self._clock() * 1_000
+                    if ahead_ms > self.validator.config.clock_drift_ms:
                         self._log.note_future_time(ahead_ms / 1_000)
-                    sender = Sender(key, self.validator.config.genesis, lambda: state.numbers[key.public_key])
+                    sender = Sender(key, self.validator.config.genesis, lambda: state.committed.numbers[key.public_key])
                     self._sender = sender
                     tasks.start_soon(sender.run, self._application.mempool)
                     tasks.start_soon(self._wake_for_timers)
@@ -223,7 +247,7 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             )
             raise
         except ApplicationError as error:
-            # The validator attributes each error of `tip` and `finalize` to the application.
+            # The validator attributes each error of `tip`, `execute` and `commit` to the application.
             if isinstance(cause := error.__cause__, ConfigurationError | StorageError):
                 raise cause from cause.__cause__
             raise
@@ -233,17 +257,20 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
 
     def _on_block(self, transaction: Transaction | None, results: list[Result]) -> None:
         if self._sender is not None and transaction is not None:
-            self._ordered_at = self._state.height
+            self._ordered_at = self._state.committed.position.height
             self._sender.on_final(transaction, results)
         self._has_block.set()
         self._has_block = anyio.Event()
 
     async def _wake_for_timers(self) -> None:
-        """Ask for a block while a timer is due. The wall clock may jump, so no sleep is long."""
+        """Announce work while a timer is due. The wall clock may jump, so no sleep is long.
+
+        Every node does so: the leader then proposes a block, and the others replace a leader that does not.
+        """
         shortest, longest = TIMER_POLL_S
         while True:
-            has_block, now_ms, due_ms = self._has_block, int(self._clock() * 1_000), self._state.due_ms
-            if self._state.is_due(now_ms):
+            has_block, now_ms, due_ms = self._has_block, int(self._clock() * 1_000), self._state.committed.due_ms
+            if self._state.committed.is_due(now_ms):
                 self.validator.wake()
             with anyio.move_on_after(
                 None if due_ms is None else min(max((due_ms - now_ms) / 1_000, shortest), longest)

@@ -33,8 +33,7 @@ RETRY_S = 0.1
 
 @dataclass(eq=False)
 class _Call:
-    command: bytes | None
-    """The command, or None for a query, which only waits for the block."""
+    command: bytes
     result: Result | None = None
     has_ended: anyio.Event = field(default_factory=anyio.Event)
 
@@ -64,15 +63,12 @@ class Sender:
         self._flight: _Flight | None = None
         self._is_closed = False
 
-    async def order(self, command: bytes | None, timeout: float) -> Result:
-        """Wait until this node has executed a block that was proposed after this call, with the command in it.
-
-        Returns:
-            The command's result, or empty bytes without a command.
+    async def order(self, command: bytes, timeout: float) -> Result:
+        """Send a command, and return its result when this node has committed a block with it.
 
         Raises:
             OutcomeUnknown: The command has been sent, and then the timeout has expired or the node has stopped.
-            NotReady: Likewise, but the command has not been sent, or there is none.
+            NotReady: Likewise, but the command has not been sent.
         """
         call = _Call(command)
         try:
@@ -87,8 +83,6 @@ class Sender:
         if call.result is not None:
             return call.result
         reason = "the node has stopped" if self._is_closed else f"no block has ordered it within {timeout:g} s"
-        if command is None:
-            raise NotReady(f"the query has no answer: {reason}", is_final=self._is_closed)
         if self._flight is not None and call in self._flight.calls:
             raise OutcomeUnknown(f"the command has no result: {reason}; it may still be executed, at most once")
         raise NotReady(f"the command was not executed: {reason}", is_final=self._is_closed)
@@ -113,16 +107,14 @@ class Sender:
 
     def _next_flight(self) -> tuple[_Flight, bytes]:
         calls: dict[_Call, None] = {}
-        commands: list[bytes] = []
         room = command_room(self._genesis)
         for call in self._waiting:
-            if call.command is not None:
-                room -= len(call.command) + COMMAND_OVERHEAD_BYTES
-                if room < 0 or len(commands) == MAX_COMMANDS:
-                    break
-                commands.append(call.command)
+            room -= len(call.command) + COMMAND_OVERHEAD_BYTES
+            if room < 0 or len(calls) == MAX_COMMANDS:
+                break
             calls[call] = None
-        transaction = Transaction(self._key.public_key, self._last_number() + 1, os.urandom(NONCE_BYTES), (*commands,))
+        commands = tuple(call.command for call in calls)
+        transaction = Transaction(self._key.public_key, self._last_number() + 1, os.urandom(NONCE_BYTES), commands)
         try:
             data = sign(transaction, self._key, self._genesis.hash)
         except Exception as error:
@@ -133,14 +125,13 @@ class Sender:
         return self._flight, data
 
     def on_final(self, transaction: Transaction, results: list[Result]) -> None:
-        """Handle a transaction of this node's key that has been executed, and the results of its commands."""
+        """Handle a transaction of this node's key in a committed block, and the results of its commands."""
         flight = self._flight
         if flight is None or transaction.number < flight.transaction.number:
             return
         if transaction == flight.transaction:
-            remaining = iter(results)
-            for call in flight.calls:
-                call.result = b"" if call.command is None else next(remaining)
+            for call, result in zip(flight.calls, results, strict=True):
+                call.result = result
                 call.has_ended.set()
         else:
             self._waiting = {call: None for call in chain(flight.calls, self._waiting) if not call.has_ended.is_set()}

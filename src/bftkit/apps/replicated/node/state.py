@@ -29,6 +29,7 @@ from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.transaction import Transaction
 from bftkit.apps.replicated.state.rows import StateFailure
 from bftkit.apps.replicated.state.store import StateStore, stored_label
+from bftkit.apps.replicated.state.stream import Trees
 from bftkit.chain import Block, Database, Genesis, Storage
 from bftkit.core.ids import canonical, digest_of
 from bftkit.errors import ConfigurationError, NotReady
@@ -49,18 +50,47 @@ class FirstState:
 
 
 class _Position(msgspec.Struct, frozen=True, array_like=True):
-    """The last block that a database contains. The app hash omits it, or each empty block would need a successor."""
+    """The last block that a database contains. The first state has the hash of the genesis as its block's."""
 
     genesis_hash: bytes
     height: int
     block_hash: bytes
 
 
+@dataclass(frozen=True)
+class Summary:
+    """The state after one block of the chain, without its rows."""
+
+    position: _Position
+    trees: Trees
+    header: BlockHeader
+    """The last block that the class has seen."""
+    numbers: Mapping[bytes, int]
+    """The number of each validator's last transaction."""
+    due_ms: int | None
+    """The Unix time in milliseconds at which the next timer is due, or None if there is no timer."""
+
+    @property
+    def app_hash(self) -> bytes:
+        """The hash of all rows."""
+        return digest_of("app hash", self.trees.roots)
+
+    def is_due(self, time_ms: int) -> bool:
+        """Return whether a next block with this time would run a timer."""
+        return self.due_ms is not None and self.due_ms <= max(time_ms, self.header.time_ms)
+
+
 class State:
     """The state of one node. The methods block, and any thread may call them.
 
-    The attributes change only in `open` and `execute`. A query sees the state after a whole block.
+    `execute` and `commit` alternate. Outside these two, the rows show the committed state, so no reader sees a part of
+    a block, or a block that is not final.
     """
+
+    executed: Summary
+    """The state on which the next block builds."""
+    committed: Summary
+    """The state in the database, which readers see."""
 
     def __init__(self, machine: TypedMachine, genesis: Genesis, first: FirstState, log: FailureLog) -> None:
         self._machine, self._rows = machine, machine.rows
@@ -68,14 +98,6 @@ class State:
         self._runner = CommandRunner(machine, log.note)
         machine.report_large_fields(log.note_large_field)
         self._database: Database | None = None
-        self._header = BlockHeader()
-        self.height: int = genesis.initial_height - 1
-        """The height of the last block of the chain that this state contains."""
-        self.app_hash: bytes = b""
-        self.numbers: dict[bytes, int] = dict.fromkeys(genesis.validator_set.keys, 0)
-        """The number of each validator's last transaction."""
-        self.due_ms: int | None = None
-        """The Unix time in milliseconds at which the next timer is due, or None if there is no timer."""
 
     def open(self, storage: Storage) -> None:
         """Load the stored state or, before the first block, make the first one.
@@ -90,7 +112,7 @@ class State:
                 label = stored_label(self._database)
                 position = msgspec.msgpack.decode(label, type=_Position) if label else None
                 # Until a block has confirmed the first state, it is made again, so that an operator can correct it.
-                if position is None or (position.block_hash == self._genesis.hash and not self._genesis.parent_hash):
+                if position is None or position.block_hash == position.genesis_hash:
                     self._create(self._database)
                 else:
                     self._load(self._database, position)
@@ -98,8 +120,8 @@ class State:
                 raise failure.error from None
 
     def _create(self, database: Database) -> None:
-        machine, first = self._machine, self._first
-        if self._genesis.parent_hash:
+        machine, first, genesis, header = self._machine, self._first, self._genesis, BlockHeader()
+        if genesis.parent_hash and genesis.initial_height > 1:
             raise ConfigurationError(
                 f"the genesis continues a halted chain, but {DATABASE_FILE} is missing; copy it from a stopped node"
             )
@@ -109,23 +131,25 @@ class State:
         else:
             self._rows.clear()
             self._store = StateStore.create(self._rows, database)
-            self._header = read_export(Path(first.export), machine, first.limits, self._store.commit)
+            header = read_export(Path(first.export), machine, first.limits, self._store.commit)
         origin = canonical((machine.interface.name, first.limits))
-        self._rows.put_library({_ORIGIN: origin, _HEADER: canonical(self._header)})
-        self._commit(self.height, self._genesis.hash)
+        self._rows.put_library({_ORIGIN: origin, _HEADER: canonical(header)})
+        position = _Position(genesis.hash, genesis.initial_height - 1, genesis.hash)
+        self._store.commit(canonical(position))
+        self.executed = self.committed = self._summary(position, header, dict.fromkeys(genesis.validator_set.keys, 0))
 
     def _load(self, database: Database, position: _Position) -> None:
         # The genesis of a restarted chain names the last block of the halted one.
         if position.genesis_hash != self._genesis.hash and position.block_hash != self._genesis.parent_hash:
             raise ConfigurationError(
                 f"{DATABASE_FILE} holds the state of another genesis, at height {position.height}; give each chain a "
-                "data directory of its own, and let a node execute the last block of a halted chain before its restart"
+                "data directory of its own, and let a node commit the last block of a halted chain before its restart"
             )
         self._store, get = StateStore(self._rows, database), self._rows.library.get
         self._require_program(*msgspec.msgpack.decode(get(_ORIGIN) or b"", type=tuple[str, Limits]))
-        self._header = msgspec.msgpack.decode(get(_HEADER) or b"", type=BlockHeader)
-        self.numbers = {key: int.from_bytes(get(_NUMBER + key) or b"") for key in self.numbers}
-        self._publish(position.height)
+        header = msgspec.msgpack.decode(get(_HEADER) or b"", type=BlockHeader)
+        numbers = {key: int.from_bytes(get(_NUMBER + key) or b"") for key in self._genesis.validator_set.keys}
+        self.executed = self.committed = self._summary(position, header, numbers)
 
     def _require_program(self, name: str, limits: Limits) -> None:
         machine = self._machine
@@ -142,19 +166,13 @@ class State:
             )
         machine.schema.program()  # compares the schemas
 
-    @property
-    def time_ms(self) -> int:
-        """The time of the last block that the class has seen, in Unix milliseconds."""
-        return self._header.time_ms
-
-    def is_due(self, time_ms: int) -> bool:
-        """Return whether a block with this time would run a timer."""
-        return self.due_ms is not None and self.due_ms <= max(time_ms, self.time_ms)
+    def _summary(self, position: _Position, header: BlockHeader, numbers: Mapping[bytes, int]) -> Summary:
+        return Summary(position, self._rows.flush(), header, numbers, self._runner.next_due_ms())
 
     def execute(self, block: Block, transactions: Sequence[Transaction], own_key: bytes) -> list[Result]:
-        """Apply a final block, and return the results of the commands that `own_key` has signed.
+        """Apply the next block in memory, and return the results of the commands that `own_key` has signed.
 
-        The class sees only the blocks that have commands or due timers, so a query does not run its hooks.
+        The class sees only the blocks that have commands or due timers, so an empty block does not run its hooks.
 
         Raises:
             ApplicationError: A command raised an exception that may be specific to this machine.
@@ -172,16 +190,31 @@ class State:
                     results[-1] = b""  # short commands of another validator may have long results
 
         with self._whole_block():
-            changes = {_NUMBER + each.key: each.number.to_bytes(8) for each in transactions}
-            if any(each.commands for each in transactions) or self.is_due(block.time_ms):
-                time_ms = max(block.time_ms, self.time_ms)  # an imported state may have a later time
-                header = BlockHeader(self._header.height + 1, time_ms, block.header.parent_hash, block.proposer.hex())
+            parent, header = self.committed, self.committed.header
+            numbers = {each.key: each.number for each in transactions}
+            changes = {_NUMBER + key: number.to_bytes(8) for key, number in numbers.items()}
+            if transactions or parent.is_due(block.time_ms):
+                time_ms = max(block.time_ms, header.time_ms)  # an imported state may have a later time
+                header = BlockHeader(header.height + 1, time_ms, block.header.parent_hash, block.proposer.hex())
                 self._runner.run(header, self._machine.application_version, self._first.limits, calls(), results)
-                self._header, changes[_HEADER] = header, canonical(header)
+                changes[_HEADER] = canonical(header)
             self._rows.put_library(changes)
-            self._commit(block.height, block.hash)
-            self.numbers |= {each.key: each.number for each in transactions}
+            position = _Position(self._genesis.hash, block.height, block.hash)
+            self.executed = self._summary(position, header, {**parent.numbers, **numbers})
+            self._rows.show(parent.trees)
         return own
+
+    def commit(self) -> None:
+        """Write the executed block to the database, and show it to readers.
+
+        Raises:
+            StorageError: The database is damaged, or the disk has failed.
+        """
+        with self._whole_block():
+            self._rows.show(self.executed.trees)
+            # No sync is needed. After a power failure, the validator executes the lost blocks again.
+            self._store.commit(canonical(self.executed.position))
+            self.committed = self.executed
 
     @contextmanager
     def _whole_block(self) -> Iterator[None]:
@@ -194,17 +227,8 @@ class State:
                 self._rows.fail(NotReady(f"the node has failed while it executed a block: {error}", is_final=True))
                 raise
 
-    def _commit(self, height: int, block_hash: bytes) -> None:
-        # No sync is needed. After a power failure, the validator finalizes the lost blocks again.
-        self._store.commit(canonical(_Position(self._genesis.hash, height, block_hash)))
-        self._publish(height)
-
-    def _publish(self, height: int) -> None:
-        self.height, self.app_hash = height, digest_of("app hash", self._rows.trees.roots)
-        self.due_ms = self._runner.next_due_ms()
-
     def query(self, request: bytes) -> bytes:
-        """Run a query.
+        """Run a query on the committed state.
 
         Raises:
             Rejected: The query has refused the request, or its answer is too long.
@@ -213,15 +237,15 @@ class State:
             StorageError: The database is damaged.
         """
         limits = self._first.limits
-        with self._rows.lock, after_block(self._header, limits):
+        with self._rows.lock, after_block(header := self.committed.header, limits):
             self._require_open()
-            answer = value_of(self._runner.query(request, self._header.height))
+            answer = value_of(self._runner.query(request, header.height))
         if len(answer) > limits.max_answer_bytes:
             raise rejection(ErrorCode.ANSWER_TOO_LARGE, len(answer), limits.max_answer_bytes)
         return answer
 
     def export(self, path: Path) -> None:
-        """Write the rows to a new file.
+        """Write the committed rows to a new file.
 
         Raises:
             ConfigurationError: The file exists, or its directory does not.
@@ -230,7 +254,7 @@ class State:
         """
         with self._rows.lock:
             self._require_open()
-            write_export(path, self._machine, self._header, self._first.limits)
+            write_export(path, self._machine, self.committed.header, self._first.limits)
 
     def _require_open(self) -> None:
         if self._database is None:

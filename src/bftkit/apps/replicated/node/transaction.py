@@ -29,12 +29,12 @@ NONCE_BYTES: Final = 16
 COMMAND_OVERHEAD_BYTES: Final = 5
 """The longest encoding of a command's length."""
 _OVERHEAD_BYTES: Final = 160
-"""An upper bound on the length of a transaction without commands."""
+"""An upper bound on the length of a transaction, apart from its commands."""
 _LABEL: Final = b"bftkit/replicated/transaction/1\x00"
 
 
 class Transaction(WireStruct, frozen=True):
-    """The commands that one node has collected. A transaction without commands only orders that node's queries."""
+    """The commands that one node has collected."""
 
     key: PublicKey
     """The validator that has signed the transaction, which is the `caller()` of its commands."""
@@ -42,7 +42,7 @@ class Transaction(WireStruct, frozen=True):
     """A block may contain the transaction only if the key's earlier transactions have lower numbers."""
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     """Random bytes, so that a restarted node cannot mistake an old transaction for its new one."""
-    commands: Annotated[tuple[Payload, ...], Meta(max_length=MAX_COMMANDS)]
+    commands: Annotated[tuple[Payload, ...], Meta(min_length=1, max_length=MAX_COMMANDS)]
 
 
 _decode_transaction = msgspec.msgpack.Decoder(Transaction).decode

@@ -52,10 +52,18 @@ class Rows:
         with self.lock:
             self.generation += 1
             self.nodes: NodeStore = nodes
+            self.show(trees)
+
+    def show(self, trees: Trees) -> None:
+        """Switch between the committed state and a later one that `flush` has returned. No change may be pending.
+
+        Both are readable until the next commit, because only a commit deletes nodes. Only the later one may be changed.
+        """
+        with self.lock:
             self.trees: Trees = trees
-            """The state at the last `flush`."""
-            self.application: Tree = Tree(nodes, trees.application)
-            self.library: Tree = Tree(nodes, trees.library)
+            """The state at the last `flush` or `show`."""
+            self.application: Tree = Tree(self.nodes, trees.application)
+            self.library: Tree = Tree(self.nodes, trees.library)
 
     def restore(self, stream: Iterable[bytes | memoryview]) -> None:
         """Replace the state by loading a stream into memory.

@@ -6,9 +6,9 @@ other source's transactions.
 """
 
 from bisect import bisect_right
-from collections.abc import Collection, Container
+from collections.abc import Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import accumulate, islice
 from operator import attrgetter
 
 from bftkit.chain.protocol.context import Context
@@ -17,19 +17,19 @@ from bftkit.chain.protocol.events import Send
 from bftkit.chain.protocol.mempool.pool import Entry, Pool
 from bftkit.chain.protocol.messages import BATCH_BYTES, CODEC, MAX_TRANSACTIONS, Transactions
 
-PACE_DIVISOR = 25
-"""How long transactions are collected between two batches, as a fraction (1/N) of the proposer timeout."""
+PACE_DIVISOR = 50
+"""How long transactions are collected between two batches, as a fraction (1/N) of the leader timeout."""
 
 MAX_RELAYED = 128
 """Maximum number of transactions from one peer in a batch. The next batch waits for their checks."""
 
-RESEND_TIMEOUTS = 2
-"""How long a batch may at least stay unacknowledged before it is sent again, in proposer timeouts."""
+RESEND_TIMEOUTS = 1
+"""How long a batch may at least stay unacknowledged before it is sent again, in leader timeouts."""
 
-SLOWEST_TIMEOUTS = 64
+SLOWEST_TIMEOUTS = 32
 """The most that this wait grows to on a slow link, where a copy would only queue behind the original and the votes."""
 
-REPEAT_TIMEOUTS = 20
+REPEAT_TIMEOUTS = 10
 """The longest interval at which a transaction that is due for a block is offered again. The first ones are shorter."""
 
 MAX_OTHER_RECEIVERS = {True: 8, False: 64}
@@ -94,7 +94,7 @@ class Gossip:
         ):
             return []
         self._next_repeat, overdue, room = now + timeout, [], BATCH_BYTES
-        for entry in islice(self._pool.best(self._context.genesis.max_payload_bytes), MAX_TRANSACTIONS):
+        for entry in islice(self._pool.best(self._context.max_payload_bytes), MAX_TRANSACTIONS):
             interval = min(
                 max(entry.offered_at - entry.admitted_at, RESEND_TIMEOUTS * timeout), REPEAT_TIMEOUTS * timeout
             )
@@ -103,6 +103,14 @@ class Gossip:
                 entry.offered_at, room = now, room - len(entry.data)
                 overdue.append(entry)
         return overdue
+
+    def remind(self, peers: Iterable[bytes], entries: Sequence[Entry]) -> None:
+        """Send validators what makes a block due here, which a Byzantine validator may have kept from them."""
+        sizes = accumulate(len(entry.data) for entry in entries[:MAX_TRANSACTIONS])
+        again = [entry for entry, size in zip(entries, sizes, strict=False) if size <= BATCH_BYTES]
+        for peer in peers:
+            if link := self._links.get(peer):
+                link.again = again
 
     def on_acknowledgement(self, peer: bytes, number: int) -> None:
         """Move on to a peer's next batch."""

@@ -5,18 +5,19 @@ peer may send one batch at a time, and the next one after an acknowledgement. So
 """
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any
 
+from bftkit.chain.protocol.block import Block
 from bftkit.chain.protocol.context import Context, MempoolRules
 from bftkit.chain.protocol.events import Admit, Outcome, Report
 from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, PEER_DIVISOR, Admission, Entry, Pool
 from bftkit.chain.protocol.messages import BATCH_BYTES, Acknowledgement, Transactions
 from bftkit.chain.protocol.validator_set import short
-from bftkit.errors import TransactionRejected
+from bftkit.errors import ApplicationError, TransactionRejected
 
 MAX_OTHER_BATCHES = 96
 """Number of waiting batches from peers without power at which a further one displaces another, or is dropped."""
@@ -27,8 +28,8 @@ REMEMBERED = 65_536
 MAX_ADMITTED = {True: 256, False: 32}
 """New transactions in one stateful check, for which consensus waits: from all sources with power, and from others."""
 
-GAP_TIMEOUTS = 120
-"""How long a transaction waits for an earlier one of its sender, in proposer timeouts."""
+GAP_TIMEOUTS = 60
+"""How long a transaction waits for an earlier one of its sender or for a leader that admits it, in leader timeouts."""
 
 _PORTIONS = {True: 32, False: 4}  # transactions in one turn of a source with power, and of another
 _DUPLICATES_PER_CHECK = 8  # they cost about as much
@@ -69,9 +70,7 @@ class Intake:
         self._context = context
         self.check: Callable[[bytes], Any] = rules.check
         self._max_bytes = rules.max_bytes
-        room = (rules.max_bytes // PEER_DIVISOR - ENTRY_BYTES) // 2
-        self.max_length: int = min(BATCH_BYTES, context.genesis.max_payload_bytes // 2, room)
-        """The length of the longest transaction. One that rarely fits would hold its place in the pool for free."""
+        self._split = rules.split
         self.pool: Pool = Pool(context.key, rules.max_bytes, rules.max_per_sender, self._on_dropped)
         self.inboxes: dict[bytes, _Inbox] = {}
         self.turns: deque[_Inbox] = deque()
@@ -81,6 +80,10 @@ class Intake:
         self._watched: set[bytes] = set()
         """The transactions whose submitter wants to know their outcome."""
         self._final: OrderedDict[bytes, int] = OrderedDict()
+        """The height of each recent final transaction, or 0 while its block is executed but not committed."""
+        self._contents: dict[bytes, list[bytes]] = {}
+        """The hashes of the transactions in pending blocks, by the hash of the block."""
+        self._executed: list[bytes] = []
         self._verdicts: dict[bytes, tuple[Any, str]] = {}
         """The valid transactions in the proposals for the next block, which the application has had checked."""
         self._verdict_bytes = self._next_expiry = self._served = 0
@@ -88,6 +91,12 @@ class Intake:
         self.is_stale: bool = False
         """Whether a block has changed the state since the pool was checked."""
         self._asked: tuple[list[Entry], list[Entry]] = [], []
+
+    @property
+    def max_length(self) -> int:
+        """The length of the longest transaction. One that rarely fits would hold its place in the pool for free."""
+        room = (self._max_bytes // PEER_DIVISOR - ENTRY_BYTES) // 2
+        return min(BATCH_BYTES, self._context.max_payload_bytes // 2, room)
 
     # --- Arrival -----------------------------------------------------------------------------------------------------
 
@@ -258,19 +267,42 @@ class Intake:
 
     # --- Leaving -----------------------------------------------------------------------------------------------------
 
-    def on_finalized(self, height: int, transactions: Iterable[bytes]) -> None:
-        """Remove the transactions of a final block. The others need the stateful check again."""
-        for data in transactions:
-            self._final[digest := sha256(data).digest()] = height
+    def _hashes_in(self, block: Block) -> list[bytes]:
+        if block.hash not in self._contents:
+            try:
+                hashes = [sha256(data).digest() for data in (self._split(block.payload) if block.payload else ())]
+            except Exception as error:
+                what = f"{type(error).__name__} at height {block.height}: {error}"
+                raise ApplicationError(f"split must return the transactions as bytes, but raised {what}") from error
+            self._contents[block.hash] = hashes
+        return self._contents[block.hash]
+
+    def best(self, pending: Sequence[Block]) -> list[Entry]:
+        """Return the transactions for the block after these. Those of a block that has died are offered again."""
+        self._contents = {block.hash: self._hashes_in(block) for block in pending}
+        taken = {digest for hashes in self._contents.values() for digest in hashes}
+        return list(self.pool.best(self._context.max_payload_bytes, taken))
+
+    def on_executed(self, block: Block) -> None:
+        """Remove the transactions of an executed block, which the stateful check would now refuse."""
+        self._executed = self._hashes_in(block)
+        del self._contents[block.hash]
+        for digest in self._executed:
+            self._final.setdefault(digest, 0)
             if entry := self.pool.entries.get(digest):
                 self.pool.remove(entry)
+
+    def on_committed(self, height: int) -> None:
+        """Report the executed block's transactions as final. The others need the stateful check again."""
+        for digest in self._executed:
+            self._final[digest] = height
             self._tell(digest, height=height)
         while len(self._final) > REMEMBERED:
             self._final.popitem(last=False)
         self._verdicts, self._verdict_bytes, self.is_stale = {}, 0, True
 
     def expire(self) -> None:
-        """Drop the transactions that have waited too long for an earlier one."""
+        """Drop the transactions that have waited too long for an earlier one, or that no longer fit into a block."""
         context = self._context
         if context.now < self._next_expiry or self.is_stale or self.is_rechecking:
             return  # during a recheck, a block may have closed the gap
@@ -278,6 +310,14 @@ class Intake:
         oldest = context.now - GAP_TIMEOUTS * context.timeout_ms
         for entry in [each for each in self.pool.entries.values() if each.admitted_at <= oldest and not each.is_ready]:
             self.pool.remove(entry, "an earlier sequence number of its sender has not arrived")
+        longest, entries = self.max_length, self.pool.entries.values()
+        self.drop([each for each in entries if len(each.data) > longest], "the payload limit was lowered")
+
+    def drop(self, entries: Iterable[Entry], reason: str) -> None:
+        """Remove those of the transactions that are still in the pool, and tell their submitters why."""
+        for entry in entries:
+            if entry.data:
+                self.pool.remove(entry, reason)
 
     def _on_dropped(self, digest: bytes, reason: str) -> None:
         self._tell(digest, reason=reason)

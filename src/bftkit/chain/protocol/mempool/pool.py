@@ -5,7 +5,7 @@ not ready, then one with the lowest priority up to it in its sender's order, the
 the newest.
 """
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Container, Hashable, Iterator
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import Any
@@ -250,8 +250,11 @@ class Pool:
         for source in self.sources.values():
             source.rebuild()
 
-    def best(self, max_bytes: int) -> Iterator[Entry]:
-        """Yield the ready transactions that fit into a payload: by priority, arrival and each sender's order."""
+    def best(self, max_bytes: int, pending: Container[bytes] = ()) -> Iterator[Entry]:
+        """Yield the ready transactions that fit into a payload: by priority, arrival and each sender's order.
+
+        Those whose hashes are `pending` are left out, but their successors are not.
+        """
         queues = [[entry] for entry in self.entries.values() if entry.lane is None]
         for lane in self._lanes.values():
             ready = lane.entries if lane.expected is None else filter(lane.gap.__gt__, lane.entries)
@@ -260,12 +263,14 @@ class Pool:
         heapify(heads)
         while heads and max_bytes > FRAMING_BYTES:
             queue = heappop(heads)[2]
-            data = (entry := queue.pop()).data
-            if len(data) + FRAMING_BYTES <= max_bytes:
-                max_bytes -= len(data) + FRAMING_BYTES
+            entry = queue.pop()
+            if entry.hash not in pending:
+                if len(entry.data) + FRAMING_BYTES > max_bytes:
+                    continue
+                max_bytes -= len(entry.data) + FRAMING_BYTES
                 yield entry
-                if queue:
-                    heappush(heads, (-queue[-1].priority, queue[-1].arrival, queue))
+            if queue:
+                heappush(heads, (-queue[-1].priority, queue[-1].arrival, queue))
 
 
 def _sequence_problem(admission: Admission) -> str | None:

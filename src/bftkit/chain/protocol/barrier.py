@@ -1,0 +1,71 @@
+"""Learn a height that is at least as high as every block that was final before the question.
+
+A node asks the validators for the highest height that each has signed, and waits until a quorum's answers are at or
+below its own last block. Had the following block been final, a correct member of that quorum would have signed it. An
+answer that is too high is not counted, and one that is too low is outvoted.
+"""
+
+from dataclasses import dataclass
+
+from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.encoding import hash_of
+from bftkit.chain.protocol.messages import FetchHeight, SignedHeight
+from bftkit.chain.protocol.validator_set import ValidatorSet
+
+MAX_ROUNDS = 4
+"""Number of questions in flight. Further requests share the next one."""
+
+
+@dataclass(slots=True)
+class _Round:
+    ticket: int
+    """The last request before the question was sent."""
+    answers: dict[bytes, int]
+    """Each validator's first answer."""
+
+
+class Barriers:
+    """The requests of this node, which are numbered by tickets from 1."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._salt = context.key, context.wall_ms, context.now  # an answer from before a restart must not fit
+        self._requested = 0
+        self.asked: int = 0
+        """The last ticket for which a question has been sent."""
+        self.rounds: dict[bytes, _Round] = {}
+        """The questions in flight by their nonces, oldest first."""
+        self.passed: int = 0
+        """The ticket up to which this node has every block that was final at the time of the request."""
+
+    def request(self) -> int:
+        """Return a new ticket."""
+        self._requested += 1
+        return self._requested
+
+    def on_answer(self, peer: bytes, answer: SignedHeight) -> None:
+        """Note a validator's answer."""
+        if question := self.rounds.get(answer.nonce):
+            question.answers.setdefault(peer, answer.height)
+
+    def repeat(self, validators: ValidatorSet) -> None:
+        """Send the newest question to the validators that have not answered it. It stands for the earlier ones too."""
+        for nonce, question in list(self.rounds.items())[-1:]:
+            question.answers = {key: height for key, height in question.answers.items() if key in validators}
+            self._context.send([key for key in validators.keys if key not in question.answers], FetchHeight(nonce))
+
+    def advance(self, height: int, validators: ValidatorSet, signed_height: int) -> bool:
+        """Ask for new requests, and return whether any has passed at the last final block's height."""
+        context = self._context
+        if self.asked < self._requested and len(self.rounds) < MAX_ROUNDS:
+            self.asked = self._requested
+            self.rounds[hash_of("nonce", *self._salt, self.asked)] = _Round(self.asked, {})
+            self.repeat(validators)
+        before = self.passed
+        for question in self.rounds.values():
+            question.answers.setdefault(context.key, signed_height)
+            if validators.is_quorum(key for key, signed in question.answers.items() if signed <= height):
+                self.passed = question.ticket
+        if self.passed > before:
+            self.rounds = {nonce: each for nonce, each in self.rounds.items() if each.ticket > self.passed}
+        return self.passed > before

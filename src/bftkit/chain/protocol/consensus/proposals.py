@@ -1,0 +1,283 @@
+"""The blocks of an epoch that are not final, and which of them this validator accepts.
+
+The blocks form a tree on the last final block. A validator judges a block only when its engine needs it, and only if
+the block is at most `depth` above the last committed one. A refusal expires with the next tick. An acceptance is logged
+and never taken back. A validator also accepts a block for which a third of the power vouches. So a final block was
+accepted by a correct application whatever the engine does, and a block that an engine has locked does not halt the
+chain when the applications change their minds.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from bftkit.chain.protocol.block import Block, proposal_bytes
+from bftkit.chain.protocol.consensus.ordering import Ordering
+from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.events import Report, Send, Write
+from bftkit.chain.protocol.messages import CODEC, FetchProposal, FetchVoucher, Proposal, Voucher
+from bftkit.chain.protocol.records import LiveRecords
+from bftkit.chain.protocol.state import ChainState
+from bftkit.chain.protocol.validator_set import short
+from bftkit.core.batch import BatchRef
+from bftkit.errors import EngineError
+
+MAX_VOID_POSITIONS = 64
+"""Number of positions without a block after which the leader owes one. Else it could keep an idle engine busy."""
+
+
+@dataclass(slots=True)
+class Candidate:
+    """A proposal, with what this validator knows about it."""
+
+    proposal: Proposal
+    sender: bytes
+    arrived_at: int
+    view: int | None
+    """The view of its arrival, and then of its acceptance. It is None after a restart."""
+    is_accepted: bool = False
+    judged_at: int | None = None
+    """When it was last refused, or accepted. The time of an acceptance is forgotten when a timeout expires."""
+    vouchers: dict[bytes, None] = field(default_factory=dict)
+    encoded: bytes = b""
+    """The proposal as a message, once a peer has requested it. All replies share these bytes."""
+
+    @property
+    def block(self) -> Block:
+        """The proposed block."""
+        return self.proposal.block
+
+
+class Proposals:
+    """The candidates of one epoch, whose term `began` at a monotonic time."""
+
+    def __init__(self, context: Context, state: ChainState, ordering: Ordering, saved: LiveRecords, began: int) -> None:
+        self._context, self._state, self._began = context, state, began
+        self.ordering: Ordering = ordering
+        self.candidates: dict[bytes, Candidate] = {
+            key: Candidate(each, context.key, context.now, None, is_accepted=True)
+            for key, each in saved.proposals.items()
+            if each.block.height > state.height and each.block.header.epoch == state.epoch.number
+        }
+        self.draft: bytes | None = None
+        """This leader's new block, until its own application has judged it."""
+        self.certified: bytes | None = None
+        """The next block, if its certificate is known."""
+        self.refusal: str = ""
+        """Why a block was last refused."""
+        self._proposed: tuple[bytes | None, int, bytes] | None = None
+        self._fetches: dict[bytes, int] = {}
+        """How many validators have been asked for each missing block."""
+
+    def advance(self, state: ChainState) -> None:
+        """Drop the blocks up to a new final one."""
+        self._state, self.certified, self.refusal = state, None, ""
+        self.candidates = {key: each for key, each in self.candidates.items() if each.block.height > state.height}
+        self.ordering.advance(state)
+
+    def is_term_over(self, grace_ms: int = 0) -> bool:
+        """Return whether the leader's term has ended by this node's monotonic clock. A term of 0 has no grace."""
+        term_ms = self._context.genesis.term_ms
+        return not term_ms or self._context.now - self._began >= term_ms + grace_ms
+
+    def is_overtime(self, grace_ms: int) -> bool:
+        """Return whether the last ordered block is the leader's, and continues a term whose grace has passed."""
+        last = self.candidates.get(self.ordering.ordered[1])
+        is_open = last is not None and last.block.proposer == self.ordering.leader and not last.block.header.ends_term
+        return is_open and self.is_term_over(grace_ms)
+
+    # --- The tree --------------------------------------------------------------------------------------------------
+
+    def _ancestry(self, block_hash: bytes) -> tuple[list[Candidate], bytes]:
+        """Return a block with its known ancestors, oldest first, and the hash of the block before them."""
+        branch: list[Candidate] = []
+        while candidate := self.candidates.get(block_hash):
+            branch.append(candidate)
+            block_hash = candidate.block.header.parent_hash
+        return branch[::-1], block_hash
+
+    def branch(self, block_hash: bytes) -> list[Candidate] | None:
+        """Return the blocks from the last final one to this one, or None if one is missing or they do not join."""
+        branch, root = self._ancestry(block_hash)
+        return branch if root == self._state.certificate.block_hash else None
+
+    def _is_void(self, ref: BatchRef) -> bool:
+        """Return whether a block is known not to descend from the last ordered one, so that it can never count."""
+        (ordered_height, ordered_hash), height, parent = self.ordering.ordered, ref.number, ref.parent
+        while height > ordered_height + 1 and (candidate := self.candidates.get(parent)):
+            if candidate.block.height != height - 1:
+                return True
+            height, parent = height - 1, candidate.block.header.parent_hash
+        return height <= ordered_height + 1 and (height, parent) != (ordered_height + 1, ordered_hash)
+
+    def _targets(self) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the blocks that this validator needs, most urgent first, each with a validator that should have it."""
+        ordering = self.ordering
+        yield from ((key, None) for key in (self.certified, ordering.ordered[1], self.draft) if key is not None)
+        highest = self._state.height + 2 * self._context.genesis.depth
+        yield from ((ref.digest, each.source) for ref, each in ordering.requests.items() if ref.number <= highest)
+
+    def next_ordered(self) -> Block | None:
+        """Return the block after the last final one, if it is ordered and accepted."""
+        branch, root = self._ancestry(self.ordering.ordered[1])
+        if not branch or branch[0].block.height > self._state.height + 1:
+            return None
+        if root != self._state.certificate.block_hash:
+            raise EngineError(f"the engine's log contradicts the final block {self._state.height}")
+        return branch[0].block if branch[0].is_accepted else None
+
+    def is_proposed(self) -> bool:
+        """Return whether the leader has begun another block since the last ordered one, in this view.
+
+        The leader cannot take that back, or it could restart the watchdog.
+        """
+        ordering = self.ordering
+        place = ordering.leader, ordering.view, ordering.ordered[1]
+        origins = [(each.sender, each.view, each.block.header.parent_hash) for each in self.candidates.values()]
+        is_busy = ordering.requests or ordering.void_positions > MAX_VOID_POSITIONS
+        if self._proposed != place and (is_busy or any(place == origin for origin in origins)):
+            self._proposed = place
+        return self._proposed == place
+
+    # --- Messages --------------------------------------------------------------------------------------------------
+
+    def add(self, peer: bytes, proposal: Proposal) -> None:
+        """Store a signed proposal of this epoch. It must be at most twice the depth above the last final block."""
+        context, block, state = self._context, proposal.block, self._state
+        if block.hash in self.candidates or block.height <= state.height:
+            return
+        data = proposal_bytes(context.genesis.hash, block.height, block.hash)
+        if block.proposer not in state.validators or not context.verify(block.proposer, data, proposal.signature):
+            context.reject(peer, "a proposal is not signed by a validator")
+        elif not block.matches_header():
+            context.reject(peer, "a proposal does not match its header")
+        else:
+            self.candidates[block.hash] = Candidate(proposal, peer, context.now, self.ordering.view)
+            self._evict()
+            parent = block.header.parent_hash
+            if block.hash in self._fetches and block.height > state.height + 1 and parent not in self.candidates:
+                self._fetches[parent] = self._fetches.pop(block.hash)  # a branch must not cost a tick for each block
+                context.send([peer], FetchProposal(parent))
+
+    def add_draft(self, proposal: Proposal) -> None:
+        """Store this leader's new block."""
+        context, self.draft = self._context, proposal.block.hash
+        self.candidates[self.draft] = Candidate(proposal, context.key, context.now, self.ordering.view)
+        self._evict()
+
+    def _evict(self) -> None:
+        """Of the blocks that nothing needs, keep the leader's last for each height, and each other sender's last."""
+        needed = {each.block.hash for key, _ in self._targets() for each in self._ancestry(key)[0]}
+        newest: dict[tuple[bytes, int], bytes] = {}
+        for key, each in reversed(list(self.candidates.items())):
+            slot = each.sender, each.block.height if each.sender == self.ordering.leader else 0
+            if not each.is_accepted and key not in needed and newest.setdefault(slot, key) != key:
+                del self.candidates[key]
+
+    def receive(self, peer: bytes, message: FetchProposal | FetchVoucher | Voucher) -> None:
+        """Answer a validator's question about a block, or note its answer."""
+        if (candidate := self.candidates.get(message.block_hash)) is None:
+            return
+        if isinstance(message, FetchProposal):
+            candidate.encoded = candidate.encoded or CODEC.encode(candidate.proposal)
+            self._context.outputs.append(Send((peer,), candidate.encoded))
+        elif isinstance(message, Voucher):
+            candidate.vouchers[peer] = None
+        elif candidate.is_accepted and (
+            # The others must have had their say. Where one voucher is enough, the leader could otherwise overrule them.
+            (candidate.view != self.ordering.view and self.ordering.leader is not None)
+            or candidate.block.height <= self.ordering.ordered[0]
+        ):
+            self._context.send([peer], Voucher(message.block_hash))
+
+    def repair(self) -> None:
+        """Ask who has accepted each block that is refused, and twice as many validators as before for a missing one."""
+        context, state, fetches = self._context, self._state, dict[bytes, int]()
+        for key in dict.fromkeys(each.block.hash for each, _ in self._unaccepted()):
+            if context.now >= self.candidates[key].arrived_at + context.tick_ms:
+                context.send(state.validators.keys, FetchVoucher(key))
+        for target, source in self._targets():
+            branch, root = self._ancestry(target)
+            is_joined = branch[0].block.height == state.height + 1 if branch else root == state.certificate.block_hash
+            if not is_joined and root not in fetches:
+                others = [key for key in state.validators.keys if key != context.key]
+                sources = state.validators.by_power(others, state.height)
+                sources.sort(key=(source or self.ordering.leader or b"").__ne__)
+                asked = self._fetches.get(root, 0)
+                context.send(sources[asked : 2 * asked + 1], FetchProposal(root))
+                fetches[root] = 2 * asked + 1 if 2 * asked + 1 < len(sources) else 0
+        self._fetches = fetches
+
+    # --- Accepting blocks ------------------------------------------------------------------------------------------
+
+    def answer_engine(self) -> bool:
+        """Let the engine vote for the requested blocks that are accepted or void, and return whether there were any."""
+        allowed = [
+            ref
+            for ref in self.ordering.requests
+            if self._is_void(ref) or ((candidate := self.candidates.get(ref.digest)) and candidate.is_accepted)
+        ]
+        self.ordering.allow(allowed)
+        return bool(allowed)
+
+    def _unaccepted(self) -> Iterator[tuple[Candidate, tuple[Block, ...]]]:
+        """Yield the first block within the depth that is not accepted on each needed branch, with its ancestors."""
+        for target, _ in self._targets():
+            branch = (self.branch(target) or [])[: self._context.genesis.depth]
+            for index, candidate in enumerate(branch):
+                if not candidate.is_accepted:
+                    yield candidate, tuple(each.block for each in branch[:index])
+                    break
+
+    def is_vouched(self, candidate: Candidate) -> bool:
+        """Return whether a correct validator is known to have accepted a block."""
+        return bool(candidate.vouchers) and self._state.validators.includes_correct(candidate.vouchers)
+
+    def unjudged(self) -> tuple[Candidate, tuple[Block, ...]] | None:
+        """Return the next block that needs a verdict now, with its ancestors that are not final."""
+        context = self._context
+        for candidate, ancestors in self._unaccepted():
+            # The clock takes no voucher's word, because one block from the far future would halt the chain.
+            is_ready = self.is_vouched(candidate) or context.has_come(self._judged_from(candidate))
+            if is_ready and context.is_timely(candidate.block.time_ms):
+                return candidate, ancestors
+        return None
+
+    def _judged_from(self, candidate: Candidate) -> int:
+        """Return when a block may be judged.
+
+        The pause doubles with each block of the same proposer and height that was accepted since the leader timeout has
+        last expired. So a Byzantine leader that never lets its blocks be ordered can add only a few to memory and disk,
+        however often it leads.
+        """
+        context, block = self._context, candidate.block
+        rivals = [
+            each.judged_at
+            for each in self.candidates.values()
+            if each.is_accepted
+            and each.judged_at is not None
+            and (each.block.proposer, each.block.height) == (block.proposer, block.height)
+        ]
+        times = [] if candidate.judged_at is None else [candidate.judged_at + context.tick_ms]
+        if rivals and block.hash != self.draft:
+            times.append(max(rivals) + (context.tick_ms << len(rivals) - 1))
+        return max(times, default=context.now)
+
+    def on_expired(self) -> None:
+        """End the pauses between rivals, because a correct leader builds a new block in each view that it leads."""
+        for each in self.candidates.values():
+            each.judged_at = None if each.is_accepted else each.judged_at
+
+    def judge(self, block: Block, problem: str | None) -> None:
+        """Record the verdict on a block. It is durable before any vote, so it survives the crash of all validators."""
+        context, candidate = self._context, self.candidates.get(block.hash)
+        if candidate is None:
+            return  # its height has become final during the call, or nothing needs it any more
+        is_first, candidate.judged_at = candidate.judged_at is None, context.now
+        if problem is None:
+            candidate.is_accepted, candidate.view = True, self.ordering.view
+            context.outputs.append(Write(candidate.proposal))
+            return
+        self.refusal = problem
+        if is_first:
+            text = f"refused the block of {short(block.proposer)} for height {block.height}: {problem}"
+            context.outputs.append(Report("refused-own-block" if block.hash == self.draft else "refused-block", text))

@@ -1,0 +1,285 @@
+"""Whether a block is due, and building it.
+
+Every validator learns from its own `propose` whether there is work. The leader asks as soon as there is room for a
+block, and proposes the payload. Another validator asks only when the leader has been silent for a tick, and discards
+the payload. So no peer can claim that a block is due, and work that the application would not propose makes none due.
+"""
+
+from dataclasses import dataclass
+from functools import partial
+
+from bftkit.chain.protocol.application import ProposalContext
+from bftkit.chain.protocol.block import Block, Header, SwapRequest, body_hashes, proposal_bytes
+from bftkit.chain.protocol.consensus.proposals import Proposals
+from bftkit.chain.protocol.consensus.votes import EvidencePool, Votes
+from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.events import Propose, Report
+from bftkit.chain.protocol.mempool.gossip import Gossip
+from bftkit.chain.protocol.mempool.intake import GAP_TIMEOUTS, Intake
+from bftkit.chain.protocol.mempool.pool import Entry
+from bftkit.chain.protocol.messages import Proposal
+from bftkit.chain.protocol.peers import Peers
+from bftkit.chain.protocol.state import ChainState
+from bftkit.chain.protocol.swap import SwapRequests
+from bftkit.errors import ApplicationError
+
+UNHEARD_TIMEOUTS = 4
+"""How long work waits in one view before this validator reports that it reaches no leader, in leader timeouts."""
+
+_Place = tuple[int, int, bytes | None, bytes]
+"""The epoch, view, leader and parent for which a block is built."""
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """A call of `propose`."""
+
+    place: _Place
+    context: ProposalContext
+    requests: tuple[SwapRequest, ...]
+    entries: list[Entry]
+    started_at: int
+    is_over: bool = False
+    """Whether the call has returned, or was cancelled."""
+
+
+def _place_of(proposals: Proposals) -> _Place:
+    ordering = proposals.ordering
+    return ordering.epoch, ordering.view, ordering.leader, ordering.parent_hash
+
+
+class Proposer:
+    """What this node knows about its application's work. It outlives the epoch."""
+
+    def __init__(
+        self,
+        context: Context,
+        state: ChainState,
+        peers: Peers,
+        votes: Votes,
+        evidence: EvidencePool,
+        swaps: SwapRequests,
+        mempool: tuple[Intake, Gossip] | None,
+    ) -> None:
+        self._context, self._peers, self._votes = context, peers, votes
+        self._evidence, self._swaps, self._mempool = evidence, swaps, mempool
+        self.may_have_work: bool = True
+        """Whether `propose` has not returned None since the last block or `wake`."""
+        self.is_resuming: bool = state.height >= context.genesis.initial_height
+        """Whether this node has restarted, and has seen no term end since. It ends a term whose age it cannot know."""
+        self._work: tuple[int, int] | None = None
+        """If `propose` has a payload that no block has followed: a view, and since when it has waited there."""
+        self._ask_at = context.now + context.tick_ms
+        """When a validator that does not lead calls `propose`."""
+        self._committed_at = self._ordered_at = self._built_at = context.now - max(0, context.wall_ms - state.time_ms)
+        self._ordered_height = state.height
+        self._pace_ms = 0
+        self._retry_at = context.now
+        self._attempt: _Attempt | None = None
+        self._is_woken = False
+        """Whether work has arrived during the last call of `propose`."""
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `propose` has returned a payload since the last block."""
+        return self._work is not None
+
+    def wake(self) -> None:
+        """Note that the application may have new work."""
+        if not self.may_have_work:
+            self._ask_at = self._context.now + self._context.tick_ms
+        self.may_have_work = self._is_woken = True
+
+    def on_final(self, took_ms: int) -> None:
+        """Spread the blocks over the time that one takes, or they would come in bursts."""
+        self._pace_ms = min(took_ms, self._context.timeout_ms) // self._context.genesis.depth
+
+    def on_committed(self) -> None:
+        """Start the block interval, in which late votes arrive."""
+        self._committed_at = self._context.now
+        self._reset()
+
+    def _reset(self) -> None:
+        self.may_have_work, self._work = False, None
+        self.wake()
+
+    # --- Whether a block is due ------------------------------------------------------------------------------------
+
+    def due_at(self, state: ChainState, proposals: Proposals) -> int | None:
+        """Return the earliest time at which the leader could have proposed a block that is due, or None if none is."""
+        ordering = proposals.ordering
+        if ordering.ordered[0] != self._ordered_height:
+            self._ordered_height, self._ordered_at = ordering.ordered[0], self._context.now
+            self._reset()
+        ancestors = self.open_ancestors(state, proposals, ordering.ordered[1])
+        if ancestors is None or not (self._work or proposals.is_proposed() or self._is_required(state, ancestors)):
+            return None
+        return self._turn_at(state)
+
+    def _turn_at(self, state: ChainState) -> int:
+        return max(self._committed_at, self._ordered_at) + state.epoch.parameters.block_interval_ms
+
+    def open_ancestors(self, state: ChainState, proposals: Proposals, parent: bytes) -> tuple[Block, ...] | None:
+        """Return the open ancestors of a new child of `parent`, or None if it cannot have a child yet."""
+        branch = proposals.branch(parent)
+        if branch is None or len(branch) >= self._context.genesis.depth or self._peers.is_isolated:
+            return None
+        if not all(each.is_accepted and not each.block.header.ends_term for each in branch):
+            return None
+        ancestors = tuple(each.block for each in branch)
+        earliest_ms = state.earliest_time_ms(ancestors) - state.epoch.parameters.block_interval_ms
+        return ancestors if self._context.is_timely(earliest_ms) else None
+
+    def _is_required(self, state: ChainState, ancestors: tuple[Block, ...]) -> bool:
+        """Return whether the chain itself needs a block."""
+        idle_ms = state.epoch.parameters.empty_block_interval_ms
+        if idle_ms is not None and self._context.has_come(max(self._committed_at, self._built_at) + idle_ms):
+            return True
+        return bool(self._evidence.for_block(ancestors) or self._swaps.granted(state, ancestors))
+
+    def is_unheard(self, proposals: Proposals) -> bool:
+        """Return whether work has long been waiting, although the other validators keep their leader."""
+        return self._waited_ms(proposals) >= UNHEARD_TIMEOUTS * self._context.timeout_ms
+
+    def _could_be_heard(self, proposals: Proposals) -> bool:
+        """Return whether this node hears a quorum and the leader. Under Raft, its own suspicion hides the leader."""
+        return self._peers.hears_quorum() and proposals.ordering.leader not in self._peers.silent()
+
+    def _waited_ms(self, proposals: Proposals) -> int:
+        if self._work is None or self._work[0] != proposals.ordering.view or not self._could_be_heard(proposals):
+            return 0
+        return self._context.now - self._work[1]
+
+    # --- Calling `propose` -----------------------------------------------------------------------------------------
+
+    def next_call(self, state: ChainState, proposals: Proposals, executed: int) -> Propose | None:
+        """Return the call of `propose` if it is time for one. `executed` is the last executed height."""
+        context, ordering = self._context, proposals.ordering
+        ancestors = None if proposals.draft else self.open_ancestors(state, proposals, ordering.parent_hash)
+        if ancestors is None:
+            return None
+        required, interval_ms = self._is_required(state, ancestors), state.epoch.parameters.block_interval_ms
+        earliest_ms = state.earliest_time_ms(ancestors)
+        if ordering.leader == context.key:
+            # A majority cannot drop a block from the future, so the leader must know the others' clocks.
+            knows_time = not state.validators.majority or self._peers.hears_quorum()
+            is_wanted = (required or self.may_have_work) and knows_time
+            call_at = max(self._retry_at, self._built_at + max(self._pace_ms, interval_ms))
+            call_at = call_at if ancestors else max(call_at, self._committed_at + interval_ms)
+        else:
+            is_wanted = self.may_have_work and not required and not proposals.is_proposed()
+            call_at = max(self._ask_at, self._turn_at(state) + context.tick_ms)
+        if not (is_wanted and context.has_come(call_at) and context.is_timely(earliest_ms)):
+            return None
+        pending = ancestors[executed - state.height :]
+        entries = self._mempool[0].best(pending) if self._mempool else []
+        draft = ProposalContext(
+            state.height + len(ancestors) + 1,
+            max(self._peers.time_ms(), earliest_ms),
+            context.key,
+            self._votes.last_certificate(),
+            self._evidence.for_block(ancestors),
+            context.max_payload_bytes,
+            required,
+            tuple(entry.data for entry in entries),
+            pending,
+            partial(state.is_certified, context.genesis),
+        )
+        requests = self._swaps.granted(state, ancestors)
+        self._attempt, self._is_woken = _Attempt(_place_of(proposals), draft, requests, entries, context.now), False
+        return Propose(draft)
+
+    def should_cancel(self, proposals: Proposals | None, timeout_ms: int) -> bool:
+        """Return True once when the running `propose` is no longer needed, or is keeping the node from other calls."""
+        attempt = self._attempt
+        if attempt is None or attempt.is_over:
+            return False
+        if proposals is None or self._is_obsolete(attempt, proposals):
+            attempt.is_over = True
+        elif self._context.has_come(attempt.started_at + 2 * timeout_ms):
+            attempt.is_over = True
+            self._context.outputs.append(Report("slow-proposal", f"propose has not returned in {2 * timeout_ms:,} ms"))
+            self._note_work(attempt, proposals)
+        return attempt.is_over
+
+    def _is_obsolete(self, attempt: _Attempt, proposals: Proposals) -> bool:
+        leads = proposals.ordering.leader == self._context.key
+        return attempt.place != _place_of(proposals) or (not leads and proposals.is_proposed())
+
+    def on_payload(self, state: ChainState, proposals: Proposals | None, payload: object) -> None:
+        """Take what `propose` has returned."""
+        attempt = self._attempt
+        if attempt is None or attempt.is_over:
+            return
+        attempt.is_over, limit = True, attempt.context.max_payload_bytes
+        if payload is not None and type(payload) is not bytes:
+            raise ApplicationError(f"propose must return bytes or None, not {type(payload).__name__}")
+        if payload is not None and len(payload) > limit:
+            raise ApplicationError(f"propose returned {len(payload):,} bytes, but max_payload_bytes is {limit:,}")
+        if proposals is None or self._is_obsolete(attempt, proposals):
+            return
+        if payload is None and not attempt.context.required:
+            self.may_have_work, self._work = False, None
+            if self._is_woken:
+                self.wake()
+            return
+        self._note_work(attempt, proposals)
+        if proposals.ordering.leader == self._context.key:
+            self._build(state, proposals, attempt, payload or b"")
+
+    def _note_work(self, attempt: _Attempt, proposals: Proposals) -> None:
+        """Make a block due, and make sure that the leader knows the transactions, and later all validators."""
+        context, ordering = self._context, proposals.ordering
+        if self._work is None or self._work[0] != ordering.view or not self._could_be_heard(proposals):
+            self._work = ordering.view, context.now
+        self._ask_at = context.now + context.timeout_ms  # the work may expire
+        if self.is_unheard(proposals) and ordering.leader != context.key:
+            text = "this validator has work that no leader proposes; the other validators must know the work too"
+            context.outputs.append(Report("work-not-proposed", text))
+        if self._mempool is not None and ordering.leader is not None:
+            intake, gossip = self._mempool
+            is_alone = self._waited_ms(proposals) >= context.timeout_ms  # the others have not replaced the leader
+            gossip.remind(self._peers.heard() if is_alone else [ordering.leader], attempt.entries)
+            if self._waited_ms(proposals) >= GAP_TIMEOUTS * context.timeout_ms:
+                waited = [entry for entry in attempt.entries if entry.admitted_at <= self._work[1]]
+                intake.drop(waited, "no leader has proposed it, so the other validators do not admit it")
+                self._work = ordering.view, context.now
+
+    # --- The leader's block ----------------------------------------------------------------------------------------
+
+    def _build(self, state: ChainState, proposals: Proposals, attempt: _Attempt, payload: bytes) -> None:
+        """Sign a block. It is sent only if this validator accepts it, because an engine counts the offer as a vote."""
+        context, draft = self._context, attempt.context
+        body = payload, draft.last_certificate, draft.evidence, attempt.requests
+        header = Header(
+            context.genesis.chain_id,
+            draft.height,
+            draft.time_ms,
+            context.key,
+            proposals.ordering.parent_hash,
+            *body_hashes(*body),
+            state.epoch.number,
+            state.validators.hash,
+            state.epoch.engine,
+            proposals.ordering.version,
+            bool(attempt.requests) or self.is_resuming or proposals.is_term_over(),
+        )
+        signature = context.sign(proposal_bytes(context.genesis.hash, header.height, header.hash))
+        proposals.add_draft(Proposal(Block(header, *body), signature))
+        self._built_at = context.now
+
+    def publish(self, state: ChainState, proposals: Proposals) -> bool:
+        """Send and offer this leader's block once it is accepted, or give it up. Return whether either was done."""
+        if proposals.draft is None or self._attempt is None:
+            return False
+        context, candidate = self._context, proposals.candidates.get(proposals.draft)
+        if candidate is not None and self._attempt.place == _place_of(proposals):
+            if candidate.is_accepted:
+                context.send(state.validators.keys, candidate.proposal)
+                proposals.ordering.offer(candidate.block.header)
+            elif candidate.judged_at is None:
+                return False
+            else:
+                self._retry_at = context.now + context.tick_ms
+        proposals.draft = None
+        return True

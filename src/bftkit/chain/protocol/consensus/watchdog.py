@@ -1,0 +1,77 @@
+"""The one clock that judges a leader, under every engine.
+
+If a block is due and none is ordered within the timeout, the validator suspects the leader. Only an ordered block that
+counts, or another view or leader, restarts the clock. Nothing else that a leader can send does.
+"""
+
+from collections import Counter
+
+from bftkit.chain.protocol.consensus.ordering import Ordering
+from bftkit.chain.protocol.context import Context
+
+FAST_DIVISOR = 4
+"""A block that becomes final within this fraction (1/N) of the timeout halves the timeout."""
+
+
+class Watchdog:
+    """A validator's timeout, which outlives the epoch."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.timeout_ms: int = context.timeout_ms
+        """It grows by the configured timeout whenever it has expired. Doubling would make recovery far slower."""
+        self.suspected: Counter[bytes] = Counter()
+        """The number of times that each validator has been suspected."""
+        self._watched: tuple[int, int, bytes | None] | None = None
+        """The last ordered height, the view and the leader."""
+        self._since: int | None = None
+        self._suspected_at: int | None = None
+        self.is_overdue: bool = False
+        self.is_stalled: bool = False
+        """Whether the timeout has expired for the block that is due, in this view or in an earlier one."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a block is due from a leader."""
+        return self._since is not None
+
+    def on_final(self, took_ms: int) -> None:
+        """Note how long a block has taken from its arrival to its certificate."""
+        if FAST_DIVISOR * took_ms < self.timeout_ms:
+            self.timeout_ms = max(self._context.timeout_ms, self.timeout_ms // 2)
+
+    def watch(self, ordering: Ordering, due_at: int | None, *, is_cut_off: bool, is_overtime: bool) -> bool:
+        """Suspect the leader if its time is up, and return whether the engine has been told.
+
+        Args:
+            ordering: The engine.
+            due_at: The earliest time at which the leader could have proposed a block that is due, or None if none is.
+            is_cut_off: Whether the leader is disconnected while there may be work, so that waiting is pointless.
+            is_overtime: Whether the leader's last ordered block would now be refused, because it does not end the term.
+        """
+        context, leader, is_late = self._context, ordering.leader, False
+        if self._watched != (watched := (ordering.ordered[0], ordering.view, leader)):
+            # This applies also if the block has come after all, because the suspicions are on their way.
+            self.timeout_ms += context.timeout_ms * self.is_overdue
+            has_block = self._watched is not None and self._watched[0] != watched[0]
+            self.is_stalled &= not has_block
+            is_late = has_block and is_overtime  # or the leader could release its accepted blocks slowly
+            self.timeout_ms += context.timeout_ms * is_late  # the grace may be too short for these links
+            self._watched, self._since, self._suspected_at, self.is_overdue = watched, None, None, False
+        if leader is None:
+            return False  # a view that no quorum has reached cannot fail, or one validator could stay a view ahead
+        if due_at is None:
+            self._since, self.is_overdue, self.is_stalled = None, False, False
+        else:
+            self._since = context.now if self._since is None else self._since
+            self.is_overdue = context.has_come(max(self._since, due_at) + self.timeout_ms)
+            self.is_stalled |= self.is_overdue
+        if not (self.is_overdue or is_cut_off or is_late):
+            return False
+        if self._suspected_at is None:
+            self.suspected[leader] += 1
+        elif not context.has_come(self._suspected_at + context.tick_ms):
+            return False
+        self._suspected_at = context.now
+        ordering.suspect()
+        return True

@@ -1,0 +1,112 @@
+"""The application's progress: `execute` and `commit`, which alternate strictly.
+
+A validator executes a block when its engine has ordered it. Any node executes a block that is already final if it has
+not yet. In both cases, only a certificate for the application's own result lets it commit.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+
+from bftkit.chain.protocol.application import Executed
+from bftkit.chain.protocol.block import Block, BlockResult, FinalBlock
+from bftkit.chain.protocol.events import Commit, Execute, Load, Loaded
+from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.protocol.state import ChainState, ends_epoch
+from bftkit.errors import ApplicationError, StateDiverged
+
+
+def divergence(own: BlockResult, certified: BlockResult) -> str | None:
+    """Return how this node's result for a height differs from the certified one, or None."""
+    if own == certified:
+        return None
+    if own.block_hash != certified.block_hash:
+        return f"the engine has ordered another block than the certified one at height {own.height}; restart the node"
+    if own.app_hash != certified.app_hash:
+        theirs, ours = (each.app_hash.hex() or "(empty)" for each in (certified, own))
+        return f"the certified app hash of block {own.height} is {theirs}, but this application has {ours}"
+    names = [name for name in own.__struct_fields__ if getattr(own, name) != getattr(certified, name)]
+    return f"the certified result of block {own.height} differs from this application's in {' and '.join(names)}"
+
+
+class Execution:
+    """What the application has committed and executed, and the final blocks that it still lacks.
+
+    Args:
+        genesis: The genesis.
+        tip: What `Application.tip` has returned.
+        state: The state after the last stored block.
+        first_block: The lowest stored height.
+
+    Raises:
+        ApplicationError: The tip is invalid, or is outside the block store.
+    """
+
+    def __init__(self, genesis: Genesis, tip: object, state: ChainState, first_block: int) -> None:
+        self._genesis = genesis
+        self.height: int = _checked_tip(tip, first_block - 1, state.height)
+        """The last committed block."""
+        self.state: ChainState = state
+        """The state after that block. If the application starts behind the store, `Loaded` supplies it."""
+        self.backlog: deque[FinalBlock] = deque()
+        """The stored blocks after it, as far as they are in memory: little more than one reply of a peer."""
+        self.result: BlockResult | None = None
+        """The result of the block that is executed, but not committed."""
+        self.is_closing: bool = False
+        """Whether that block ends its epoch."""
+        self.retain_height: int = 0
+
+    def on_stored(self, blocks: Sequence[FinalBlock]) -> None:
+        """Queue new final blocks. Unless the application is about to need them, they are loaded later."""
+        if len(self.backlog) <= 1 and self.height + len(self.backlog) + 1 == blocks[0].block.height:
+            self.backlog.extend(blocks)
+
+    def on_loaded(self, loaded: Loaded) -> None:
+        """Take the answer to `Load`."""
+        self.state = loaded.state
+        self.backlog.extend(loaded.blocks)
+
+    def next_call(self, final_height: int) -> Execute | Commit | Load | None:
+        """Return the call that brings the application closer to the last final block, or None if it is there.
+
+        Raises:
+            StateDiverged: The application has executed another block, or has another result, than the certified one.
+        """
+        if not self.backlog:
+            return Load(self.height + 1) if self.height < final_height else None
+        final = self.backlog[0]
+        if self.result is None:
+            return Execute(final.block)
+        if problem := divergence(self.result, final.certificate.result):
+            raise StateDiverged(f"this node has diverged from the chain, and has not committed the block: {problem}")
+        return Commit(final.block, final.certificate)
+
+    def on_executed(self, block: Block, value: object) -> BlockResult:
+        """Take what `execute` has returned, and return the result that follows from it."""
+        if not isinstance(value, Executed) or value.height != block.height:
+            raise ApplicationError(f"execute must return Executed({block.height}, ...), not {value!r:.200}")
+        self.result = self.state.result_of(block, value, self._genesis)
+        self.is_closing, self.retain_height = ends_epoch(block, self.result), value.retain_height
+        return self.result
+
+    def on_committed(self, newest: ChainState) -> None:
+        """Move on to the next block, given the state after the last final one."""
+        final = self.backlog.popleft()
+        self.height, self.result, self.is_closing = final.block.height, None, False
+        self.state = newest if newest.height == self.height else self.state.after(final, self._genesis)
+
+
+def _checked_tip(tip: object, lowest: int, highest: int) -> int:
+    if type(tip) is not int:
+        raise ApplicationError(f"tip must return the height of the last committed block, not {tip!r:.200}")
+    if tip < lowest:
+        raise ApplicationError(
+            f"tip returned height {tip}, but the first block of this node is {lowest + 1}; "
+            f"the application needs its state from height {lowest} or later, or state_sync with a trusted_height "
+            f"above {highest}"
+        )
+    if tip > highest:
+        raise ApplicationError(
+            f"the application is at height {tip}, but the validator's data ends at height {highest}; "
+            "use the data directory that belongs to this application"
+        )
+    return tip

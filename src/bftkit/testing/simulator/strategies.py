@@ -1,0 +1,297 @@
+"""Strategies with which a Byzantine validator attacks progress and fairness, under any engine.
+
+A strategy steers an ordinary machine: it changes the node's settings, acts before each of its turns, and may replace
+its messages. Its engine keeps the protocol, so nothing but the lack of blocks gives such a leader away.
+"""
+
+from collections.abc import Sequence
+from copy import copy
+from random import Random
+from typing import Any
+
+from msgspec.structs import replace
+
+from bftkit.chain.protocol.block import Block, Header
+from bftkit.chain.protocol.consensus.proposals import Proposals
+from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.protocol.messages import (
+    Blocks,
+    Certified,
+    EngineMessage,
+    Proposal,
+    SignedHeight,
+    Status,
+    Transactions,
+    Vote,
+    Voucher,
+)
+from bftkit.core.ids import ZERO_DIGEST, canonical
+from bftkit.core.statement import SignedMessage
+from bftkit.testing.simulator.byzantine import FLOOD, signed
+from bftkit.testing.simulator.node import ChainNode
+
+FOR_EVER_MS = 86_400_000
+"""A time that no run reaches."""
+
+
+class Strategy:
+    """A validator that behaves correctly. Subclasses override its three hooks."""
+
+    def __init__(self, node: ChainNode, random: Random) -> None:
+        self.node: ChainNode = node
+        self.random: Random = random
+        self._ticked_at: int | None = None
+
+    def before_turn(self, machine: Machine) -> None:
+        """Act before the machine takes its inputs."""
+        context = machine.context
+        if machine.proposals is not None and (
+            self._ticked_at is None or context.now >= self._ticked_at + context.tick_ms
+        ):
+            self._ticked_at = context.now
+            self.on_tick(machine, machine.proposals)
+
+    def on_tick(self, machine: Machine, proposals: Proposals) -> None:
+        """Act about once in each status interval, while the node is a validator."""
+
+    def send(self, machine: Machine, random: Random, message: Any) -> list[Any]:
+        """Return what one peer gets in place of a message."""
+        return [message]
+
+
+def _bend(machine: Machine, rule: str, value: int) -> None:
+    """Change a rule for this machine alone. The genesis keeps its hash."""
+    if getattr(machine.context.genesis, rule) != value:
+        machine.context.genesis = copy(machine.context.genesis)
+        object.__setattr__(machine.context.genesis, rule, value)
+
+
+def _leads(machine: Machine) -> bool:
+    return machine.ordering is not None and machine.ordering.leader == machine.context.key
+
+
+def forge(machine: Machine, proposals: Proposals, payload: bytes, **fields: Any) -> Proposal:
+    """Sign a valid child of the last final block, and change some fields of its header."""
+    context, state = machine.context, machine.state
+    header = Header(
+        context.genesis.chain_id,
+        state.height + 1,
+        state.earliest_time_ms(),
+        context.key,
+        state.certificate.block_hash,
+        ZERO_DIGEST,
+        ZERO_DIGEST,
+        state.epoch.number,
+        state.validators.hash,
+        state.epoch.engine,
+        proposals.ordering.version,
+        proposals.is_term_over(),
+    )
+    return signed(machine, Block(replace(header, **fields), payload, state.certificate))
+
+
+def _publish(machine: Machine, proposals: Proposals, sent: Sequence[Proposal], offered: Sequence[Proposal]) -> None:
+    for proposal in sent:
+        machine.context.send(machine.state.validators.keys, proposal)
+    for proposal in offered:
+        proposals.ordering.offer(proposal.block.header)
+
+
+class Patient(Strategy):
+    """Never ends its term, and never suspects a leader, least of all itself."""
+
+    def before_turn(self, machine: Machine) -> None:
+        """Stop the two clocks."""
+        _bend(machine, "term_ms", FOR_EVER_MS)
+        machine.watchdog.timeout_ms = FOR_EVER_MS
+        super().before_turn(machine)
+
+
+class Slow(Patient):
+    """Proposes each block just before the timeout."""
+
+    def before_turn(self, machine: Machine) -> None:
+        """Slow the builder down."""
+        self.node.call_us["propose"] = 900 * machine.context.timeout_ms * _leads(machine)
+        super().before_turn(machine)
+
+
+class Mute(Patient):
+    """Stays connected and votes, but never proposes."""
+
+    def before_turn(self, machine: Machine) -> None:
+        """Let the builder hang."""
+        self.node.call_us["propose"] = 1_000 * FOR_EVER_MS * _leads(machine)
+        super().before_turn(machine)
+
+
+class Censor(Patient):
+    """Proposes empty blocks at full speed, also on an idle chain."""
+
+    def before_turn(self, machine: Machine) -> None:
+        """Let the builder ignore all transactions."""
+        self.node.ledger.censors = True
+        super().before_turn(machine)
+
+
+class VoidReferences(Mute):
+    """Keeps its engine deciding past heights and dead blocks."""
+
+    def on_tick(self, machine: Machine, proposals: Proposals) -> None:
+        """Offer one reference that does not count."""
+        if _leads(machine):
+            height = max(1, proposals.ordering.ordered[0] + self.random.randrange(2))
+            void = forge(machine, proposals, self.random.randbytes(8), height=height, parent_hash=ZERO_DIGEST)
+            _publish(machine, proposals, [void], [void])
+
+
+class TakesBlocksBack(Mute):
+    """Sends blocks that it never offers, and displaces each with a dead one before the timeout."""
+
+    def on_tick(self, machine: Machine, proposals: Proposals) -> None:
+        """Send a dead block and, at once, another valid one."""
+        if _leads(machine):
+            payload = self.random.randbytes(8)
+            blocks = [forge(machine, proposals, payload, parent_hash=ZERO_DIGEST), forge(machine, proposals, payload)]
+            _publish(machine, proposals, blocks, [])
+
+
+class BuildsOnRivals(Strategy):
+    """Follows each of its blocks with a child of a rival, which its engine has never seen."""
+
+    _parent: bytes = b""
+
+    def before_turn(self, machine: Machine) -> None:
+        """Offer the rival's child once the machine has offered a block."""
+        proposals = machine.proposals
+        if proposals is None or proposals.ordering.parent_hash in (self._parent, proposals.ordering.ordered[1]):
+            return
+        self._parent = proposals.ordering.parent_hash
+        if own := proposals.candidates.get(self._parent):
+            rival = signed(machine, replace(own.block, payload=b"rival")).block
+            place = {"height": rival.height + 1, "parent_hash": rival.hash}
+            child = forge(machine, proposals, b"child", time_ms=machine.state.earliest_time_ms([rival]), **place)
+            _publish(machine, proposals, [signed(machine, rival), child], [child])
+
+
+class FloodsRivals(Mute):
+    """Keeps sending valid blocks for the next height, and offers them all when it leads."""
+
+    def on_tick(self, machine: Machine, proposals: Proposals) -> None:
+        """Send new rivals."""
+        rivals = [forge(machine, proposals, self.random.randbytes(8)) for _ in range(FLOOD if _leads(machine) else 1)]
+        _publish(machine, proposals, rivals, rivals * _leads(machine))
+
+
+class Greedy(Strategy):
+    """Proposes out of turn, and ends its own term at the last moment."""
+
+    _term_ms: int | None = None
+    _height = 0
+
+    def before_turn(self, machine: Machine) -> None:
+        """Propose for each height at once."""
+        context = machine.context
+        self._term_ms = context.genesis.term_ms if self._term_ms is None else self._term_ms
+        _bend(machine, "term_ms", self._term_ms and self._term_ms + 3 * context.tick_ms)
+        if machine.proposals is not None and not _leads(machine) and self._height <= machine.state.height:
+            self._height = machine.state.height + 1
+            proposal = forge(machine, machine.proposals, b"".join(self.node.ledger.pool[:1]))
+            _publish(machine, machine.proposals, [proposal], [proposal])
+
+
+class KeepsCertificates(Strategy):
+    """Collects the votes for its blocks, and lets no validator learn a certificate from it."""
+
+    def before_turn(self, machine: Machine) -> None:
+        """Suspect no leader."""
+        machine.watchdog.timeout_ms = FOR_EVER_MS
+
+    def send(self, machine: Machine, random: Random, message: Any) -> list[Any]:
+        """Drop everything with a certificate of this epoch."""
+        if isinstance(message, Proposal):
+            return [message] * (message.block.last_certificate.height == message.block.header.epoch)
+        return [] if isinstance(message, Certified | Blocks) else [message]
+
+
+class Framer(Strategy):
+    """Suspects every other leader, and gives transactions to all validators but the leader."""
+
+    def on_tick(self, machine: Machine, proposals: Proposals) -> None:
+        """Suspect the leader, and sometimes send a transaction."""
+        if _leads(machine):
+            return
+        proposals.ordering.suspect()
+        if self.random.random() < 0.2:
+            others = [key for key in machine.state.validators.keys if key != proposals.ordering.leader]
+            machine.context.send(others, Transactions(0, (b"frame %d" % self.random.getrandbits(32),)))
+
+
+class PrivateFramer(Strategy):
+    """Tells one validator that it suspects all coming views, to keep it a view ahead. Its engine is silent."""
+
+    _forged: EngineMessage | None = None
+    _last: Any = None
+    """The engine's last unsigned message that names a view, such as a suspicion."""
+
+    def on_tick(self, machine: Machine, proposals: Proposals) -> None:
+        """Suspect the leader, and send the victim a suspicion for a much later view."""
+        ordering, context = proposals.ordering, machine.context
+        ordering.suspect()
+        if self._last is not None:
+            later = replace(self._last, view=ordering.view + 1_000)
+            self._forged, self._last = EngineMessage(ordering.epoch, canonical(later)), None
+            context.send([key for key in machine.state.validators.keys if key != context.key][:1], self._forged)
+
+    def send(self, machine: Machine, random: Random, message: Any) -> list[Any]:
+        """Keep back what the engine sends."""
+        if not isinstance(message, EngineMessage) or message == self._forged:
+            return [message]
+        if (ordering := machine.ordering) is not None and message.epoch == ordering.epoch:
+            inner = ordering.codec.decode(message.data)
+            if "view" in inner.__struct_fields__ and not isinstance(inner, SignedMessage):
+                self._last = inner
+        return []
+
+
+class LooksAbsent(Strategy):
+    """Votes in the engine, but sends no status, block or finality vote."""
+
+    def send(self, machine: Machine, random: Random, message: Any) -> list[Any]:
+        """Drop the chain's own messages."""
+        return [] if isinstance(message, Status | Proposal | Vote) else [message]
+
+
+class Liar(Strategy):
+    """Proposes invalid blocks, vouches for every block, and answers barriers too low or too high."""
+
+    def on_tick(self, machine: Machine, proposals: Proposals) -> None:
+        """Vouch without being asked."""
+        self.node.ledger.cheats = True
+        for block_hash in proposals.candidates:
+            machine.context.send(machine.state.validators.keys, Voucher(block_hash))
+
+    def send(self, machine: Machine, random: Random, message: Any) -> list[Any]:
+        """Change the signed height."""
+        if isinstance(message, SignedHeight):
+            return [replace(message, height=random.choice((0, message.height + 1_000)))]
+        return [message]
+
+
+STRATEGIES: dict[str, type[Strategy]] = {
+    "never ends its term": Patient,
+    "is slow": Slow,
+    "never proposes": Mute,
+    "censors": Censor,
+    "orders void references": VoidReferences,
+    "takes blocks back": TakesBlocksBack,
+    "builds on rivals": BuildsOnRivals,
+    "floods rivals": FloodsRivals,
+    "proposes out of turn": Greedy,
+    "keeps certificates": KeepsCertificates,
+    "frames leaders": Framer,
+    "frames in private": PrivateFramer,
+    "looks absent": LooksAbsent,
+    "lies": Liar,
+}
+"""The strategies by name."""

@@ -1,0 +1,355 @@
+"""Attacks that combine a Byzantine validator with stake, clocks, collectors, a rollout or a long outage."""
+
+from hashlib import sha256
+from itertools import cycle, pairwise
+
+import pytest
+
+from bftkit.chain import EngineChoice
+from bftkit.chain.protocol import events
+from bftkit.chain.protocol.block import SwapRequest, request_bytes
+from bftkit.chain.protocol.messages import (
+    CODEC,
+    Blocks,
+    Certified,
+    CheckpointVote,
+    EngineMessage,
+    FetchVoucher,
+    Granted,
+    Proposal,
+    Status,
+    Transactions,
+    Vote,
+    Voucher,
+)
+from bftkit.chain.protocol.status import status_of
+from bftkit.testing.simulator.strategies import Censor, Mute, Patient, forge
+from bftkit.testing.simulator.world import ChainWorld
+from bftkit_pbft.messages import Suspect
+from tests.chain.worlds import EXACT
+
+YEAR_MS = 365 * 86_400_000
+
+
+def idle(engine: str = "pbft", powers=(1, 1, 1, 1), **settings) -> ChainWorld:
+    """Return a chain without blocks, which validator 0 leads."""
+    world = ChainWorld(powers, engine, EXACT, **settings)
+    world.start()
+    world.run(600)
+    return world
+
+
+def tell(world: ChainWorld, sender: int, receivers, message) -> None:
+    for receiver in receivers:
+        world.nodes[receiver].submit(events.Received(world.keys[sender], CODEC.encode(message)))
+
+
+def test_a_change_of_stake_does_not_cut_a_term_short_or_prolong_it():
+    """Otherwise a validator could move stake in every block but its own, and make nearly all blocks."""
+    world, moved = idle(powers=(1_000,) * 4, term_ms=1_000), cycle((0, 1))
+    world.changes = lambda height: (world.stakes((1_000, 1_000, 1_000, 999 + next(moved))), None)
+    world.set_busy(is_busy=True)
+    world.run(3_400)
+    proposers = [block.proposer for block in world.checks.blocks.values()]
+    assert all(result.next_validators for result in world.checks.results.values())
+    assert sum(proposers[index] != proposers[index - 1] for index in range(1, len(proposers))) == 3
+    assert len(set(proposers)) == 4
+
+
+def with_a_block_from_next_year() -> tuple[ChainWorld, bytes, Proposal]:
+    """The Byzantine primary has its block accepted by validator 1, whose clock is wrong."""
+    world = idle()
+    world.attack(0, Patient)
+    world.nodes[0].skew_ms = world.nodes[1].skew_ms = YEAR_MS
+    world.run(600)
+    world.drops = lambda sender, receiver, message: (
+        sender == 0 and receiver > 1 and isinstance(message, Proposal | EngineMessage)
+    )
+    world.submit(b"from the future", 0)
+    world.run(1_100)
+    [(block_hash, candidate)] = world.nodes[1].machine.proposals.candidates.items()
+    assert candidate.is_accepted
+    return world, block_hash, candidate.proposal
+
+
+def test_no_voucher_makes_a_block_from_the_future_final():
+    world, block_hash, proposal = with_a_block_from_next_year()
+    world.drops = None
+    for _ in range(10):
+        tell(world, 0, (2, 3), proposal)
+        for voucher in (0, 1):
+            tell(world, voucher, (2, 3), Voucher(block_hash))
+        world.run(100)
+    world.nodes[0].crash()
+    world.nodes[1].skew_ms = 0
+    world.set_busy(is_busy=True)
+    world.expect_blocks(3, within_ms=20_000)
+
+
+def test_a_validator_that_is_alone_in_the_next_view_does_not_vouch():
+    world, _, proposal = with_a_block_from_next_year()
+    ordering, vouchers = world.nodes[1].machine.ordering, []
+    tell(world, 0, [1], EngineMessage(0, ordering.codec.encode(Suspect(0))))
+    world.run(20)
+    assert (ordering.view, ordering.leader) == (1, None)
+    world.drops = lambda sender, receiver, message: isinstance(message, Voucher) and vouchers.append(sender)
+    tell(world, 2, [1], FetchVoucher(proposal.block.hash))
+    world.run(20)
+    assert not vouchers
+
+
+@pytest.mark.parametrize(("engine", "other"), [("pbft", "hotstuff"), ("hotstuff", "pbft")])
+def test_a_swap_request_that_is_hidden_from_the_leader_does_not_depose_it(engine, other):
+    world, choice = idle(engine), EngineChoice.of(other)
+    world.attack(3, Mute)
+    world.drops = lambda sender, receiver, message: sender == 3 and isinstance(message, Status)
+    for node in world.nodes[:2]:
+        node.configure(choice)
+    world.run(600)
+    fields = 0, choice, world.find_engine(other).version
+    signature = world.nodes[3].machine.context.sign(request_bytes(world.genesis.hash, *fields))
+    tell(world, 3, (1, 2), Status(0, request=SwapRequest(world.keys[3], *fields, signature)))
+    world.expect("the swap", lambda: world.checks.engine == choice, within_ms=900)
+    assert not any(node.machine.watchdog.suspected for node in world.correct)
+
+
+def test_forwarded_swap_requests_are_verified():
+    world, choice = idle(), EngineChoice.of("raft")
+    version = world.find_engine("raft").version
+    world.corrupt(3)
+    tell(world, 3, [0], Granted(tuple(SwapRequest(key, 0, choice, version, bytes(64)) for key in world.keys)))
+    world.set_busy(is_busy=True)
+    world.expect_blocks(3, within_ms=500)
+
+
+@pytest.mark.full
+def test_checkpoint_votes_that_a_collector_keeps_go_to_the_next_leader():
+    """The leader fills the engine's window with void blocks, and no checkpoint becomes stable."""
+    world = idle("pbft", (1,) * 19, depth=4, checkpoint_interval=2)
+    machine = world.corrupt(0).machine
+    world.drops = lambda sender, receiver, message: receiver == 0 and isinstance(message, CheckpointVote)
+    for number in range(8):
+        machine.ordering.offer(forge(machine, machine.proposals, b"%d" % number, parent_hash=bytes(32)).block.header)
+    world.nodes[0].submit(events.Tick())
+    world.run(100)
+    # No status repairs anything, as in a set of hundreds.
+    world.drops = lambda sender, receiver, message: (
+        isinstance(message, Status) or (receiver == 0 and isinstance(message, CheckpointVote))
+    )
+    world.submit(b"transaction", *range(19))
+    world.expect_blocks(1, within_ms=2_000)
+
+
+def test_a_collector_that_keeps_the_certificates_of_many_blocks_costs_one_wait():
+    world = idle(depth=16, collect_above=2)
+    world.attack(0, Patient)
+    world.drops = lambda sender, receiver, message: (
+        (sender == 0 and isinstance(message, Certified | Blocks | Status))
+        or (0 in (sender, receiver) and isinstance(message, Vote))
+    )
+    world.nodes[0].ledger.censors = True
+    world.nodes[0].submit(events.Woken())
+    world.run(300)
+    assert world.nodes[1].machine.ordering.ordered[0] == 16
+    world.submit(b"transaction", *range(4))
+    blocks = world.checks.blocks.values()
+    world.expect("the transaction", lambda: any(block.payload == b"transaction" for block in blocks), within_ms=3_000)
+
+
+@pytest.mark.full
+def test_a_correct_leader_is_not_paused_after_half_an_hour_of_accepted_blocks_that_were_never_ordered():
+    world = idle("hotstuff")
+    codec = world.nodes[0].machine.ordering.codec
+    for node in world.nodes:
+        node.has_small_limits = False
+    world.drops = lambda sender, receiver, message: (
+        isinstance(message, EngineMessage) and type(codec.decode(message.data)).__name__ == "Vote"
+    )
+    world.submit(b"transaction", *range(4))
+    world.run_coarsely(1_800_000, 2_000)
+    views = world.nodes[0].machine.ordering.view
+    assert views > 40
+    accepted = [each for each in world.nodes[0].machine.proposals.candidates.values() if each.is_accepted]
+    assert len(accepted) == views + 1, "the block of each view was judged in its view"
+    world.drops = None
+    world.expect_blocks(1, within_ms=5_000)
+
+
+def test_a_leader_that_starts_late_is_not_refused_for_the_time_without_a_quorum():
+    world = ChainWorld((1, 1, 1, 1), "pbft", EXACT)
+    world.set_busy(is_busy=True)
+    for node in world.nodes[2:]:
+        node.start()
+    world.run(5_000)
+    world.start()
+    world.expect_blocks(1, within_ms=500)
+    assert not any(node.reports for node in world.nodes)
+
+
+def test_a_restarted_leader_ends_its_term_before_the_others_would_refuse_its_block():
+    world = idle()
+    world.submit(b"first", *range(4))
+    world.run(5_000)
+    world.nodes[0].crash()
+    world.start()
+    world.run(300)
+    world.submit(b"second", *range(4))
+    world.expect_blocks(1, within_ms=100)
+    assert not any(node.reports for node in world.nodes)
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_a_leader_cannot_keep_the_engine_of_an_idle_chain_busy(engine):
+    world = idle(engine)
+    machine = world.corrupt(0).machine
+    for number in range(200):
+        if machine.ordering.leader == world.keys[0]:
+            void = forge(machine, machine.proposals, b"%d" % number, parent_hash=bytes(32))
+            machine.ordering.offer(void.block.header)
+            world.nodes[0].submit(events.Tick())
+        world.run(40)
+    assert world.checks.height == 0 and {node.machine.ordering.view for node in world.correct} == {1}
+
+
+def test_a_leader_cannot_give_its_turn_to_an_ally():
+    world = idle(powers=(1,) * 7, term_ms=0)
+    leader, ally = world.corrupt(0).machine, world.corrupt(5).machine
+    proposal = forge(ally, ally.proposals, b"for the ally")
+    tell(world, 0, range(1, 7), proposal)
+    leader.ordering.offer(proposal.block.header)
+    world.nodes[0].submit(events.Tick())
+    world.run(3_000)
+    assert not world.checks.blocks
+
+
+def test_a_transaction_that_no_other_validator_admits_is_reported_and_dropped():
+    world = ChainWorld((1, 1, 1, 1), "pbft", EXACT)
+    world.use_mempools()
+    for node in (world.nodes[0], *world.nodes[2:]):
+        node.ledger.admit = lambda transactions: ["it is not wanted here"] * len(transactions)
+    world.start()
+    world.submit(b"unwanted", 1)
+    world.run(10_000)
+    holder, digest = world.nodes[1], sha256(b"unwanted").digest()
+    assert {report.code for report in holder.reports} == {"work-not-proposed"}
+    assert "the other validators must know" in status_of(holder.machine).waiting_for
+    assert not holder.outcomes[digest].reason
+    world.run(55_000)
+    assert "no leader has proposed it" in holder.outcomes[digest].reason
+    assert not status_of(holder.machine).waiting_for and holder.machine.ordering.view == 0
+
+
+def test_a_hung_builder_is_cancelled_and_loses_only_its_turns():
+    world = idle(term_ms=0)
+    world.nodes[0].call_us["propose"] = 3_600_000_000
+    world.set_busy(is_busy=True)
+    world.expect_blocks(8, within_ms=5_000)
+
+
+def test_the_next_leader_collects_the_votes_for_the_last_block_of_a_term():
+    """So it proposes one message delay before the collector's certificate could reach it."""
+    world = idle(term_ms=0, collect_above=2)
+    world.set_busy(is_busy=True)
+    world.expect_blocks(8)
+    times = [block.time_ms for block in world.checks.blocks.values()]
+    assert {later - earlier for earlier, later in pairwise(times[2:])} == {4 * 10}
+
+
+def with_a_long_branch(**settings) -> tuple[ChainWorld, list[Proposal]]:
+    """The Byzantine leader has built 16 blocks without the transaction that the others have."""
+    world = idle(depth=16, **settings)
+    world.attack(0, Mute)
+    world.nodes[0].submit(events.Tick())
+    world.run(1)
+    world.submit(b"censored", 1, 2, 3)
+    machine, branch, parent_hash = world.nodes[0].machine, [], world.genesis.hash
+    for height in range(1, 17):
+        fields = {"height": height, "parent_hash": parent_hash, "time_ms": machine.context.wall_ms + height}
+        branch.append(forge(machine, machine.proposals, b"%d" % height, ends_term=height == 16, **fields))
+        machine.proposals.add(world.keys[0], branch[-1])
+        machine.proposals.candidates[parent_hash := branch[-1].block.hash].is_accepted = True
+    return world, branch
+
+
+def offer(world: ChainWorld, *proposals: Proposal) -> None:
+    for proposal in proposals:
+        world.nodes[0].machine.ordering.offer(proposal.block.header)
+    world.nodes[0].submit(events.Tick())
+
+
+def is_final(world: ChainWorld, payload: bytes = b"censored") -> bool:
+    return any(block.payload == payload for block in world.checks.blocks.values())
+
+
+def test_a_leader_cannot_stretch_its_term_by_ordering_accepted_blocks_slowly():
+    world, branch = with_a_long_branch()
+    for proposal in branch:
+        tell(world, 0, (1, 2, 3), proposal)
+    offer(world, branch[-1])  # it is void in the log, but the others accept all its ancestors within the term
+    for proposal in branch[:8]:
+        world.run(900)
+        offer(world, proposal)
+    assert is_final(world)
+
+
+def test_a_collector_cannot_stretch_its_term_by_releasing_certificates_slowly():
+    (world, branch), kept = with_a_long_branch(collect_above=2), {}
+
+    def drops(sender, receiver, message):
+        if sender == 0 and isinstance(message, Certified):
+            kept[message.height] = message
+        return sender == 0 and isinstance(message, Certified | Blocks | Status | Vote)
+
+    world.drops = drops
+    for proposal in branch:
+        tell(world, 0, (1, 2, 3), proposal)
+    offer(world, *branch)
+    for height in range(1, 9):
+        world.run(950)
+        if height in kept:
+            tell(world, 0, (1, 2, 3), kept[height])
+    assert is_final(world)
+
+
+def test_a_validator_fetches_a_withheld_branch_without_a_tick_for_each_block():
+    world, branch = with_a_long_branch()
+    world.drops = lambda sender, receiver, message: (
+        sender == 0 and (isinstance(message, Vote) or (receiver == 3 and isinstance(message, Proposal | EngineMessage)))
+    )
+    for proposal in branch:
+        tell(world, 0, (1, 2), proposal)
+    offer(world, *branch)
+    world.expect("the transaction", lambda: is_final(world), within_ms=3_000)
+
+
+def test_a_transaction_that_a_silent_leader_hands_to_one_validator_reaches_all():
+    world = ChainWorld((1, 1, 1, 1), "pbft", EXACT)
+    world.use_mempools()
+    world.start()
+    world.run(600)
+    world.attack(0, Mute)
+    tell(world, 0, [1], Transactions(7, (b"censored",)))
+    world.expect("the transaction", lambda: is_final(world), within_ms=4_000)
+
+
+def test_a_leader_cannot_prolong_its_term_by_reconnecting():
+    world = idle()
+    world.attack(0, Censor)
+    world.nodes[3].crash()
+    world.nodes[0].submit(events.Woken())
+    world.submit(b"censored", 1, 2)
+    for _ in range(8):
+        world.run(1_000)
+        for node, other in ((1, 2), (2, 1)):
+            world.nodes[node].submit(events.Connected((world.keys[other],)))
+            world.nodes[node].submit(events.Connected((world.keys[0], world.keys[other])))
+    assert is_final(world)
+
+
+def test_a_leader_of_a_majority_with_a_wrong_clock_waits_for_the_clocks_of_the_others():
+    world = ChainWorld((1, 1, 1), "raft", EXACT, majority_engines=["raft"])
+    world.nodes[0].skew_ms = YEAR_MS
+    world.set_busy(is_busy=True)
+    for node in world.nodes[:2]:
+        node.start()
+    world.expect_blocks(3, within_ms=5_000)

@@ -1,0 +1,65 @@
+"""A collector cannot keep a block from becoming final, and a slow or distant validator's vote still counts."""
+
+import pytest
+
+from bftkit.chain.protocol.events import Received
+from bftkit.chain.protocol.messages import CODEC, Vote
+from bftkit.testing.simulator.strategies import KeepsCertificates, Liar
+from bftkit.testing.simulator.world import ChainWorld
+from tests.chain.progress.scripts import byzantine_engines, leader_of
+from tests.chain.test_costs import ONE_TERM, engines, steady
+
+
+def absences(world, instance: int, blocks: int = 12) -> int:
+    """Return in how many of the following blocks a validator's vote is missing."""
+    world.expect_blocks(2)
+    first = world.checks.height + 1
+    world.expect_blocks(blocks)
+    certificates = [world.checks.blocks[height].last_certificate for height in range(first, first + blocks)]
+    return sum(world.keys[instance] not in each.signers for each in certificates)
+
+
+@engines
+def test_the_votes_go_to_all_if_the_collector_keeps_its_certificates(engine):
+    world = steady(engine, term_ms=ONE_TERM, collect_above=2)
+    world.attack(leader_of(world), KeepsCertificates)
+    world.expect_blocks(5, within_ms=10_000)
+
+
+@engines
+def test_a_vote_counts_that_is_40_ms_late_for_a_block_that_takes_longer_than_the_interval(engine):
+    world = steady(engine, (10, 10, 10, 1), delay_ms=1, block_interval_ms=300)
+    for node in world.nodes:
+        node.call_us["validate"] = 400_000 + 40_000 * (node.instance == 3)
+    assert absences(world, 3) == 0
+
+
+@engines
+@pytest.mark.parametrize("collect_above", [16, 2])
+def test_the_vote_of_a_validator_that_is_50_ms_further_away_counts(engine, collect_above):
+    world = steady(engine, delay_ms=25, term_ms=0, block_interval_ms=200, collect_above=collect_above)
+    world.distant = 3, 50
+    assert absences(world, 3) == 0
+
+
+def test_a_vote_for_the_genesis_does_not_spoil_the_first_block():
+    world = ChainWorld()
+    world.start()
+    liar = world.corrupt(3).machine
+    result = liar.state.certificate.result
+    for node in world.correct:
+        node.submit(Received(liar.context.key, CODEC.encode(Vote(result, liar.context.sign(result.signed_bytes())))))
+    world.run(100)
+    world.submit(b"first", *range(4))
+    world.expect_blocks(1, within_ms=500)
+    assert not world.checks.blocks[1].last_certificate.votes
+
+
+@byzantine_engines
+def test_false_signed_heights_neither_stall_a_barrier_nor_make_it_stale(engine):
+    world = steady(engine, (1, 1, 1, 1, 0))
+    world.attack(3, Liar)
+    for node in world.correct * 5:
+        world.run(130)
+        number = node.barrier()
+        world.expect("the barrier", lambda: node.fresh.number >= number, within_ms=1_500)

@@ -1,0 +1,39 @@
+"""When the watchdog suspects a leader. `tests/chain/progress` attacks it on whole chains."""
+
+from bftkit.chain.protocol.events import Connected, Woken
+from tests.chain.lone import TICK, TIMEOUT, Lone
+
+
+def with_work() -> Lone:
+    """Return a validator that has just learnt from its own `propose` that a block is due."""
+    lone = Lone()
+    lone.ledger.is_busy = True
+    lone.step(Woken())
+    lone.wait(TICK)
+    return lone
+
+
+def test_a_suspicion_is_repeated_with_each_tick():
+    lone = with_work()
+    lone.wait(TIMEOUT - 50)
+    assert not lone.suspected
+    lone.wait(50 + 2 * TICK)
+    assert lone.suspected == [1, 1, 1]
+
+
+def test_a_new_leader_of_the_same_view_gets_a_whole_timeout():
+    lone = with_work()
+    lone.wait(TIMEOUT - TICK)
+    lone.leader = 2
+    lone.perform()
+    lone.wait(TIMEOUT - 50)
+    assert not lone.suspected
+    lone.wait(50)
+    assert lone.suspected == [2]
+
+
+def test_a_validator_that_reaches_no_quorum_suspects_no_leader():
+    lone = with_work()
+    lone.step(Connected((lone.keys[2],)))
+    lone.wait(5 * TIMEOUT)
+    assert not lone.suspected

@@ -1,0 +1,87 @@
+"""What becomes of a transaction while its block is pending, dead, executed or committed."""
+
+from hashlib import sha256
+
+import pytest
+
+from bftkit import ApplicationError
+from bftkit.chain import Admission, BlockParameters
+from bftkit.chain.protocol.events import Propose, Submitted
+from bftkit.chain.protocol.mempool.intake import GAP_TIMEOUTS, REMEMBERED
+from bftkit.chain.protocol.messages import Proposal, Transactions
+from tests.chain.lone import TICK, TIMEOUT
+from tests.chain.protocol.test_ingress import Rig
+
+
+def payloads(rig: Rig) -> list[bytes]:
+    return [each.block.payload for each in rig.sent(Proposal)]
+
+
+def test_a_transaction_in_a_pending_block_is_left_out_but_its_successor_is_not():
+    rig = Rig(leader=0, depth=3)
+    rig.ledger.admit = lambda values: [Admission(sender="a", sequence=int(each), next_sequence=0) for each in values]
+    for transaction in (b"0", b"1"):
+        rig.settle(Submitted(transaction))
+        rig.wait(TICK)
+    assert payloads(rig) == [b"0", b"1"]
+
+
+def test_a_transaction_in_a_dead_block_is_proposed_again():
+    rig = Rig(depth=2)
+    rig.change_view(leader=0)
+    rig.settle(Submitted(b"one"))
+    inherited = rig.block(b"other")
+    assert rig.accepts(inherited)
+    rig.wait(TICK)
+    assert payloads(rig) == [b"one", b"one"]
+    assert rig.sent(Proposal)[-1].block.header.parent_hash == inherited.hash
+
+
+def test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit():
+    rig = Rig(depth=2)
+    rig.settle(Submitted(b"one"))
+    block = rig.block(b"one\ntwo")
+    assert rig.accepts(block)
+    rig.settle(Submitted(b"two"), rig.message(1, Transactions(0, (b"one",))))
+    rig.change_view(leader=0)
+    assert (rig.of_kind(Propose)[-1].context.transactions, rig.admitted) == ((), [b"one"])
+    assert [(rig.outcome(each).height, rig.outcome(each).reason) for each in (b"one", b"two")] == [(0, "")] * 2
+    rig.cast(block, 1, 2)
+    assert [rig.outcome(each).height for each in (b"one", b"two")] == [1, 1]
+
+
+def test_a_hostile_payload_that_is_refused_is_never_split():
+    rig = Rig(depth=2, split=lambda payload: [1 // 0])
+    assert not rig.accepts(rig.block(b"invalid"))
+    rig.change_view(leader=0)
+    rig.settle(Submitted(b"one"))
+    assert rig.error is None
+
+
+@pytest.mark.parametrize("split", [lambda payload: [1 // 0], lambda payload: ["text"], lambda payload: None])
+def test_a_fault_of_split_stops_the_validator_before_it_votes(split):
+    rig = Rig(split=split)
+    assert not rig.accepts(rig.block())
+    assert isinstance(rig.error, ApplicationError) and "split must return" in str(rig.error)
+
+
+def test_a_transaction_that_no_longer_fits_into_a_block_is_dropped():
+    rig = Rig()
+    rig.settle(Submitted(bytes(100)))
+    rig.parameters[1] = BlockParameters(0, None, 50)
+    rig.grow()
+    rig.now += GAP_TIMEOUTS * TIMEOUT // 8
+    rig.turn()
+    assert rig.outcome(bytes(100)).reason == "the payload limit was lowered"
+
+
+def test_the_hashes_of_final_transactions_and_of_dead_blocks_are_bounded():
+    rig = Rig(leader=0, depth=2)
+    rig.settle(Submitted(b"one"))
+    for _ in range(10):
+        rig.wait(50)
+        rig.change_view(leader=0)
+    rig.serve(rig.block(b"\n".join(b"%d" % number for number in range(REMEMBERED + 1))))
+    intake = rig.machine.intake
+    assert len(intake._contents) <= 2 and len(intake._final) == REMEMBERED
+    assert sha256(b"0").digest() not in intake._final

@@ -1,0 +1,19 @@
+"""Simulated chains for scripted faults, with links of 10 ms, and disks and applications that take no time."""
+
+import pytest
+
+from bftkit.testing.faults.profile import Profile
+from bftkit.testing.simulator.world import ChainWorld
+
+EXACT = Profile(link_us=(10_000, 0), sync_us=(0, 0), apply_us=(0, 0))
+
+engines = pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
+
+
+def running(engine: str, powers=(1, 1, 1, 1), **settings) -> ChainWorld:
+    """Return a busy chain that has made a few blocks."""
+    world = ChainWorld(powers, engine, EXACT, **settings)
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(8)
+    return world

@@ -1,0 +1,24 @@
+"""The promises of `Validator` and `DeferredExecution` to an application, broken on purpose."""
+
+from tests.chain.embedding import test_barrier as barrier, test_deferred as deferred
+from tests.mutants.chain.rows import mutants_of
+
+_PENDING = deferred.test_overlapping_blocks_are_pending_until_they_are_finalized
+
+# fmt: off
+MUTANTS = mutants_of("embedding", "bftkit.chain", {
+    "validator": [
+        ("a barrier waits for the application's commit", "Validator.barrier",
+         "await self.wait_for_height(height := self._fresh.height)", "height = self._fresh.height",
+         barrier.test_a_barrier_waits_for_the_commit_of_a_slow_application, 4),
+    ],
+    "deferred": [
+        ("a waiting result gets a block", "DeferredExecution._propose", "context.is_certified(self._last)", "True",
+         deferred.test_one_empty_block_certifies_a_result_and_then_the_chain_is_idle, deferred.Finalizing),
+        ("an executed block is pending for validate", "DeferredExecution._validate", "*self._open, *pending",
+         "*pending,", _PENDING, "pbft"),
+        ("an executed block is pending for propose", "DeferredExecution._propose", "self._open + ", "",
+         _PENDING, "pbft"),
+    ],
+})
+# fmt: on

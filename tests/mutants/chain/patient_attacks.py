@@ -1,0 +1,89 @@
+"""The rules that defeat the attacks in `tests/chain/progress/test_patient_attacks.py`, or keep costs low."""
+
+from tests.chain import test_costs as costs
+from tests.chain.progress import test_patient_attacks as attacks
+from tests.chain.protocol.consensus import test_watchdog as watchdog
+from tests.mutants.chain.rows import mutants_of
+
+_STAKE = attacks.test_a_change_of_stake_does_not_cut_a_term_short_or_prolong_it
+_UNWANTED = attacks.test_a_transaction_that_no_other_validator_admits_is_reported_and_dropped
+_LINEAR = costs.test_messages_grow_linearly_in_large_sets, "hotstuff"
+
+# fmt: off
+MUTANTS = mutants_of("patient attacks", "bftkit.chain.protocol", {
+    "state": [
+        ("a change does not end the term", "ChainState._next_turn", "block.header.ends_term or", "True or", _STAKE),
+    ],
+    "swap": [
+        ("forwarded requests count", "SwapRequests.on_granted", "self._forwarded = requests", "pass",
+         attacks.test_a_swap_request_that_is_hidden_from_the_leader_does_not_depose_it, "pbft", "hotstuff"),
+        ("forwarded requests are verified", "SwapRequests.on_granted", "if not requests_problem(",
+         "if True or requests_problem(", attacks.test_forwarded_swap_requests_are_verified),
+    ],
+    "peers": [
+        ("a disconnected leader is suspected at once", "Peers.is_cut_off", "return key !=", "return False and key !=",
+         costs.test_with_a_term_of_0_a_disconnected_validator_costs_at_most_a_fifth_of_the_rate, "pbft", 0),
+        ("a status goes to one validator of a large set", "Peers.status_receivers", "if own is None or", "if True or",
+         *_LINEAR),
+    ],
+    "consensus.proposer": [
+        ("unheard work goes to all", "Proposer._note_work", " if is_alone else", " if False else",
+         attacks.test_a_transaction_that_a_silent_leader_hands_to_one_validator_reaches_all),
+        ("a majority's leader knows the time", "Proposer.next_call", " and knows_time", "",
+         attacks.test_a_leader_of_a_majority_with_a_wrong_clock_waits_for_the_clocks_of_the_others),
+        ("work that reaches no leader is reported", "Proposer._note_work", "if self.is_unheard(proposals)", "if False",
+         _UNWANTED),
+        ("work that reaches no leader is dropped", "Proposer._note_work", "intake.drop(waited,", "intake.drop([],",
+         _UNWANTED),
+        ("a restarted leader ends its term", "Proposer._build", " or self.is_resuming", "",
+         attacks.test_a_restarted_leader_ends_its_term_before_the_others_would_refuse_its_block),
+    ],
+    "consensus.proposals": [
+        ("a missing parent is fetched at once", "Proposals.add", "block.hash in self._fetches", "False",
+         attacks.test_a_validator_fetches_a_withheld_branch_without_a_tick_for_each_block),
+        ("void positions make a block due", "Proposals.is_proposed", "> MAX_VOID_POSITIONS", "< 0",
+         attacks.test_a_leader_cannot_keep_the_engine_of_an_idle_chain_busy, "pbft"),
+        ("a voucher does not override the clock", "Proposals.unjudged", "is_ready and context.is_timely",
+         "self.is_vouched(candidate) or is_ready and context.is_timely",
+         attacks.test_no_voucher_makes_a_block_from_the_future_final),
+        ("a view ends for a quorum", "Proposals.receive", " and self.ordering.leader is not None", "",
+         attacks.test_a_validator_that_is_alone_in_the_next_view_does_not_vouch),
+    ],
+    "consensus.watchdog": [
+        ("a block in overtime is a fault", "Watchdog.watch", "has_block and is_overtime", "False",
+         attacks.test_a_leader_cannot_stretch_its_term_by_ordering_accepted_blocks_slowly),
+        ("a suspicion is repeated", "Watchdog.watch", "elif not context.has_come(", "elif True or context.has_come(",
+         watchdog.test_a_suspicion_is_repeated_with_each_tick),
+        ("a new leader restarts the clock", "Watchdog.watch", "ordering.view, leader)", "ordering.view, None)",
+         watchdog.test_a_new_leader_of_the_same_view_gets_a_whole_timeout),
+    ],
+    "consensus.ordering": [
+        ("a new collector gets the checkpoint vote", "Ordering._follow_view", "self._context.send([leader], own)",
+         "pass", attacks.test_checkpoint_votes_that_a_collector_keeps_go_to_the_next_leader),
+    ],
+    "machine": [
+        ("the wait counts from the oldest open block", "Machine._tick", "state.height >= self._awaited_height",
+         "state.height >= self._awaited_height or state.height != self._ticked_height",
+         attacks.test_a_collector_cannot_stretch_its_term_by_releasing_certificates_slowly),
+        ("only a new chain's term waits for a quorum", "Machine._grace_ms", " * is_new", "",
+         attacks.test_a_leader_cannot_prolong_its_term_by_reconnecting),
+        ("a needless propose is cancelled", "Machine._settle", "context.outputs.append(events.Cancel())", "pass",
+         attacks.test_a_hung_builder_is_cancelled_and_loses_only_its_turns),
+        ("the next leader collects too", "Machine._vote_receivers", "if ends_epoch(", "if False and ends_epoch(",
+         attacks.test_the_next_leader_collects_the_votes_for_the_last_block_of_a_term),
+        ("only a leader's block is accepted", "Machine._block_problem",
+         "block.proposer not in proposals.ordering.leaders", "False",
+         attacks.test_a_leader_cannot_give_its_turn_to_an_ally),
+        ("votes go to the collector of a large set", "Machine._vote_receivers", "context.is_large(validators)", "False",
+         *_LINEAR),
+        ("a change does not restart the term's clock", "Machine._enter_epoch", "self._term[0] != state.epoch.serial",
+         "True", _STAKE),
+        ("a failed collector is not tried again", "Machine._tick", "self._term_without_collector = state.epoch.serial",
+         "pass", attacks.test_a_collector_that_keeps_the_certificates_of_many_blocks_costs_one_wait),
+        ("an expiry ends the pauses", "Machine._watch", "proposals.on_expired()", "pass",
+         attacks.test_a_correct_leader_is_not_paused_after_half_an_hour_of_accepted_blocks_that_were_never_ordered),
+        ("isolation does not count towards a term", "Machine._grace_ms", " + isolated_ms * is_new", "",
+         attacks.test_a_leader_that_starts_late_is_not_refused_for_the_time_without_a_quorum),
+    ],
+})
+# fmt: on

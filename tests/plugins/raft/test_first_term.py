@@ -1,0 +1,107 @@
+"""The first term of an epoch, which the first member of the leader schedule leads without an election."""
+
+import msgspec
+import pytest
+
+from bftkit.core.inputs import Received
+from bftkit.core.outputs import Persist, Send, SetTimer
+from bftkit.testing.engines.group import EngineGroup, GroupSettings
+from bftkit_raft.engine import SPEC
+from bftkit_raft.messages import AppendAccepted, AppendEntries, HardState
+from tests.plugins.raft.lone import Lone, batch, commits, entry, index_of, sent, sent_to
+from tests.plugins.raft.parts import checkpoint_at, context_of, genesis_of, group_of, leader_of
+
+A, B = batch("a"), batch("b")
+T = 1_000
+
+
+def test_every_member_knows_the_leader_at_once_and_sends_no_message_to_a_peer():
+    for own in range(4):
+        lone = Lone(own, 4, first=2)
+        assert lone.engine.status().leader == 2
+        assert all(one.to == own if isinstance(one, Send) else type(one) in (Persist, SetTimer) for one in lone.outputs)
+
+
+def test_the_first_leader_of_a_later_epoch_sends_nothing_before_its_first_block():
+    start = checkpoint_at(8)
+    context = msgspec.structs.replace(context_of(0, 3), start=start.checkpoint)
+    engine = SPEC.build(context, genesis_of(context), start, ())
+    out = engine.start(0) + engine.step(Received(0, 0, AppendAccepted(1, 8)))
+    assert engine.status().leader == 0
+    assert sent(out, AppendEntries) == []
+
+
+def test_the_first_block_is_the_first_entry():
+    lone = Lone(first=0)
+    assert sent_to(lone.have(A), 1, AppendEntries) == [AppendEntries(1, 0, 0, (entry(1, A),), 0, 0)]
+    assert commits(lone.accept(1)) == [1]
+
+
+def test_no_message_overtakes_the_record_of_the_term():
+    lone = Lone(first=0, echo=False)
+    lone.have(A)
+    lone.fire("heartbeat", 100)
+    assert index_of(lone.outputs, Persist, HardState) < index_of(lone.outputs, Send, AppendAccepted)
+    assert sent(lone.outputs, AppendEntries)
+    assert not any(one.early for one in lone.outputs if isinstance(one, Send))
+    lone.hear(0, AppendAccepted(1, 0))
+    assert [one.to for one in lone.have(B) if isinstance(one, Send) and one.early] == [1, 2]
+
+
+def test_a_restarted_first_leader_does_not_lead_the_first_term_again():
+    """Its followers may hold an early entry that never reached its own disk."""
+    lone = Lone(first=0)
+    durable = list(lone.records)
+    lone.have(A)
+    again = Lone(first=0, records=durable)
+    assert again.engine.status().leader is None
+    assert sent(again.have(B), AppendEntries) == []
+
+
+def test_a_first_leader_that_begins_after_a_checkpoint_does_not_lead():
+    assert Lone(first=0, checkpoint=checkpoint_at(8)).engine.status().leader is None
+
+
+def test_no_other_member_gets_a_vote_in_the_first_term():
+    lone = Lone()
+    lone.now += 2 * T
+    assert not lone.ask(2, 1, 0, 0).granted
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_others_elect_a_leader_if_the_first_is_down(seed):
+    group = group_of(4, seed)
+    group.crash(0)
+    assert group.run_until(lambda: leader_of(group) is not None, 2 * T + 10) >= T
+
+
+@pytest.mark.parametrize("late", [(), (0,), (1, 2, 3)], ids=["together", "leader late", "followers late"])
+@pytest.mark.parametrize("delay", [100, 200])
+def test_slow_links_and_a_late_start_depose_no_leader(delay, late):
+    group = EngineGroup(SPEC, 4, settings=GroupSettings(invariants=True))
+    group.delay_ms = (delay, delay)
+    for member in late:
+        group.instances[member].alive = False
+    group.start()
+    for now in range(0, 5 * T, 100):
+        for member in late if now == 500 else ():
+            group.restart(member)
+        group.run(100)
+        assert all(one.engine.status().leader == 0 for one in group.instances if one.alive)
+
+
+@pytest.mark.parametrize("delay", [50, 200])
+def test_on_slow_links_each_entry_is_sent_once_and_committed_in_three_delays(delay):
+    group = EngineGroup(SPEC, 4, settings=GroupSettings(invariants=True, exchange_ms=None, interval=32))
+    group.delay_ms = (delay, delay)
+    entries, committed_at = [], {}
+    group.on_step = lambda one, event, out: entries.extend(e for m in sent(out, AppendEntries) for e in m.entries)
+    group.on_commit = lambda one, decision: committed_at.update({decision.refs[0]: group.now})
+    group.start()
+    offered_at = {}
+    for number in range(20):
+        offered_at[group.submit(f"b{number}")] = group.now
+        group.run(delay if number % 4 else 5 * delay)
+    group.run(3 * delay)
+    assert len(entries) == 20 * 3
+    assert {committed_at[ref] - at for ref, at in offered_at.items()} == {3 * delay}
