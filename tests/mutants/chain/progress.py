@@ -10,7 +10,8 @@ from tests.chain.progress import (
     test_votes as votes,
     test_watchdog as watchdog,
 )
-from tests.mutants.runner import Mutant, fails, rewriting
+from tests.mutants.chain.rows import mutants_of
+from tests.mutants.runner import Mutant, fails
 from tests.testing.template.simplex import simplex_spec
 
 _DISAGREEMENT = watchdog.test_the_chain_continues_soon_after_the_applications_have_disagreed_for_minutes, "pbft"
@@ -136,23 +137,13 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
 }
 # fmt: on
 
-MUTANTS = [
-    Mutant(
-        f"progress: {rule}",
-        f"{rule[0].upper()}{rule[1:]}.",
-        f"bftkit.chain.protocol.{module}:{target}",
-        rewriting(old, new),
-        fails(*test),
-    )
-    for module, rows in _RULES.items()
-    for rule, target, old, new, *test in rows
-]
-MUTANTS.append(
+MUTANTS = (
+    *mutants_of("progress", "bftkit.chain.protocol", _RULES),
     Mutant(
         "progress: a view that no quorum has reached is not timed",
         "An engine names no leader for the host to time until a quorum has reached the view.",
         "bftkit_pbft.state:State.leader",
         lambda original: property(lambda state: state.primary),
         fails(watchdog.test_a_liar_cannot_keep_a_validator_one_view_ahead),
-    )
+    ),
 )
