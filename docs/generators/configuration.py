@@ -12,7 +12,7 @@ from docs.generators.markdown import definition, escaped
 from docs.generators.source import attribute_docstrings
 
 FILES: dict[str, Any] = {"genesis.toml": Genesis, "node.toml": ValidatorConfig}
-NOT_LISTED = {"genesis", "data_dir", "file"}
+NOT_LISTED = {"genesis", "data_dir", "file", "_in_file"}
 """Attributes that have another meaning in the file, which the page explains, or that the file lacks."""
 
 

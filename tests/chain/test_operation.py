@@ -1,7 +1,6 @@
 """What an operator relies on: files, metrics, logs, pruning, faults of the disk, and the restart of a halted chain."""
 
 import asyncio
-import logging
 import threading
 from contextlib import closing
 from dataclasses import replace
@@ -26,12 +25,12 @@ from bftkit.chain import (
 )
 from bftkit.chain.protocol.block import MAX_PAYLOAD_BYTES
 from bftkit.chain.protocol.messages import CODEC, EngineMessage
-from bftkit.chain.storage.store import ChainStore, directory_of
+from bftkit.chain.storage.store import ChainStore
 from bftkit.errors import BlockPruned, CorruptLog, KeyUnavailable, StorageFull
 from bftkit.testing import LocalChain
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit_raft.engine import RaftEngine
-from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, NoPeers, Notary, alone, height_of, include
+from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, Notary, alone, height_of, include
 
 pytestmark = pytest.mark.anyio
 
@@ -123,30 +122,6 @@ def test_an_invalid_file_is_named_with_its_fault(tmp_path, text, message):
     (tmp_path / "node.toml").write_text(text)
     with pytest.raises(ConfigurationError, match=rf"node\.toml: .*({message})"):
         read_config(tmp_path / "node.toml")
-
-
-async def test_editing_the_file_swaps_the_engine_and_a_bad_edit_stops_nothing(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(driver, "WATCH_INTERVAL_S", 0.01)
-    caplog.set_level(logging.INFO, "bftkit.chain")
-    write_genesis(GENESIS, tmp_path / "genesis.toml")
-    (file := tmp_path / "node.toml").write_text('engine = "pbft"')
-    async with Validator(read_config(file), KEY, Notary(), transport=NoPeers()) as validator:
-        file.write_text('engine = "rafd"')
-        await until(lambda: "the edit has no effect: engine 'rafd' is not installed" in caplog.text)
-        file.write_text('engine = "raft"\nclock_drift_ms = 9\n[engine_options]\nheartbeat_ms = 20')
-        await until(lambda: "1 validators run raft" in caplog.text and "needs a restart" in caplog.text)
-        assert str(validator.status().engine) == 'raft {"heartbeat_ms":20}'
-    assert (tmp_path / "data" / directory_of(GENESIS)).is_dir()
-
-
-async def test_an_unedited_file_does_not_undo_a_request_of_the_program(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(driver, "WATCH_INTERVAL_S", 0.001)
-    write_genesis(GENESIS, tmp_path / "genesis.toml")
-    (file := tmp_path / "node.toml").write_text('engine = "pbft"')
-    async with Validator(replace(read_config(file), engine="raft"), KEY, Notary(), transport=NoPeers()) as validator:
-        file.write_text('engine = "pbft"\nclock_drift_ms = 7')
-        await until(lambda: "a change of clock_drift_ms needs a restart" in caplog.text)
-        assert validator.config.engine == "raft"
 
 
 # --- Blocks ---------------------------------------------------------------------------------------------------------

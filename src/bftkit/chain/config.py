@@ -13,6 +13,9 @@ from bftkit.chain.protocol.genesis import Genesis, check_ranges
 from bftkit.chain.storage.interface import Storage
 from bftkit.errors import ConfigurationError
 
+LIVE_SETTINGS = (("engine", "engine_options"),)
+"""The settings that change without a restart. An edit of one applies the file's values for its whole group."""
+
 _RANGES = {"leader_timeout_ms": (20, 3_600_000), "clock_drift_ms": (1, 3_600_000)}
 
 
@@ -57,6 +60,8 @@ class ValidatorConfig:
     """How a new node starts from a snapshot, or None to replay all blocks."""
     file: Path | None = field(default=None, compare=False)
     """The file from which these values were read. A running validator follows edits of the engine in it."""
+    _in_file: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
+    """The keys and values that `file` had then. They show what has been edited since."""
 
     def __post_init__(self) -> None:
         given: dict[str, object] = vars(self)

@@ -5,6 +5,7 @@ import os
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import MISSING, fields
 from difflib import get_close_matches
 from pathlib import Path
@@ -39,6 +40,7 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
     path = Path(path).absolute()
     with _reading(path, ValidatorConfig, "application") as values:
         values.pop("application", None)
+        origin: dict[str, Any] = {"file": path, "_in_file": deepcopy(values)}
         seeds = values.get("seeds", [])
         if wrong := [name for name in _TEXTS if not isinstance(values.get(name, ""), str)]:
             raise ConfigurationError(f"{wrong[0]} must be a string")
@@ -50,7 +52,7 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
             values["state_sync"] = StateSync(**table | {"trusted_hash": _from_hex(table["trusted_hash"])})
         genesis = genesis or read_genesis(path.parent / values.get("genesis", "genesis.toml"))
         data_dir = path.parent / values.get("data_dir", "data")
-        return ValidatorConfig(**values | {"genesis": genesis, "data_dir": data_dir, "seeds": tuple(seeds)}, file=path)
+        return ValidatorConfig(**values | {"genesis": genesis, "data_dir": data_dir, "seeds": tuple(seeds)}, **origin)
 
 
 def read_genesis(path: str | os.PathLike[str]) -> Genesis:
@@ -124,7 +126,7 @@ def _reading(path: Path, kind: Any, *others: str) -> Iterator[dict[str, Any]]:
     """Parse a file whose keys are fields of a dataclass, and name the file in every error."""
     try:
         values = tomllib.loads(path.read_text(encoding="utf-8"))
-        known = [each.name for each in fields(kind) if each.name != "file"] + list(others)
+        known = [each.name for each in fields(kind) if each.compare] + list(others)
         if unknown := [name for name in values if name not in known]:
             nearest = get_close_matches(unknown[0].lower(), known, n=1)
             hint = f'did you mean "{nearest[0]}"?' if nearest else f"valid choices: {', '.join(sorted(known))}"

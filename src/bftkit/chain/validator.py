@@ -9,15 +9,14 @@ from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import cache, partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import anyio
 from anyio.abc import TaskGroup
 
-from bftkit.chain.config import ValidatorConfig
+from bftkit.chain.config import LIVE_SETTINGS, ValidatorConfig
+from bftkit.chain.config_watcher import ConfigWatcher
 from bftkit.chain.event_loop import callback_context, finish_in_thread, thread_safe_caller
-from bftkit.chain.files import read_config
 from bftkit.chain.mempool import Mempool, MempoolLink
 from bftkit.chain.network.outboxes import Outboxes
 from bftkit.chain.network.transport import Transport
@@ -171,8 +170,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._key = _CheckedKey(key)
         self._application = application
         self._own_transport = transport
-        self._in_file = config
-        """What the configuration file has last said. The program may have changed `config` since."""
+        self._watcher = ConfigWatcher(config.file, config, self._on_edit, self._log) if config.file else None
         self._address: str | None = None
         self._is_running = False
         self._height = -1
@@ -203,12 +201,16 @@ class Validator(anyio.AsyncContextManagerMixin):
 
     @config.setter
     def config(self, config: ValidatorConfig) -> None:
-        if replace(config, engine=self._config.engine, engine_options=self._config.engine_options) != self._config:
-            raise ConfigurationError("only engine and engine_options can change without a new Validator")
+        live = {name: getattr(self._config, name) for group in LIVE_SETTINGS for name in group}
+        if replace(config, **live) != self._config:
+            raise ConfigurationError(f"only {' and '.join(live)} can change without a new Validator")
         self._check_engine(config)
         self._config = config
         if self._is_running:
             self._driver.submit(events.Configured(config.engine_choice))
+
+    def _on_edit(self, changes: dict[str, Any]) -> None:
+        self.config = replace(self._config, **changes)
 
     @property
     def address(self) -> str | None:
@@ -437,9 +439,8 @@ class Validator(anyio.AsyncContextManagerMixin):
                 self._find_engine(name)
             except EngineError as error:
                 self._log(logging.WARNING, "unknown-engine", f"majority_engines names an unknown engine: {error}")
-        if config.file is not None:
-            with suppress(ConfigurationError):  # `_reload` reports it
-                self._in_file = await self._read_file(config.file)
+        if self._watcher is not None:
+            await self._watcher.check()  # now, or the validator would first ask for an engine that the file has left
         verifier, saved = SignatureVerifier(), await finish_in_thread(store.saved_download, config.state_sync)
         tip = None if lacks_state(config.state_sync, store.state, saved) else await caller.tip()
         self._machine = machine = Machine(
@@ -578,11 +579,11 @@ class Validator(anyio.AsyncContextManagerMixin):
 
     async def _watch(self, machine: Machine) -> None:
         """Follow the configuration file, and log what the chain has been waiting for."""
-        text, height, downloaded, since = None, -1, 0, time.monotonic()
+        height, downloaded, since = -1, 0, time.monotonic()
         while True:
             await anyio.sleep(WATCH_INTERVAL_S)
-            if (file := self._config.file) is not None:
-                text = await self._reload(file, text)
+            if self._watcher is not None:
+                await self._watcher.check()
             status = status_of(machine)
             if (progress := status.snapshot_progress) and progress[0] > downloaded + progress[1] // 10:
                 downloaded, since = progress[0], time.monotonic()
@@ -593,28 +594,3 @@ class Validator(anyio.AsyncContextManagerMixin):
             elif time.monotonic() - since >= REPORT_INTERVAL_S:
                 peers = f" (peers: {', '.join(map(short, status.waiting_on))})" if status.waiting_on else ""
                 self._report("stalled", f"height {height + 1} is waiting for {status.waiting_for}{peers}")
-
-    async def _read_file(self, file: Path) -> ValidatorConfig:
-        return await finish_in_thread(partial(read_config, file, genesis=self._config.genesis))
-
-    async def _reload(self, file: Path, before: tuple[bytes, bool] | None) -> tuple[bytes, bool] | None:
-        """Apply the file once it has stayed the same for an interval, so that a partial write asks for nothing."""
-        try:
-            text = await anyio.Path(file).read_bytes()
-        except OSError as error:
-            self._report("invalid-configuration", f"cannot read {file}: {error.strerror}")
-            return before
-        if before is None or before[0] != text:
-            return text, False
-        if not before[1]:
-            try:
-                edited, known = await self._read_file(file), self._in_file
-                if edited.engine_choice != known.engine_choice:
-                    self.config = replace(self._config, engine=edited.engine, engine_options=edited.engine_options)
-                    self._log(logging.INFO, "configured", f"{file} asks for {edited.engine_choice or 'no engine'}")
-                self._in_file = known = replace(known, engine=edited.engine, engine_options=edited.engine_options)
-                if names := [name for name, value in vars(edited).items() if value != getattr(known, name)]:
-                    self._log(logging.WARNING, "restart-needed", f"a change of {', '.join(names)} needs a restart")
-            except ConfigurationError as error:
-                self._log(logging.ERROR, "invalid-configuration", f"the edit has no effect: {error}")
-        return text, True
