@@ -150,9 +150,12 @@ class Lone:
         context = Context(self.genesis, self.keys[0], sign, verify, find, TIMEOUT, TIMEOUT, self.now, WALL + self.now)
         context.mempool = self.mempool
         self.error: Exception | None = None
-        self.store = ChainStore(self.disk, self.genesis, self.keys[0], 4_096, LARGE_PAYLOAD_BYTES)
+        self.open_store()
         self.machine = Machine(context, self.store.state, self.store.live, self.ledger.tip(), self.store.first_block)
         self.step(events.Configured(engine))
+
+    def open_store(self) -> None:
+        self.store = ChainStore(self.disk, self.genesis, self.keys[0], 4_096, LARGE_PAYLOAD_BYTES)
 
     def restart(self, engine=None) -> None:
         """Lose power, and with it everything that was not synced."""

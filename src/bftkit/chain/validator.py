@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import cache, partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import anyio
@@ -22,7 +23,7 @@ from bftkit.chain.network.outboxes import Outboxes
 from bftkit.chain.network.transport import Transport
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Application
-from bftkit.chain.protocol.block import Block, Certificate, EngineChoice, FinalBlock
+from bftkit.chain.protocol.block import Block, Certificate, EngineChoice, FinalBlock, Header
 from bftkit.chain.protocol.consensus.engines import check_usable, options_of
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.ingress import Ingress
@@ -366,6 +367,30 @@ class Validator(anyio.AsyncContextManagerMixin):
             for final in await self._read(first, MAX_BLOCKS):
                 yield final.block, final.certificate
                 first += 1
+
+    async def validator_changes(self, first: int = 0) -> AsyncIterator[tuple[Header, Certificate]]:
+        """Read the final headers that change the validators, which `verify_headers` needs. Pruning keeps them.
+
+        A node that has started from a trusted header lacks the changes before that header.
+
+        Args:
+            first: The lowest height.
+
+        Yields:
+            Each header whose result has `next_validators`, with its certificate, up to the last stored block.
+
+        Raises:
+            NotReady: The validator is not running, or has stopped.
+            StorageError: A stored header is damaged.
+        """
+        while self._is_running:
+            batch = islice(self._store.validator_changes(first), MAX_BLOCKS)
+            if not (changes := await anyio.to_thread.run_sync(list[tuple[Header, Certificate]], batch)):
+                return
+            for header, certificate in changes:
+                yield header, certificate
+                first = header.height + 1
+        raise NotReady("the validator is not running")
 
     async def _read(self, first: int, count: int = 1) -> tuple[FinalBlock, ...]:
         await self.wait_for_height(first)

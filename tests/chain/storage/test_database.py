@@ -75,6 +75,13 @@ def test_blobs_are_stored_replaced_and_removed(place):
         assert {number: database().blob(number) for number in blobs} == blobs | {1: b"again", 2: None}
 
 
+def test_the_next_number_skips_gaps(place):
+    place.database.commit({-(1 << 63): b"", -5: b"", 7: b"", 8: b""})
+    place.database.commit({}, [7])
+    found = [place.database.next_number(lowest) for lowest in (-(1 << 63), -6, -5, -4, 9)]
+    assert found == [-(1 << 63), -5, -5, 8, None]
+
+
 def test_a_blob_that_is_removed_and_stored_in_one_commit_stays(place):
     place.database.commit({1: b"old"})
     place.database.commit({1: b"new"}, [1])

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from bftkit.chain.protocol.application import ProposalContext
-from bftkit.chain.protocol.block import Block, Certificate, EngineChoice, FinalBlock
+from bftkit.chain.protocol.block import Block, Certificate, EngineChoice, FinalBlock, Header
 from bftkit.chain.protocol.messages import Fetch, SnapshotOffer
 from bftkit.chain.protocol.records import Record
 from bftkit.chain.protocol.state import ChainState
@@ -126,6 +126,12 @@ class Store(msgspec.Struct, frozen=True):
 
     blocks: tuple[FinalBlock, ...]
     state: ChainState
+
+
+class StoreChanges(msgspec.Struct, frozen=True):
+    """Keep verified headers that change the validators, although their blocks are not stored. This is a barrier."""
+
+    changes: tuple[tuple[Header, Certificate], ...]
 
 
 class Prune(msgspec.Struct, frozen=True):
@@ -258,7 +264,7 @@ class Halt(msgspec.Struct, frozen=True):
 Call = Propose | Validate | Execute | Commit | Admit | Export | Restore
 """The calls of the application. The tag of each is the method's name, and its fields are the arguments."""
 
-Stored = Write | Store | Prune | Shelve | KeepOffer | KeepChunk | KeepSuspects | Install
+Stored = Write | Store | StoreChanges | Prune | Shelve | KeepOffer | KeepChunk | KeepSuspects | Install
 """The outputs for the store."""
 
 Output = Stored | Send | Serve | Load | Call | Cancel | Work | Outcome | Fresh | Report | Halt

@@ -9,7 +9,7 @@ from typing import Protocol
 class Database(Protocol):
     """Storage for numbered blobs.
 
-    Only one thread writes at a time, but other threads may call `blob` and `sync` concurrently.
+    Only one thread writes at a time, but other threads may call `blob`, `next_number` and `sync` concurrently.
 
     Every failure must be raised as a `StorageError`, or as its subclass `StateDamaged` if the content is corrupt.
     A commit that raises `StorageFull` changes nothing.
@@ -23,6 +23,16 @@ class Database(Protocol):
 
         Returns:
             The blob, or None if it does not exist.
+        """
+
+    def next_number(self, lowest: int) -> int | None:
+        """Find the next blob.
+
+        Args:
+            lowest: The number from which to search upwards.
+
+        Returns:
+            The lowest number of a blob that is not below `lowest`, or None if there is none.
         """
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
@@ -56,6 +66,11 @@ class MemoryDatabase(Database):
 
     def blob(self, number: int) -> bytes | None:
         return self.blobs.get(number)
+
+    def next_number(self, lowest: int) -> int | None:
+        if lowest in self.blobs:
+            return lowest
+        return min((number for number in list(self.blobs) if number >= lowest), default=None)
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
         for number in removed:

@@ -108,6 +108,15 @@ class SqliteDatabase:
             raise self._error(error) from error
         return found[0][0] if found and type(found[0][0]) is bytes else None
 
+    def next_number(self, lowest: int) -> int | None:
+        """Return the lowest number of a blob from `lowest` on, or None if there is none."""
+        with self._lock, self._translated():
+            found = self._cursor.execute("SELECT min(number) FROM blobs WHERE number >= ?", (lowest,)).fetchall()
+        number: int | None = found[0][0]
+        if number is not None and number < lowest:  # a caller that walks the numbers would never end
+            raise StateDamaged(f"corrupt database {self._path}: its rows are out of order", self._path)
+        return number
+
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
         """Store and remove blobs in one transaction."""
         with self._writing():

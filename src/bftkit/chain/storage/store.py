@@ -3,13 +3,13 @@
 import os
 import re
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
 
-from bftkit.chain.protocol.block import Block, FinalBlock
+from bftkit.chain.protocol.block import Block, Certificate, FinalBlock, Header
 from bftkit.chain.protocol.context import StateSync
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.events import (
@@ -23,6 +23,7 @@ from bftkit.chain.protocol.events import (
     Restore,
     Shelve,
     Store,
+    StoreChanges,
     Stored,
     Write,
 )
@@ -72,6 +73,9 @@ _STATE = 0
 _FIRST_BLOCK = -1
 """The database's key for the lowest height that has not been deleted."""
 
+_CHANGES = -(1 << 63)
+"""Added to a height, the database's key for a header that changes the validators. Such a header is never deleted."""
+
 _CHECKSUM_BYTES = 4
 _RECORD_KIND = 1
 
@@ -79,6 +83,7 @@ _T = TypeVar("_T")
 _records: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
 _blocks = msgspec.msgpack.Decoder(tuple[FinalBlock, bytes])
 """A stored block comes with the encoded state before it, without the votes, so that any height can have a snapshot."""
+_changes = msgspec.msgpack.Decoder(tuple[Header, Certificate])
 _states = msgspec.msgpack.Decoder(ChainState)
 _heights = msgspec.msgpack.Decoder(int)
 
@@ -97,7 +102,7 @@ def directory_of(genesis: Genesis) -> str:
 class ChainStore:
     """Performs the `Write` and `Store` outputs of a machine, and recovers what it needs after a restart.
 
-    Only `flush` and `read` wait for the disk. Any thread may call `read`, and one at a time the other methods.
+    `stage` never waits for the disk. Any thread may call `read` and `validator_changes`, and one at a time the others.
 
     Raises:
         StorageError: The data belongs to another genesis or key, is damaged, or is in use, or the disk has failed.
@@ -208,6 +213,8 @@ class ChainStore:
                 self._has_barrier |= output.barrier
             elif isinstance(output, Store):
                 self._stage_blocks(output)
+            elif isinstance(output, StoreChanges):
+                self._queue({_CHANGES + change[0].height: _encoded(change) for change in output.changes})
             elif isinstance(output, Shelve):
                 self._shelf.add(output.height, output.file)
             elif isinstance(output, KeepOffer | KeepChunk | KeepSuspects | Install):
@@ -227,6 +234,8 @@ class ChainStore:
         for final in output.blocks:
             before = msgspec.msgpack.encode(replace(self.state, certificate=replace(self.state.certificate, votes=())))
             blobs[final.block.height] = _encoded((replace(final, block=self._files.detach(final.block)), before))
+            if final.certificate.result.next_validators is not None:
+                blobs[_CHANGES + final.block.height] = _encoded((final.block.header, final.certificate))
             self.state = output.state if final is output.blocks[-1] else self.state.after(final, self._genesis)
         self.live.drop_final(output.state.height, output.state.epoch)
         self._queue(blobs)
@@ -249,18 +258,18 @@ class ChainStore:
         A stored certificate may rest on this validator's own votes, and the records for a height assume that its parent
         is stored. So neither file may get ahead of the other.
         """
-        downloaded, self._downloaded = self._downloaded, []
-        for output in downloaded:
-            if isinstance(output, Install):
-                self._install(output.state)
-            else:
-                self._chunks.write(output, self.durable_height)
         self._queue({})
         self._files.write()
         for payloads, blobs in self._queued:
             self._write(payloads)
             if blobs:
                 self._commit(blobs)
+        downloaded, self._downloaded = self._downloaded, []
+        for output in downloaded:
+            if isinstance(output, Install):
+                self._install(output.state)
+            else:
+                self._chunks.write(output, self.durable_height)
         self._queued, self.needs_flush, self.durable_height = [], False, self.state.height
         self._files.sweep(self.durable_height, self._stored)
         if self._growth > self._growth_limit:
@@ -332,6 +341,15 @@ class ChainStore:
                 raise
         return tuple(blocks)
 
+    def validator_changes(self, first: int) -> Iterator[tuple[Header, Certificate]]:
+        """Yield the headers that change the validators, from a height up to the last flushed block, even if pruned."""
+        key = _CHANGES + max(first, 0)
+        while key <= (last := _CHANGES + self.durable_height):
+            if (found := self._database.next_number(key)) is None or found > last:
+                return
+            yield _decoded(_changes, self._database.blob(found) or b"", f"header {found - _CHANGES}")
+            key = found + 1
+
     def load(self, first: int) -> Loaded:
         """Return stored blocks for the application, which has not asked to prune them."""
         if (found := self._with_state(first)) is None:
@@ -373,7 +391,7 @@ class ChainStore:
             self._database.close()
 
 
-def _encoded(value: tuple[FinalBlock, bytes] | ChainState | int) -> bytes:
+def _encoded(value: object) -> bytes:
     data = msgspec.msgpack.encode(value)
     return zlib.crc32(data).to_bytes(_CHECKSUM_BYTES) + data
 

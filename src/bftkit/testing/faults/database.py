@@ -49,6 +49,7 @@ class SimulatedDatabase:
         self._before = before
         self._after = after
         self.blob: Callable[[int], bytes | None] = content.blob
+        self.next_number: Callable[[int], int | None] = content.next_number
         self.close: Callable[[], None] = content.close
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
