@@ -6,6 +6,7 @@ No other module tests for an operating system. Code that needs a data directory 
 Most dependencies are imported on first use, because every command imports this module.
 """
 
+import errno
 import io
 import math
 import os
@@ -77,6 +78,23 @@ def sync_file(descriptor: int, *, metadata: bool = False) -> None:
         os.fsync(descriptor)
     else:
         os.fdatasync(descriptor)
+
+
+def reserve_space(descriptor: int, size: int) -> None:
+    """Extend a file to at least `size` bytes, so that writing them cannot fill the disk.
+
+    This function does nothing on macOS and Windows, which lack the call.
+
+    Raises:
+        OSError: The disk is full, or has failed.
+    """
+    if (allocate := vars(os).get("posix_fallocate")) and (present := os.fstat(descriptor).st_size) < size:
+        try:
+            allocate(descriptor, present, size - present)
+        except OSError as error:
+            os.ftruncate(descriptor, present)  # a failed call may have taken all the space that was left
+            if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):  # some file systems cannot reserve space
+                raise
 
 
 def sync_directory(path: str) -> None:

@@ -20,7 +20,7 @@ from tests.chain.protocol import (
 )
 from tests.chain.protocol.consensus import test_proposals as proposals, test_proposer as proposer, test_votes as votes
 from tests.chain.protocol.mempool import test_gossip as gossip, test_intake as intake, test_pool as pool
-from tests.chain.storage import test_changes as changes, test_store as store
+from tests.chain.storage import test_changes as changes, test_pruning as pruning, test_store as store
 from tests.mutants.chain.rows import mutants_of
 
 _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides_it
@@ -272,6 +272,10 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          "in self.live if record is not self.live.vote]", votes.test_a_vote_is_not_replaced_after_a_crash),
         ("a change of the validators outlives its block", "ChainStore._stage_blocks", "next_validators is not None",
          "next_validators is False", changes.test_changes_survive_pruning_and_a_restart),
+        ("pruning continues after a restart", "ChainStore.__init__", "self._database.next_number(1) or ", "",
+         pruning.test_a_step_is_bounded_and_continues_after_a_restart_without_burdening_each_block),
+        ("a step of pruning is bounded", "ChainStore._commit", "deleted_bytes > 0 and ", "",
+         pruning.test_blocks_that_a_snapshot_replaces_are_unreadable_at_once_and_deleted_in_steps),
         ("a stored block has a checksum", "_decoded", "!= blob[:_CHECKSUM_BYTES]", "is None",
          machine.test_a_damaged_block_does_not_reach_the_application),
         ("a payload is durable before its block", "ChainStore.flush", "self._files.write()", "pass",

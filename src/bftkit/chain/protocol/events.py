@@ -135,11 +135,11 @@ class StoreChanges(msgspec.Struct, frozen=True):
 
 
 class Prune(msgspec.Struct, frozen=True):
-    """Delete the stored blocks below a height, together with the next blocks that are stored."""
+    """Prune the blocks below a height. The store deletes some of them with each block that it adds."""
 
     first: int
     is_overdue: bool = False
-    """Whether the store should delete some now, because the chain may be idle."""
+    """Whether the store should delete some now, because the chain may be idle or many may be left."""
 
 
 class Shelve(msgspec.Struct, frozen=True):

@@ -38,7 +38,8 @@ class Database(Protocol):
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
         """Atomically remove and store blobs.
 
-        After a crash, the database must reflect the last synced commit or a later commit.
+        After a crash, the database must reflect the last synced commit or a later commit. The space of removed blobs
+        should return to the file system without a further call.
 
         Args:
             blobs: The blobs to store, by number.

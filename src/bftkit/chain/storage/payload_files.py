@@ -83,8 +83,9 @@ class PayloadFiles:
             self._storage.sync_directory(self._directory)
 
     def size(self, block: Block) -> int:
-        """Return the size of a detached block's file, or 0 for another block."""
-        return self._storage.size(join(self._directory, _name(block))) if _is_detached(block) else 0
+        """Return the size of a block's file, or 0 if it has none."""
+        has_file = _is_detached(block) and self._storage.exists(path := join(self._directory, _name(block)))
+        return self._storage.size(path) if has_file else 0
 
     def attach(self, block: Block) -> Block:
         """Return a block with its payload.

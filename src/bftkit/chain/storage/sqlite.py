@@ -1,21 +1,26 @@
 """The SQLite implementation of `Database` (decision 0065).
 
 SQLite's write-ahead log is synced only by `sync`. A power failure may lose the commits since then, but never part of a
-commit. Later commits reuse the space of removed blobs, so the file does not shrink.
+commit.
+
+A commit moves the last pages of the file into those that it frees, and the next checkpoint truncates the file. So
+removing blobs needs at most their size in the WAL, and then returns that space. The file is extended before a commit
+that adds pages, because a checkpoint that needed space could not free any on a full disk.
 """
 
+import errno
 import os
 import sqlite3
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import chain
 from typing import Any
 from urllib.parse import quote
 
 from bftkit.chain.storage.interface import FILE_MODE
 from bftkit.errors import StateDamaged, StorageError, StorageFull
-from bftkit.platform import sync_directory, sync_file
+from bftkit.platform import reserve_space, sync_directory, sync_file
 
 ROWS_PER_STATEMENT = 256
 """Maximum number of rows per SQL statement.
@@ -23,9 +28,12 @@ ROWS_PER_STATEMENT = 256
 Rows are batched because each statement releases the GIL, which can be slow to reacquire.
 """
 
+SPARE_BYTES = 256 << 10
+"""Space by which the file is extended beyond its pages. Twice as much unused space is returned at once."""
 
 _SETTINGS = """
 PRAGMA fullfsync = ON;
+PRAGMA auto_vacuum = FULL;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
 PRAGMA secure_delete = ON;
@@ -72,31 +80,25 @@ class SqliteDatabase:
         self._lock = threading.Lock()
         self._connection: sqlite3.Connection | None = None
         with self._translated():
-            self._prepare_file()
-            self._connection = sqlite3.connect(
-                f"file:{quote(path)}?mode=rw", uri=True, isolation_level=None, check_same_thread=False
-            )
-            self._connection.text_factory = bytes  # a flipped bit may turn a blob into a TEXT value
-            self._cursor = self._connection.cursor()
+            # SQLite copies the permissions to its other files. Closing a descriptor would drop SQLite's POSIX locks.
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, FILE_MODE)
+        self._file = os.fdopen(descriptor, "rb", buffering=0)
         try:
             with self._translated():
+                if os.read(descriptor, _HEADER_BYTES)[18:] > _WAL_FORMAT:
+                    raise StateDamaged(f"corrupt database {path}: damaged header", path)
+                self._connection = sqlite3.connect(
+                    f"file:{quote(path)}?mode=rw", uri=True, isolation_level=None, check_same_thread=False
+                )
+                self._connection.text_factory = bytes  # a flipped bit may turn a blob into a TEXT value
+                self._cursor = self._connection.cursor()
                 self._cursor.executescript(_SETTINGS)
+                self._page_bytes: int = self._cursor.execute("PRAGMA page_size").fetchall()[0][0]
+                self._reserved = os.fstat(descriptor).st_size
+                """The size of the file, unless one of SQLite's own checkpoints has truncated it since."""
         except StorageError:
             self.close()
             raise
-
-    def _prepare_file(self) -> None:
-        """Create the database file if it is missing, and check its header.
-
-        A new file gets owner-only permissions, which SQLite copies to its auxiliary files.
-        """
-        descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, FILE_MODE)
-        try:
-            header = os.read(descriptor, _HEADER_BYTES)
-        finally:
-            os.close(descriptor)
-        if header[18:] > _WAL_FORMAT:
-            raise StateDamaged(f"corrupt database {self._path}: damaged header", self._path)
 
     def blob(self, number: int) -> bytes | None:
         """Return the blob with the given number, or None if it does not exist."""
@@ -121,10 +123,28 @@ class SqliteDatabase:
         """Store and remove blobs in one transaction."""
         with self._writing():
             # Delete first, so that the new blobs reuse the freed pages.
-            self._each("DELETE FROM blobs WHERE number IN ({})", "?", sorted(removed))
+            self._each("DELETE FROM blobs WHERE number IN ({})", "?", numbers := sorted(removed))
             self._each("INSERT OR REPLACE INTO blobs VALUES {}", "(?, ?)", list(chain.from_iterable(blobs.items())))
+            if (size := self._size()) > self._reserved:
+                reserve_space(self._file.fileno(), size + SPARE_BYTES)
+                self._reserved = size + SPARE_BYTES
             self._cursor.execute("COMMIT")
+            if numbers and (size := self._size()) + 2 * SPARE_BYTES <= self._reserved:
+                self._shrink(size)
             self._cursor.execute("BEGIN")
+
+    def _size(self) -> int:
+        return self._page_bytes * int(self._cursor.execute("PRAGMA page_count").fetchall()[0][0])
+
+    def _shrink(self, size: int) -> None:
+        """Copy the WAL into the file, and truncate both."""
+        try:
+            self._cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+            self._reserved = size
+        except sqlite3.OperationalError as error:
+            # Without reserved space, a checkpoint can fail. The commit has succeeded, and the next one tries again.
+            if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
+                raise
 
     def _each(self, statement: str, row: str, values: Sequence[Any]) -> None:
         """Execute a statement in batches of rows.
@@ -155,7 +175,7 @@ class SqliteDatabase:
 
     def close(self) -> None:
         """Close the database."""
-        with self._lock, self._translated():
+        with self._lock, self._translated(), closing(self._file):
             if self._connection is not None:
                 self._connection.close()
 
@@ -167,7 +187,7 @@ class SqliteDatabase:
                 if not connection.in_transaction:
                     self._cursor.execute("BEGIN")
                 yield
-            except sqlite3.Error:
+            except (sqlite3.Error, OSError):
                 with suppress(sqlite3.Error):  # the first error is the one to report
                     connection.rollback()
                 raise
@@ -184,5 +204,6 @@ class SqliteDatabase:
         # SQLite's error message may be invalid UTF-8 if it quotes a corrupt schema.
         if code in _DAMAGE or isinstance(error, UnicodeDecodeError):
             return StateDamaged(f"{self._path}: {error}", self._path)
-        kind = StorageFull if code == sqlite3.SQLITE_FULL else StorageError
+        is_full = code == sqlite3.SQLITE_FULL or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
+        kind = StorageFull if is_full else StorageError
         return kind(f"the database {self._path} has failed: {error}", self._path)

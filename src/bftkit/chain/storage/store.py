@@ -4,6 +4,7 @@ import os
 import re
 import zlib
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing
 from typing import Any, TypeVar
 
 import msgspec
@@ -20,6 +21,7 @@ from bftkit.chain.protocol.events import (
     KeepSuspects,
     Loaded,
     Output,
+    Prune,
     Restore,
     Shelve,
     Store,
@@ -58,8 +60,14 @@ BLOCKS_FILE = "blocks.db"
 PAYLOAD_DIRECTORY = "payloads"
 SNAPSHOT_DIRECTORY = "snapshot"
 
-PRUNED_PER_FLUSH = 1_024
-"""Maximum number of blocks that one flush deletes, so that pruning a long chain does not stop the node."""
+FIRST_STEP_BYTES, MAX_STEP_BYTES = 256 << 10, 8 << 20
+"""How much of the pruned blocks one tick deletes.
+
+A step briefly needs as much space as it frees. So each is only half as large again as the one before.
+"""
+
+MIN_BLOCK_BYTES = 8 << 10
+"""The least size with which a block counts in a step, which bounds the number of blocks in it."""
 
 COMPACTED_AFTER_BYTES = 4 << 20
 """Growth of the log after which it is compacted, unless its live records were larger."""
@@ -71,7 +79,7 @@ _STATE = 0
 """The database's key for the chain's state. The key of a block is its height."""
 
 _FIRST_BLOCK = -1
-"""The database's key for the lowest height that has not been deleted."""
+"""The database's key for the lowest height that has not been pruned. Earlier blocks are deleted in steps."""
 
 _CHANGES = -(1 << 63)
 """Added to a height, the database's key for a header that changes the validators. Such a header is never deleted."""
@@ -120,8 +128,8 @@ class ChainStore:
         create: bool = True,
     ) -> None:
         self._growth, self._growth_limit, self._least_growth = 0, compacted_after_bytes, compacted_after_bytes
-        self._queued: list[tuple[list[bytes], dict[int, bytes]]] = []
-        """What the next flush writes, in order: log records, and then blocks with the state."""
+        self._queued: list[tuple[list[bytes], dict[int, bytes], int, int]] = []
+        """What the next flush writes, in order: log records, and then the arguments of `_commit`."""
         self._payloads: list[bytes] = []
         """The log records after those."""
         self._has_barrier = False
@@ -139,38 +147,36 @@ class ChainStore:
         if is_new:
             make_durable_directory(storage, self.directory)
         identity = hash_of("store", genesis.hash, key)
-        try:
-            self._log = Log.open(storage, join(self.directory, LOG_DIRECTORY), identity, create=is_new)
-        except StorageError as error:
-            if type(error) is not StorageError:
-                raise
-            rule = "a data directory needs its log, and serves one key and one genesis, which must never be edited"
-            raise StorageError(f"cannot open the validator's log: {error} ({rule})", error.path) from error
-        try:
-            self._database = storage.open_database(join(self.directory, BLOCKS_FILE))
-        except BaseException:
-            self._log.close()
-            raise
-        try:
+        with ExitStack() as opened:
+            try:
+                self._log = Log.open(storage, join(self.directory, LOG_DIRECTORY), identity, create=is_new)
+            except StorageError as error:
+                if type(error) is not StorageError:
+                    raise
+                rule = "a data directory needs its log, and serves one key and one genesis, which must never be edited"
+                raise StorageError(f"cannot open the validator's log: {error} ({rule})", error.path) from error
+            opened.enter_context(self._log)
+            self._database = opened.enter_context(closing(storage.open_database(join(self.directory, BLOCKS_FILE))))
             storage.sync_directory(self.directory)
             # After a killed process, the last commit can be read although it may not be durable.
             self._database.sync()
-            blob = self._database.blob(_STATE)
-            self.state: ChainState = _decoded(_states, blob, "the state") if blob else ChainState.at(genesis)
+            self.state: ChainState = self._value(_STATE, _states, "the state") or ChainState.at(genesis)
             """The state after the last stored block."""
             self.durable_height: int = self.state.height
             """The last block that has been flushed."""
-            blob = self._database.blob(_FIRST_BLOCK)
-            self.first_block: int = _decoded(_heights, blob, "the first height") if blob else genesis.initial_height
-            """The lowest height that has not been deleted."""
-            self._retained = self.first_block
+            self.first_block: int = self._value(_FIRST_BLOCK, _heights, "the first height") or genesis.initial_height
+            """The lowest height that has not been pruned."""
+            self._oldest = self._database.next_number(1) or self.first_block
+            """No block below this height is left to delete."""
+            self._step_bytes = FIRST_STEP_BYTES
             self.cut_bytes: int = self._log.cut_bytes
             """The size of the incomplete write that was removed from the end of the log."""
             self._files = PayloadFiles(storage, join(self.directory, PAYLOAD_DIRECTORY), large_payload_bytes)
             self._replay()
-        except BaseException:
-            self.close()
-            raise
+            self._opened = opened.pop_all()
+
+    def _value(self, key: int, decoder: "msgspec.msgpack.Decoder[_T]", what: str) -> _T | None:
+        return _decoded(decoder, blob, what) if (blob := self._database.blob(key)) else None
 
     def _replay(self) -> None:
         live, logged = self.live, []
@@ -180,7 +186,7 @@ class ChainStore:
             if isinstance(record, Proposal):
                 logged.append(record.block)
         live.drop_final(self.state.height, self.state.epoch)
-        self._files.recover(logged, range(self.first_block, self.state.height + 1))
+        self._files.recover(logged, range(self._oldest, self.state.height + 1))
         for key, proposal in live.proposals.items():
             live.proposals[key] = replace(proposal, block=self._files.attach(proposal.block))
 
@@ -219,11 +225,12 @@ class ChainStore:
                 self._shelf.add(output.height, output.file)
             elif isinstance(output, KeepOffer | KeepChunk | KeepSuspects | Install):
                 self._downloaded.append(output)
-                self.state = output.state if isinstance(output, Install) else self.state
-            else:
-                self._retained = output.first
-                if output.is_overdue and self.first_block < output.first:
+                if isinstance(output, Install):
+                    self.state, self.first_block = output.state, output.state.height + 1
+                    self.live.drop_final(self.state.height, self.state.epoch)
                     self._queue({_STATE: _encoded(self.state)})
+            else:
+                self._prune(output)
         self.needs_flush = (
             bool(self._queued or self._downloaded) or self._has_barrier or self._growth > self._growth_limit
         )
@@ -238,19 +245,26 @@ class ChainStore:
                 blobs[_CHANGES + final.block.height] = _encoded((final.block.header, final.certificate))
             self.state = output.state if final is output.blocks[-1] else self.state.after(final, self._genesis)
         self.live.drop_final(output.state.height, output.state.epoch)
-        self._queue(blobs)
+        # Delete more than is added, but leave a backlog to the ticks, so that it does not slow down every block.
+        self._queue(blobs, 2 * sum(MIN_BLOCK_BYTES + len(final.block.payload) for final in output.blocks))
+
+    def _prune(self, output: Prune) -> None:
+        self.first_block = max(self.first_block, output.first)
+        if output.is_overdue and self._oldest < self.first_block:
+            self._queue({_STATE: _encoded(self.state)}, self._step_bytes)
+            self._step_bytes = min(MAX_STEP_BYTES, self._step_bytes * 3 // 2)
 
     def _record(self, record: Record) -> bytes:
         if isinstance(record, Proposal):
             record = replace(record, block=self._files.detach(record.block))
         return canonical(record)
 
-    def _queue(self, blobs: dict[int, bytes]) -> None:
+    def _queue(self, blobs: dict[int, bytes], deleted_bytes: int = 0) -> None:
         if self._has_barrier:
-            self._queued.append((self._payloads, blobs))
+            self._queued.append((self._payloads, blobs, self.first_block, deleted_bytes))
             self._payloads, self._has_barrier = [], False
         else:
-            self._queued.append(([], blobs))
+            self._queued.append(([], blobs, self.first_block, deleted_bytes))
 
     def flush(self) -> None:
         """Make the queued writes durable, in their order.
@@ -260,47 +274,36 @@ class ChainStore:
         """
         self._queue({})
         self._files.write()
-        for payloads, blobs in self._queued:
+        for payloads, blobs, first_block, deleted_bytes in self._queued:
             self._write(payloads)
             if blobs:
-                self._commit(blobs)
+                self._commit(blobs, first_block, deleted_bytes)
+        self._queued, self.needs_flush, self.durable_height = [], False, self.state.height
         downloaded, self._downloaded = self._downloaded, []
         for output in downloaded:
             if isinstance(output, Install):
-                self._install(output.state)
+                self._chunks.clear()
             else:
                 self._chunks.write(output, self.durable_height)
-        self._queued, self.needs_flush, self.durable_height = [], False, self.state.height
-        self._files.sweep(self.durable_height, self._stored)
+        self._files.sweep(self.durable_height, lambda height: _block_in(self._database.blob(height)))
         if self._growth > self._growth_limit:
             self._compact()
 
-    def _install(self, state: ChainState) -> None:
-        self._retained = self.durable_height + 1
-        while self.first_block < self._retained:
-            self._commit({})
-        self._database.commit({_STATE: _encoded(state), _FIRST_BLOCK: _encoded(state.height + 1)})
+    def _commit(self, blobs: dict[int, bytes], first_block: int, deleted_bytes: int) -> None:
+        """Store blobs durably, and delete about `deleted_bytes` of the blocks below `first_block`."""
+        deleted: dict[int, Block | None] = {}
+        while deleted_bytes > 0 and (height := self._oldest) < first_block:
+            blob = self._database.blob(height)
+            deleted[height] = block = _block_in(blob)
+            deleted_bytes -= max(MIN_BLOCK_BYTES, len(blob or b"") + (self._files.size(block) if block else 0))
+            # A snapshot leaves a gap after the blocks that it replaces.
+            following = height + 1 if blob else self._database.next_number(height + 1)
+            self._oldest = min(first_block, following or first_block)
+        if self._oldest >= first_block:
+            self._step_bytes = FIRST_STEP_BYTES
+        self._database.commit(blobs | {_FIRST_BLOCK: _encoded(first_block)}, deleted)
         self._database.sync()
-        self.first_block = self._retained = state.height + 1
-        self.durable_height = state.height
-        self._chunks.clear()
-
-    def _commit(self, blobs: dict[int, bytes]) -> None:
-        pruned = range(self.first_block, min(self._retained, self.first_block + PRUNED_PER_FLUSH))
-        deleted = [block for block in map(self._stored, pruned) if block and not block.payload]
-        self.first_block = pruned.stop
-        self._database.commit(blobs | {_FIRST_BLOCK: _encoded(pruned.stop)} if pruned else blobs, pruned)
-        self._database.sync()
-        self._files.prune(deleted)
-
-    def _stored(self, height: int) -> Block | None:
-        """Return a block as the database has it. A damaged block must not prevent its own pruning."""
-        try:
-            return _decoded(_blocks, self._database.blob(height) or b"", "a block")[0].block
-        except StorageError as error:
-            if not isinstance(error.__cause__, DECODE_ERRORS):
-                raise
-            return None
+        self._files.prune(filter(None, deleted.values()))
 
     def _compact(self) -> None:
         """Copy the live records to a new segment, and delete the older segments."""
@@ -327,6 +330,8 @@ class ChainStore:
         """
         blocks: list[FinalBlock] = []
         room = REPLY_BYTES
+        if first < self.first_block:
+            return ()
         for height in range(first, min(self.durable_height + 1, first + count)):
             try:
                 blob = self._database.blob(height) or b""
@@ -384,11 +389,18 @@ class ChainStore:
 
     def close(self) -> None:
         """Release the files. Writes that were not flushed are lost, as in a crash."""
-        try:
-            self._shelf.close()
-            self._log.close()
-        finally:
-            self._database.close()
+        with self._opened, closing(self._shelf):
+            if self._oldest < self.first_block and not self.needs_flush:  # an idle chain would not prune them again
+                self._oldest = self.first_block
+                self._database.commit({_FIRST_BLOCK: _encoded(self.first_block)})
+
+
+def _block_in(blob: bytes | None) -> Block | None:
+    """Return a block as the database has it. A damaged block must not prevent its own pruning."""
+    try:
+        return _decoded(_blocks, blob or b"", "a block")[0].block
+    except StorageError:
+        return None
 
 
 def _encoded(value: object) -> bytes:

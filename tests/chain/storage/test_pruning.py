@@ -1,0 +1,159 @@
+"""Pruning returns space to the file system in bounded steps, and needs next to none for that."""
+
+import errno
+import os
+from contextlib import closing, suppress
+from pathlib import Path
+from unittest.mock import patch
+
+import anyio
+import pytest
+
+from bftkit.chain.protocol import events
+from bftkit.chain.storage import store
+from bftkit.chain.storage.files import FileStorage
+from bftkit.chain.storage.sqlite import SqliteDatabase
+from bftkit.errors import StorageFull
+from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
+from tests.chain.lone import LARGE_PAYLOAD_BYTES, TICK, Lone
+from tests.chain.storage.test_store import contents
+from tests.chain.test_validator import Notary, alone
+
+MIB = 1 << 20
+
+
+def used(directory: Path) -> int:
+    total = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # a running node has removed it
+            total += path.stat().st_size
+    return total
+
+
+def stored(lone: Lone) -> list[int]:
+    return sorted(number for number in lone.store._database._content.blobs if number > 0)
+
+
+def grown(count: int, payload: bytes = b"") -> Lone:
+    lone = Lone()
+    for _ in range(count):
+        lone.serve(lone.block(payload))
+    return lone
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["running", "restarted"])
+@pytest.mark.parametrize(("size", "count"), [(1_000, 1_200), (200_000, 60), (300_000, 40)])
+def test_the_directory_shrinks_and_never_grows_first(tmp_path, monkeypatch, size, count, is_restarted):
+    source, peaks = grown(count, b"x" * size), []
+    blocks = tuple(source.store.read(height, 1)[0] for height in range(1, count + 1))
+    chain = store.ChainStore(FileStorage(tmp_path), source.genesis, source.keys[0])
+    chain.stage([events.Store(blocks, source.state)])
+    chain.flush()
+    chain.stage([events.Prune(count)])
+    if is_restarted:
+        chain.close()
+        chain = store.ChainStore(FileStorage(tmp_path), source.genesis, source.keys[0])
+    shrink = SqliteDatabase._shrink  # the WAL is longest at this moment
+    monkeypatch.setattr(SqliteDatabase, "_shrink", lambda *given: (peaks.append(used(tmp_path)), shrink(*given)))
+    with closing(chain):
+        before = used(tmp_path)
+        for _ in range(15):
+            chain.stage([events.Prune(chain.first_block, is_overdue=True)])
+            chain.flush()
+            peaks.append(used(tmp_path))
+        assert chain.read(count) == blocks[-1:]
+    assert max(peaks) < before + MIB
+    assert peaks[-1] < 1.5 * MIB < before / 2
+
+
+@pytest.mark.full
+@pytest.mark.anyio
+async def test_a_validator_that_starts_to_prune_gives_the_space_back_on_an_idle_chain(tmp_path):
+    notary = Notary()
+    notary.pool = [b"%03d" % number + bytes(200_000) for number in range(40)]
+    async with alone(notary, tmp_path) as validator:
+        await validator.wait_for_height(40)
+    before = used(tmp_path)
+    notary.pool, notary.changes = [b"prune"], {b"prune": {"retain_height": 40}}
+    async with alone(notary, tmp_path) as validator:
+        await validator.wait_for_height(41)
+    async with alone(notary, tmp_path, leader_timeout_ms=100) as validator:
+        assert validator.status().first_block == 40
+        while used(tmp_path) > before - 6 * MIB:
+            await anyio.sleep(0.02)
+
+
+def test_a_step_is_bounded_and_continues_after_a_restart_without_burdening_each_block():
+    lone, steps = grown(30, b"x" * 100_000), []
+    lone.ledger.retained = 0
+    lone.grow(2)
+    assert stored(lone)[0] == 2
+    with patch.object(store, "MAX_STEP_BYTES", 400_000):
+        lone.restart()
+        for _ in range(10):
+            oldest = stored(lone)[0]
+            lone.wait(TICK)
+            steps.append(stored(lone)[0] - oldest)
+    assert (max(steps), stored(lone)) == (4, [31, 32])
+
+
+def test_pruning_keeps_up_with_a_busy_chain_without_further_syncs():
+    def syncs(retained: int | None) -> tuple[int, int]:
+        lone, operations = Lone(), []
+        lone.ledger.retained = retained
+        lone.disk.before = lambda operation, _: operations.append(operation)
+        lone.grow(20)
+        return sum(each.startswith("sync") for each in operations), len(stored(lone))
+
+    assert syncs(0) == (syncs(None)[0], 2)
+
+
+@pytest.mark.parametrize("mode", list(CrashMode))
+@pytest.mark.parametrize("is_installed", [False, True], ids=["pruned", "installed"])
+def test_deletion_continues_after_a_crash_at_any_point(monkeypatch, mode, is_installed):
+    monkeypatch.setattr(store, "FIRST_STEP_BYTES", store.MIN_BLOCK_BYTES)
+    payload, firsts = b"x" * LARGE_PAYLOAD_BYTES, set()
+    first, ahead = (9, grown(8, payload).state) if is_installed else (4, None)
+    for operations in range(1, 32):
+        lone = grown(4, payload)
+        lone.disk.crash_after(operations)
+        with suppress(SimulatedCrash):
+            lone.perform_outputs([events.Install(ahead)] if ahead else [])
+            for _ in range(3):
+                lone.perform_outputs([events.Prune(first, is_overdue=True)])
+        lone.disk.crash(mode)
+        lone.open_store()
+        firsts.add(lone.store.first_block)
+        kept = list(range(lone.store.first_block, lone.store.state.height + 1))
+        assert [each.block.height for each in lone.store.read(lone.store.first_block)] == kept
+        for _ in range(5):
+            lone.store.stage([events.Prune(lone.store.first_block, is_overdue=True)])
+            lone.store.flush()
+        assert (stored(lone), contents(lone)) == (kept, [payload] * len(kept))
+    assert first in firsts <= {1, first}
+
+
+def test_blocks_that_a_snapshot_replaces_are_unreadable_at_once_and_deleted_in_steps():
+    source, lone = grown(8), grown(4)
+    lone.perform_outputs([events.Install(source.state)])
+    assert (lone.store.read(1), stored(lone)) == ((), [1, 2, 3, 4])
+    source.grow()
+    lone.perform_outputs([events.Store(source.store.read(9), source.state), events.Prune(9, is_overdue=True)])
+    assert stored(lone) == [9]
+
+
+@pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="the system cannot reserve space")
+def test_a_commit_takes_its_space_at_once_so_that_a_full_disk_can_be_pruned(tmp_path, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with closing(SqliteDatabase(str(tmp_path / "db"))) as database:
+        database.commit(dict.fromkeys(range(10), bytes(200_000)))
+        assert (tmp_path / "db").stat().st_size > 2_000_000
+        monkeypatch.setattr(os, "posix_fallocate", full)
+        with pytest.raises(StorageFull):
+            database.commit({10: bytes(MIB)}, [0])
+        assert (database.blob(0), database.blob(10)) == (bytes(200_000), None)
+        database.commit({}, range(9))
+        assert used(tmp_path) < 300_000
