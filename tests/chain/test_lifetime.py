@@ -170,13 +170,6 @@ async def test_a_killed_validator_starts_again_while_its_forked_child_lives(tmp_
 # --- The disk --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_directory_belongs_to_one_key():
-    disk, notary = MemoryStorage(), Notary()
-    await continues(alone(notary, disk), notary)
-    with pytest.raises(StorageError, match="one key and one genesis"):
-        await run_forever(alone(Notary(), disk, key=SigningKey.generate()))
-
-
 async def test_a_directory_that_cannot_be_created_is_a_storage_error(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(StorageError, match="cannot create"):

@@ -227,7 +227,7 @@ async def test_a_full_disk_stops_the_validator_and_loses_nothing(free_bytes):
 async def test_a_damaged_log_is_refused_and_left_as_it_is(tmp_path):
     async with alone(notary := Notary(), tmp_path) as validator:
         await add(validator, notary, b"marker")
-    [segment] = [path for path in tmp_path.rglob("log/*") if b"marker" in path.read_bytes()]
+    [segment] = [path for path in tmp_path.rglob("log/*/*") if b"marker" in path.read_bytes()]
     segment.write_bytes(damaged := segment.read_bytes().replace(b"marker", b"Marker"))
     with pytest.raises(CorruptLog, match=segment.name):
         async with alone(notary, tmp_path):
@@ -416,7 +416,7 @@ async def test_a_restart_refuses_what_cannot_work(tmp_path):
     ):
         with pytest.raises(ConfigurationError, match=message):
             restart_genesis(config, KEY.public_key, **arguments)
-    with pytest.raises(StorageError, match="no log found"):
+    with pytest.raises(StorageError, match="no blocks found"):
         restart_genesis(replace(config, data_dir=tmp_path / "empty"), KEY.public_key)
 
 

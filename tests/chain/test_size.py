@@ -20,6 +20,7 @@ INFRASTRUCTURE = (
 OF_THE_CHAIN = (
     "storage/store.py",
     "storage/payload_files.py",
+    "storage/signers.py",
     "storage/snapshot_files.py",
     "runtime/driver.py",
     "runtime/work.py",

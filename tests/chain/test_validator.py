@@ -153,7 +153,7 @@ async def test_one_validator_is_a_chain_and_continues_from_its_directory(tmp_pat
     async with alone(rebuilt, tmp_path) as validator:
         await validator.wait_for_height(1)
     assert rebuilt.final == first.final
-    with pytest.raises(StorageError, match="one key and one genesis"):
+    with pytest.raises(StorageError, match="belongs to another genesis"):
         async with alone(Notary(), tmp_path, genesis=replace(GENESIS, engine="raft")):
             pass
 

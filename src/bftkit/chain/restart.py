@@ -35,7 +35,7 @@ def restart_genesis(
 
     Args:
         config: The configuration of the halted chain.
-        public_key: The key of the node that owns the data directory.
+        public_key: The key of the node that has run in the data directory.
         chain_id: The new identifier; by default, the old one.
         without: The validators that are lost or faulty. They have no power on the new chain, even if the application
             returns some.

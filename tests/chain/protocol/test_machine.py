@@ -12,8 +12,6 @@ from bftkit.chain.protocol.machine import MAX_EARLY_MESSAGES
 from bftkit.chain.protocol.messages import OVERHEAD_BYTES, Blocks, EngineMessage, FetchBlocks, Status
 from bftkit.chain.protocol.peers import MAX_OTHER_PEERS
 from bftkit.chain.protocol.status import status_of
-from bftkit.chain.storage.memory import MemoryStorage
-from bftkit.chain.storage.store import BLOCKS_FILE, ChainStore
 from bftkit.core.ids import canonical
 from bftkit.testing.faults.disk_files import SimulatedCrash
 from tests.chain.lone import OTHER, TICK, TIMEOUT, WALL, Lone
@@ -114,14 +112,6 @@ def test_a_block_store_that_has_lost_blocks_is_refused(record):
     del lone.ledger.results[1:]
     with pytest.raises(StorageError, match="the log has passed height 1, but the block store ends at height 0"):
         lone.restart()
-
-
-def test_a_directory_without_its_log_is_refused():
-    storage, lone = MemoryStorage(), Lone()
-    storage.make_directory(lone.store.directory)
-    storage.open_database(f"{lone.store.directory}/{BLOCKS_FILE}")
-    with pytest.raises(StorageError, match="no log found"):
-        ChainStore(storage, lone.genesis, lone.keys[0])
 
 
 def test_a_block_is_not_stored_ahead_of_the_records_that_led_to_it():

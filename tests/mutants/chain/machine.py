@@ -20,7 +20,12 @@ from tests.chain.protocol import (
 )
 from tests.chain.protocol.consensus import test_proposals as proposals, test_proposer as proposer, test_votes as votes
 from tests.chain.protocol.mempool import test_gossip as gossip, test_intake as intake, test_pool as pool
-from tests.chain.storage import test_changes as changes, test_pruning as pruning, test_store as store
+from tests.chain.storage import (
+    test_changes as changes,
+    test_pruning as pruning,
+    test_signers as signers,
+    test_store as store,
+)
 from tests.mutants.chain.rows import mutants_of
 
 _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides_it
@@ -263,8 +268,10 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          ingress.test_a_full_channel_slows_validators_down_and_drops_for_strangers),
     ],
     "storage.store": [
-        ("a validator does not start without its log", "ChainStore.__init__", "create=is_new", "create=True",
-         machine.test_a_directory_without_its_log_is_refused),
+        ("a validator is noted before it signs", "ChainStore.__init__", "stored is None or (", "False and (",
+         signers.test_a_validator_does_not_start_without_its_log, 0),
+        ("blocks belong to one genesis", "ChainStore.__init__", "!= genesis.hash", "is None",
+         signers.test_another_genesis_is_refused_with_any_key),
         ("a block is not stored ahead of the votes for it", "ChainStore._queue", "if self._has_barrier:",
          "if self._has_barrier and not blobs:",
          machine.test_a_block_is_not_stored_ahead_of_the_records_that_led_to_it),
@@ -281,13 +288,23 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
         ("a payload is durable before its block", "ChainStore.flush", "self._files.write()", "pass",
          store.test_a_large_payload_is_written_once_and_survives_a_crash),
     ],
+    "storage.signers": [
+        ("a validator does not start without its log", "open_log", "create and key not in signers", "create",
+         signers.test_a_validator_does_not_start_without_its_log, 2),
+        ("a validator does not start on an old log", "open_log", "< signers[key][0]", "< 0",
+         signers.test_a_validator_does_not_start_on_a_log_that_is_older_than_the_blocks),
+        ("a validator does not start in another node's directory", "open_log", "key in state.validators", "False",
+         signers.test_a_validator_starts_on_the_blocks_of_another_node_but_not_in_its_directory),
+        ("a copied log ends when its key signs elsewhere", "signers_after", "<= mark[1] + 1", ">= 0",
+         signers.test_a_validator_does_not_start_on_a_copy_of_its_log_that_it_has_outrun),
+        ("a key that gets power is noted", "signers_after", "key in state.validators", "state.height == 0",
+         signers.test_a_key_needs_its_log_from_the_block_that_gives_it_power, CrashMode.NOTHING),
+    ],
     "storage.payload_files": [
-        ("a payload is synced", "PayloadFiles.write", "file.sync()", "pass",
-         store.test_a_large_payload_is_written_once_and_survives_a_crash),
-        ("a payload's name is synced", "PayloadFiles.write", "if names:", "if False:",
-         store.test_a_crash_at_any_point_leaves_exactly_the_needed_payloads, CrashMode.NOTHING),
-        ("a torn payload is removed", "PayloadFiles.recover", "_height(name) not in stored", "False",
+        ("a torn payload is removed", "PayloadFiles.recover", "name.endswith(TEMPORARY_SUFFIX) or ", "",
          store.test_a_crash_at_any_point_leaves_exactly_the_needed_payloads, CrashMode.KILL),
+        ("a payload in another key's log is kept", "PayloadFiles.recover", "< stored.start",
+         "not in stored and name not in names", signers.test_a_validator_finds_its_record_after_another_key_has_run),
         ("a payload is checked", "PayloadFiles.attach", "!= block.header.payload_hash", "is None",
          store.test_a_damaged_payload_does_not_reach_the_application),
     ],

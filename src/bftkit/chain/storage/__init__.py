@@ -5,6 +5,7 @@ code in this package is synchronous. A validator calls the blocking functions fr
 same code on a simulated disk.
 
 * `wal/`, `file_header.py`, `atomic_write.py`: the write-ahead log.
+* `signers.py`: which key may use which log.
 * `database.py`, `sqlite.py`, `payload_files.py`: the final blocks, and the files of large payloads.
 * `snapshot_files.py`: the snapshots that a node serves or downloads.
 * `files.py`, `memory.py`: a `Storage` in a directory, and one in memory.

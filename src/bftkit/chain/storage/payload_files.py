@@ -6,7 +6,7 @@ from hashlib import sha256
 from msgspec.structs import replace
 
 from bftkit.chain.protocol.block import Block
-from bftkit.chain.storage.atomic_write import join, make_durable_directory
+from bftkit.chain.storage.atomic_write import TEMPORARY_SUFFIX, join, make_durable_directory, replace_file
 from bftkit.chain.storage.interface import Storage
 from bftkit.errors import StorageError
 
@@ -45,18 +45,19 @@ class PayloadFiles:
         make_durable_directory(storage, directory)
 
     def recover(self, logged: Iterable[Block], stored: range) -> None:
-        """Find what a crash has left, given the log's blocks and the stored heights. Such a file may be torn.
+        """Find what a crash has left, given the log's blocks and the stored heights.
 
-        It stays until the first `write`, so a start that is refused, for example without the database, deletes nothing.
+        A file above those heights stays until its height is final, because another key's log may need it. Any other
+        stays until the first `write`, so a start that is refused deletes nothing.
         """
         names = {_name(block) for block in logged if _is_detached(block)}
         for name in self._storage.list(self._directory):
             if not name.partition("-")[0].isdecimal():
                 continue
-            if name in names and _height(name) >= stored.start:
-                self._undecided.add(name)
-            elif _height(name) not in stored:
+            if name.endswith(TEMPORARY_SUFFIX) or _height(name) < stored.start:
                 self._leftovers.append(name)
+            elif name in names or _height(name) >= stored.stop:
+                self._undecided.add(name)
         self._storage.sync_directory(self._directory)
 
     def detach(self, block: Block) -> Block:
@@ -71,16 +72,9 @@ class PayloadFiles:
     def write(self) -> None:
         """Make the detached payloads durable."""
         self._remove(self._leftovers)
-        names, self._leftovers = list(self._unwritten), []
-        for name in names:
-            file = self._storage.open_append(join(self._directory, name))
-            try:
-                file.write((self._unwritten.pop(name),))
-                file.sync()
-            finally:
-                file.close()
-        if names:
-            self._storage.sync_directory(self._directory)
+        self._leftovers = []
+        for name in list(self._unwritten):
+            replace_file(self._storage, join(self._directory, name), (self._unwritten.pop(name),))
 
     def size(self, block: Block) -> int:
         """Return the size of a block's file, or 0 if it has none."""

@@ -50,12 +50,12 @@ from bftkit.chain.storage.atomic_write import join, make_durable_directory
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.payload_files import PayloadFiles
+from bftkit.chain.storage.signers import Signers, open_log, signers_after
 from bftkit.chain.storage.snapshot_files import ChunkFiles, Shelf
-from bftkit.chain.storage.wal.log import Log
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import ConfigurationError, StorageError
 
-LOG_DIRECTORY = "log"
+LOCK_FILE = "lock"
 BLOCKS_FILE = "blocks.db"
 PAYLOAD_DIRECTORY = "payloads"
 SNAPSHOT_DIRECTORY = "snapshot"
@@ -81,6 +81,9 @@ _STATE = 0
 _FIRST_BLOCK = -1
 """The database's key for the lowest height that has not been pruned. Earlier blocks are deleted in steps."""
 
+_SIGNERS = -2
+"""The database's key for the validators whose logs belong to these blocks."""
+
 _CHANGES = -(1 << 63)
 """Added to a height, the database's key for a header that changes the validators. Such a header is never deleted."""
 
@@ -93,6 +96,7 @@ _blocks = msgspec.msgpack.Decoder(tuple[FinalBlock, bytes])
 """A stored block comes with the encoded state before it, without the votes, so that any height can have a snapshot."""
 _changes = msgspec.msgpack.Decoder(tuple[Header, Certificate])
 _states = msgspec.msgpack.Decoder(ChainState)
+_signers = msgspec.msgpack.Decoder(Signers)
 _heights = msgspec.msgpack.Decoder(int)
 
 
@@ -113,7 +117,8 @@ class ChainStore:
     `stage` never waits for the disk. Any thread may call `read` and `validator_changes`, and one at a time the others.
 
     Raises:
-        StorageError: The data belongs to another genesis or key, is damaged, or is in use, or the disk has failed.
+        StorageError: The data belongs to another genesis, lacks this key's signatures, is damaged or in use, or the
+            disk has failed.
     """
 
     def __init__(
@@ -137,31 +142,30 @@ class ChainStore:
         """Whether a barrier is waiting for the disk."""
         self.live: LiveRecords = LiveRecords()
         """The records that a restart needs."""
-        # The log is created first. Without it, a validator would not know what it has signed.
         self.directory: str = directory_of(genesis)
         self._genesis, self._shelf = genesis, Shelf(chunk_bytes)
         self._chunks = ChunkFiles(storage, join(self.directory, SNAPSHOT_DIRECTORY), chunk_bytes)
         """The snapshot that is being downloaded."""
         self._downloaded: list[KeepOffer | KeepChunk | KeepSuspects | Install] = []
-        is_new = create and not storage.exists(join(self.directory, BLOCKS_FILE))
-        if is_new:
-            make_durable_directory(storage, self.directory)
-        identity = hash_of("store", genesis.hash, key)
+        self._key = key
+        if not create and not storage.exists(join(self.directory, BLOCKS_FILE)):
+            raise StorageError(f"no blocks found in {self.directory!r}", self.directory)
+        make_durable_directory(storage, self.directory)
         with ExitStack() as opened:
-            try:
-                self._log = Log.open(storage, join(self.directory, LOG_DIRECTORY), identity, create=is_new)
-            except StorageError as error:
-                if type(error) is not StorageError:
-                    raise
-                rule = "a data directory needs its log, and serves one key and one genesis, which must never be edited"
-                raise StorageError(f"cannot open the validator's log: {error} ({rule})", error.path) from error
-            opened.enter_context(self._log)
+            opened.callback(storage.lock(join(self.directory, LOCK_FILE)).release)
             self._database = opened.enter_context(closing(storage.open_database(join(self.directory, BLOCKS_FILE))))
             storage.sync_directory(self.directory)
             # After a killed process, the last commit can be read although it may not be durable.
             self._database.sync()
-            self.state: ChainState = self._value(_STATE, _states, "the state") or ChainState.at(genesis)
+            stored = self._value(_STATE, _states, "the state")
+            self.state: ChainState = stored or ChainState.at(genesis)
             """The state after the last stored block."""
+            if self.state.certificate.result.genesis_hash != genesis.hash:
+                raise StorageError(f"{self.directory} belongs to another genesis; never edit a genesis", self.directory)
+            self._signers = self._value(_SIGNERS, _signers, "the list of signers") or {}
+            self._log = opened.enter_context(
+                open_log(storage, self.directory, key, self.state, self._signers, create=create)
+            )
             self.durable_height: int = self.state.height
             """The last block that has been flushed."""
             self.first_block: int = self._value(_FIRST_BLOCK, _heights, "the first height") or genesis.initial_height
@@ -173,6 +177,8 @@ class ChainStore:
             """The size of the incomplete write that was removed from the end of the log."""
             self._files = PayloadFiles(storage, join(self.directory, PAYLOAD_DIRECTORY), large_payload_bytes)
             self._replay()
+            if stored is None or (key in self.state.validators and key not in self._signers):
+                self._commit({_STATE: _encoded(self.state)}, self.first_block, 0)
             self._opened = opened.pop_all()
 
     def _value(self, key: int, decoder: "msgspec.msgpack.Decoder[_T]", what: str) -> _T | None:
@@ -301,7 +307,8 @@ class ChainStore:
             self._oldest = min(first_block, following or first_block)
         if self._oldest >= first_block:
             self._step_bytes = FIRST_STEP_BYTES
-        self._database.commit(blobs | {_FIRST_BLOCK: _encoded(first_block)}, deleted)
+        self._signers = signers_after(self._signers, self._key, self.state, self._log.durable_index)
+        self._database.commit(blobs | {_FIRST_BLOCK: _encoded(first_block), _SIGNERS: _encoded(self._signers)}, deleted)
         self._database.sync()
         self._files.prune(filter(None, deleted.values()))
 

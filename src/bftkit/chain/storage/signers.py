@@ -1,0 +1,56 @@
+"""Which keys have their record of signatures in a data directory.
+
+Blocks are public, so any key may run on them. Each key has a log of its own. The database notes how far the log of each
+validator had come, so that a validator cannot start without its log, or with an older one.
+"""
+
+from bftkit.chain.protocol.encoding import hash_of
+from bftkit.chain.protocol.state import ChainState
+from bftkit.chain.storage.atomic_write import join, make_durable_directory
+from bftkit.chain.storage.interface import Storage
+from bftkit.chain.storage.wal.log import Log
+from bftkit.errors import StorageError
+
+LOG_DIRECTORY = "log"
+
+Signers = dict[bytes, tuple[int, int]]
+"""For each key that has run here with power, its log's last index and the chain's height when it last stored blocks."""
+
+_RULE = 'see "A restored, copied or lost directory" in the documentation'
+
+
+def open_log(storage: Storage, directory: str, key: bytes, state: ChainState, signers: Signers, *, create: bool) -> Log:
+    """Open a key's log. Create it only if the key has never had power in this directory.
+
+    Raises:
+        StorageError: The key may have signed something that this log lacks, or the disk has failed.
+    """
+    logs = join(directory, LOG_DIRECTORY)
+    path, identity = join(logs, key.hex()), hash_of("store", state.certificate.result.genesis_hash, key)
+    make_durable_directory(storage, logs)
+    if key not in signers and key in state.validators and set(storage.list(logs)) - {key.hex()}:
+        raise StorageError(
+            f"{directory} is another node's directory, and lacks what the validator {key.hex()} has signed; "
+            f"if that validator is new or has lost its data, copy the directory without {LOG_DIRECTORY}/ ({_RULE})",
+            logs,
+        )
+    try:
+        log = Log.open(storage, path, identity, create=create and key not in signers)
+    except StorageError as error:
+        if type(error) is not StorageError:
+            raise
+        raise StorageError(f"cannot open the record of this key's signatures: {error} ({_RULE})", error.path) from error
+    if key in signers and log.durable_index < signers[key][0]:
+        log.close()
+        raise StorageError(f"the log in {path} is older than the blocks, so it may lack signatures ({_RULE})", path)
+    return log
+
+
+def signers_after(signers: Signers, key: bytes, state: ChainState, index: int) -> Signers:
+    """Return the signers to store with a state, given the running key and the last durable index of its log.
+
+    A log has votes for at most one height above the stored blocks. A later vote shows that its key now runs elsewhere.
+    """
+    voters = state.certificate.signers if signers.keys() - {key} else ()
+    kept = {other: mark for other, mark in signers.items() if other not in voters or state.height <= mark[1] + 1}
+    return kept | {key: (index, state.height)} if key in signers or key in state.validators else kept
