@@ -299,7 +299,7 @@ async def test_a_reset_needs_a_reset_of_the_application(tmp_path, version):
             assert "StateDiverged: the application has the app hash" in await node.failure()
             node.edit_genesis(chain_id="other")
             await node.start()
-            assert "belongs to another genesis.json or key" in await node.failure()
+            assert "belongs to another genesis.json" in await node.failure()
             node.home.reset()
             await node.start()
             assert "the application is at height 2, but this node has no data" in await node.failure()

@@ -8,7 +8,7 @@ from typing import BinaryIO
 
 import anyio
 
-from bftkit import ConfigurationError, NotReady, load_engine
+from bftkit import ConfigurationError, NotReady, SigningKey, load_engine
 from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.client import connected
 from bftkit.apps.abci.handshake import RESET_HINT
@@ -22,6 +22,9 @@ from bftkit.chain import DeferredExecution, Executed, StateSync, Validator, Vali
 
 LINGER_TIMEOUTS = 2
 """How long a node that has reached its halt height still serves that block to its peers, in leader timeouts."""
+
+PRUNING_PAUSE_S, PRUNING_POLL_S = 0.02, 1.0
+"""The time between two steps of pruning, and between two checks whether anything has been pruned."""
 
 _logger = logging.getLogger("bftkit.abci")
 
@@ -51,7 +54,8 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
         StorageError: The data is damaged or in use, or the disk has failed.
     """
     settings, document, key = home.settings(), home.genesis(), home.key()
-    config = home.config(document.for_chain(ValidatorSet.of({key.public_key: 1})))
+    # The application may name the first validators. Until then, a key that is the same on all nodes stands for them.
+    config = home.config(document.for_chain(ValidatorSet.of({SigningKey(bytes(32)).public_key: 1})))
     for engine in filter(None, (config.engine, document.rules.engine)):
         load_engine(engine)  # fail before waiting for the application
     with (
@@ -61,9 +65,9 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
         ExitStack() as listening,
         _first_error(),
     ):
-        if not store.claim(config.genesis.hash):  # this genesis names the node's own key
+        if not store.claim(config.genesis.hash):
             raise ConfigurationError(
-                f"{home.data_dir} belongs to another genesis.json or key; to start a new chain, {RESET_HINT}"
+                f"{home.data_dir} belongs to another genesis.json; to start a new chain, {RESET_HINT}"
             )
         async with connected(settings.application_address(), settings.abci_version) as connections:
             application = AbciApplication(connections, settings.abci_version, document, store, halt_height)
@@ -78,12 +82,19 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
                 _check_halt_height(halt_height, application, config.state_sync)
                 home.note_chain(started, config.genesis)
                 tasks.start_soon(exporter.run)
+                tasks.start_soon(_prune, store)
                 if settings.rpc:
                     listener = listening.enter_context(listen(*host_and_port(settings.rpc)))
                     tasks.start_soon(serve, methods, listener)
                     _logger.info("the RPC listens on %s", settings.rpc)
                 yield validator
                 tasks.cancel_scope.cancel()
+
+
+async def _prune(store: Database) -> None:
+    """Delete pruned results in steps, between which blocks are stored, also while the chain is idle."""
+    while True:
+        await anyio.sleep(PRUNING_PAUSE_S if await store.run(Database.prune) else PRUNING_POLL_S)
 
 
 @contextmanager

@@ -20,8 +20,8 @@ from bftkit.apps.abci.messages import Message, ResponseBeginBlock, ResponseEndBl
 from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, Parameters, State
 from bftkit.chain import Header, ValidatorSet
 
-PRUNED_PER_BLOCK = 100
-"""The most heights that are deleted together with one new block."""
+PRUNED_PAGES = 256
+"""Number of pages, of 4 KiB each, after which a step of pruning deletes no further height."""
 
 MAX_RESULT_BYTES = 64 << 20
 """The size of the largest response that is stored whole, and of a block's results that a client may read at once.
@@ -122,7 +122,7 @@ class Database:
         self._limiter: anyio.CapacityLimiter | None = None
         with self._errors():
             self._connection = sqlite3.connect(self._path, check_same_thread=False)
-            settings = ["journal_mode = WAL", "synchronous = FULL", "fullfsync = ON"]
+            settings = ["auto_vacuum = FULL", "journal_mode = WAL", "synchronous = FULL", "fullfsync = ON"]
             settings.append(f"journal_size_limit = {MAX_LOG_BYTES}")
             try:
                 self._connection.executescript("".join(f"PRAGMA {each};" for each in settings) + _TABLES)
@@ -189,11 +189,16 @@ class Database:
             self._rows(f"DELETE FROM {table} WHERE height {comparison} ?", height)
 
     def install(self, state: State, first: ValidatorSet, history: Iterable[tuple[Header, ValidatorSet]] = ()) -> None:
-        """Replace everything with the state after `InitChain`, or with that of a snapshot and the headers up to it."""
-        sets = {}
+        """Replace everything with the state after `InitChain`, or with that of a snapshot and the headers up to it.
+
+        Lower heights are left to `prune`.
+        """
+        sets, history = {}, list(history)
+        lowest = min([state.height, *(header.height for header, _ in history)])
         with self._errors(), self._connection:
-            self._delete(">=", 0)
-            self._rows("DELETE FROM validators")
+            self._delete(">=", lowest)
+            self._rows("DELETE FROM validators WHERE height >= ?", lowest)
+            self._set("retained", lowest)
             for header, sets[header.height] in history:
                 self._rows("INSERT INTO blocks (height, header) VALUES (?, ?)", header.height, _encode(header))
             sets |= dict(enumerate((state.last_validators, state.validators, state.next_validators), state.height))
@@ -204,7 +209,7 @@ class Database:
             self._set("height", state.height)
 
     def append(self, state: State, header: Header, execution: Execution, retain_height: int) -> None:
-        """Durably add a block in place of any that were rolled back, and prune some of the old ones."""
+        """Durably add a block in place of any that were rolled back, and delete up to two pruned ones."""
         height, (transactions, results, opening, closing_response) = state.height, execution
         rows = (
             (height, position, sha256(data).digest(), result.code, data, _stored_result(result))
@@ -218,6 +223,10 @@ class Database:
             if attribute.index
         )
         with self._errors(), self._connection:
+            if retain_height:
+                self._set("retained", max(self._retained(), retain_height - 1 - EVIDENCE_MAX_AGE))
+            if self._delete_oldest():
+                self._delete_oldest()
             self._delete(">=", height)
             self._rows("DELETE FROM validators WHERE height >= ?", height + 2)
             responses = _stored(opening), _stored(closing_response)
@@ -228,15 +237,36 @@ class Database:
             self._connection.executemany("INSERT INTO transactions VALUES (?, ?, ?, ?, ?, ?)", rows)
             self._connection.executemany("INSERT OR IGNORE INTO attributes VALUES (?, ?, ?)", attributes)
             self._set("height", height)
-            if retain_height:
-                self._prune(retain_height - 1 - EVIDENCE_MAX_AGE)
 
-    def _prune(self, first: int) -> None:
-        first = min(first, self._value("SELECT min(height) FROM blocks") + PRUNED_PER_BLOCK)
-        self._delete("<", first)
-        self._rows(
-            "DELETE FROM validators WHERE height < (SELECT max(height) FROM validators WHERE height <= ?)", first
-        )
+    def _retained(self) -> int:
+        return self._value("SELECT value FROM properties WHERE name = 'retained'") or 0
+
+    def _delete_oldest(self) -> bool:
+        """Delete the lowest height if it has been pruned, and return whether it has."""
+        oldest = self._value("SELECT min(height) FROM blocks")
+        if oldest is None or oldest >= self._retained():
+            return False
+        self._delete("<=", oldest)
+        newest_needed = "SELECT max(height) FROM validators WHERE height <= ?"
+        self._rows(f"DELETE FROM validators WHERE height < ({newest_needed})", oldest + 1)
+        return True
+
+    def prune(self) -> bool:
+        """Delete a bounded part of the pruned heights, return their space, and return whether any may be left."""
+        with self._errors(), self._connection:
+            limit = self._connection.total_changes + PRUNED_PAGES  # each deleted row may change a page of an index
+            while has_more := self._delete_oldest():
+                if self._connection.total_changes + self._value("PRAGMA freelist_count") >= limit:
+                    break
+        if self._path.stat().st_size > self._value("PRAGMA page_count") * self._value("PRAGMA page_size"):
+            self._empty_log()  # only a checkpoint truncates the file
+        return has_more
+
+    def _empty_log(self) -> None:
+        timeout_ms = self._value("PRAGMA busy_timeout")
+        self._rows("PRAGMA busy_timeout = 0")  # the writer must not wait for a reader, such as a backup
+        self._rows("PRAGMA wal_checkpoint(TRUNCATE)")
+        self._rows(f"PRAGMA busy_timeout = {timeout_ms}")
 
     def set_app_hash(self, state: State) -> None:
         """Complete a stored state. This is not synced, because the application reports the hash after a crash."""
@@ -246,7 +276,7 @@ class Database:
         self._rows("PRAGMA synchronous = FULL")
 
     def claim(self, identity: bytes) -> bool:
-        """Note to which chain and key a new database belongs, and return whether it belongs to these."""
+        """Note to which chain a new database belongs, and return whether it belongs to this one."""
         with self._errors(), self._connection:
             self._rows("INSERT OR IGNORE INTO properties VALUES ('identity', ?)", identity)
         return bool(self._value("SELECT value FROM properties WHERE name = 'identity'") == identity)
@@ -361,7 +391,3 @@ class Reader(Database):
             if self._log.stat().st_size > MAX_LOG_BYTES:
                 await self._writer.run(lambda _: self._empty_log())
             return await super().run(method, *arguments)
-
-    def _empty_log(self) -> None:
-        self._rows("PRAGMA busy_timeout = 0")  # the writer must not wait for another program, such as a backup
-        self._rows("PRAGMA wal_checkpoint(TRUNCATE)")

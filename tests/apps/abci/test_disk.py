@@ -1,0 +1,45 @@
+"""A node returns the space of pruned results, and starts from a copy of another node's data."""
+
+import shutil
+
+import pytest
+
+from tests.apps.abci.parts import members, until
+
+pytestmark = [pytest.mark.anyio, pytest.mark.network]
+
+
+async def test_pruned_results_free_their_space_on_an_idle_chain_and_after_a_restart(tmp_path, monkeypatch):
+    def used() -> int:
+        return sum(path.stat().st_size for path in node.home.data_dir.glob("results.db*"))
+
+    monkeypatch.setattr("bftkit.apps.abci.store.EVIDENCE_MAX_AGE", 2)
+    monkeypatch.setattr("bftkit.apps.abci.node.PRUNING_POLL_S", 3_600)
+    async with members(tmp_path) as [node]:
+        result = {"tx_results": [{"log": bytes(700_000)}]}
+        node.application.edits["finalize_block"] = lambda request, fields: fields | (result if request.txs else {})
+        await node.start()
+        for number in range(10):
+            await node.commit(b"a=%d" % number)
+        node.application.edits = {"commit": lambda *_: {"retain_height": node.application.state["height"]}}
+        await node.commit(b"b=")
+        await node.stop()
+        assert used() > 5_000_000
+        await node.start()
+        await until(lambda: used() < 1_500_000)
+
+
+async def test_a_node_with_another_key_continues_from_a_copy(tmp_path):
+    async with members(tmp_path) as [node]:
+        await node.start()
+        height = await node.commit(b"a=1")
+        block = await node.rpc("block", height=height)
+        await node.stop()
+        for _ in ("with the log", "without it"):
+            node.home.key_file.unlink()
+            node.home.create_key()
+            await node.start()
+            assert node.error is None
+            assert await node.rpc("block", height=height) == block
+            await node.stop()
+            shutil.rmtree(next(node.home.data_dir.glob("*/log")))
