@@ -126,7 +126,7 @@ MUTANTS = (
         "cleared subtrees stay",
         "The rows of a cleared table never leave the database.",
         "state.store:StateStore.commit",
-        rewriting("list(nodes.detached)", "[]"),
+        rewriting("nodes.detached, _Catalogue", "[], _Catalogue"),
         _by(test_tree.test_deleting_a_prefix_costs_its_ends_and_each_commit_frees_a_bounded_part),
     ),
     _mutant(

@@ -64,6 +64,10 @@ class History(RuleBasedStateMachine):
         self.database.is_full = False
 
     @rule()
+    def collect(self):
+        self.store.collect()
+
+    @rule()
     def reopen(self):
         self.rows, self.present = Rows(), self.committed
         self.store = StateStore(self.rows, self.database)

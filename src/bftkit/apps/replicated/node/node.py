@@ -30,6 +30,9 @@ from bftkit.errors import ApplicationError, ConfigurationError, NotReady, StateD
 TIMER_POLL_S = 0.05, 1.0
 """The shortest and the longest time between two comparisons of the next timer with the clock, in seconds."""
 
+GARBAGE_PAUSE_S = 0.02
+"""The time for blocks and queries between two steps that remove deleted rows from the database, in seconds."""
+
 
 class Node(TypedCalls, anyio.AsyncContextManagerMixin):
     """A validator that runs a replicated class inside ``async with``, and calls it for the program around it.
@@ -233,6 +236,7 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
                     self._sender = sender
                     tasks.start_soon(sender.run, self._application.mempool)
                     tasks.start_soon(self._wake_for_timers)
+                    tasks.start_soon(self._collect_garbage)
                     try:
                         yield self
                     finally:
@@ -261,6 +265,14 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             self._sender.on_final(transaction, results)
         self._has_block.set()
         self._has_block = anyio.Event()
+
+    async def _collect_garbage(self) -> None:
+        """Free the space of a cleared table, also while the chain is idle."""
+        while True:
+            while not self._state.has_garbage:
+                await self._has_block.wait()
+            await in_thread(self._state.collect)
+            await anyio.sleep(GARBAGE_PAUSE_S)
 
     async def _wake_for_timers(self) -> None:
         """Announce work while a timer is due. The wall clock may jump, so no sleep is long.

@@ -216,6 +216,21 @@ class State:
             self._store.commit(canonical(self.executed.position))
             self.committed = self.executed
 
+    @property
+    def has_garbage(self) -> bool:
+        """Whether the database still holds rows that were deleted all at once."""
+        return self._store.has_garbage
+
+    def collect(self) -> None:
+        """Remove a bounded part of those rows.
+
+        Raises:
+            StorageError: The database is damaged, or the disk has failed.
+        """
+        with self._rows.lock:
+            if self._database is not None:
+                self._store.collect()
+
     @contextmanager
     def _whole_block(self) -> Iterator[None]:
         """Keep all readers from seeing a part of a block, also after the block has failed."""

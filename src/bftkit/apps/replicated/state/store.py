@@ -1,14 +1,15 @@
 """Commit the state to a database, and delete the tree nodes that it no longer uses.
 
 Tree nodes have positive blob numbers, and blob 0 holds the catalogue. A commit deletes the nodes that it replaces. A
-subtree that was deleted as a whole can be large, so it waits on a stack, and each commit takes a bounded part of it
-apart. The stack is a chain of blobs numbered -1, -2 and so on.
+subtree that was deleted as a whole can be large, so it waits on a stack, and each commit or `collect` takes a bounded
+part of it apart. The stack is a chain of blobs numbered -1, -2 and so on.
 """
 
 from hashlib import sha256
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from bftkit.apps.replicated.state.nodes import NodeStore, Ref
 from bftkit.apps.replicated.state.rows import Rows
@@ -92,16 +93,29 @@ class StateStore:
         """
         with self._rows.lock:
             trees, nodes = self._rows.flush(), self._rows.nodes
-            removed, subtrees, garbage = self._collect(list(nodes.detached), max(MIN_GC_NODES, len(nodes.new)))
-            blobs = dict(nodes.new)
-            if subtrees:
-                garbage += 1
-                blobs[-garbage] = _sealed(-garbage, subtrees)
-            catalogue = _Catalogue(trees, nodes.last_number, garbage, label)
-            blobs[_CATALOGUE] = _sealed(_CATALOGUE, catalogue)
-            self._database.commit(blobs, nodes.replaced + removed)
-            self._catalogue = catalogue
+            self._write(nodes.new, nodes.replaced, nodes.detached, _Catalogue(trees, nodes.last_number, 0, label))
             nodes.new, nodes.replaced, nodes.detached = {}, [], []
+
+    @property
+    def has_garbage(self) -> bool:
+        """Whether unused subtrees are waiting to be deleted."""
+        return self._catalogue.garbage > 0
+
+    def collect(self) -> None:
+        """Delete a bounded part of the unused subtrees. Changes since the last commit are not written."""
+        with self._rows.lock:
+            self._write({}, [], [], self._catalogue)
+
+    def _write(self, new: dict[int, bytes], replaced: list[int], detached: list[Ref], catalogue: _Catalogue) -> None:
+        removed, subtrees, garbage = self._collect(list(detached), max(MIN_GC_NODES, len(new)))
+        blobs = dict(new)
+        if subtrees:
+            garbage += 1
+            blobs[-garbage] = _sealed(-garbage, subtrees)
+        catalogue = replace(catalogue, garbage=garbage)
+        blobs[_CATALOGUE] = _sealed(_CATALOGUE, catalogue)
+        self._database.commit(blobs, replaced + removed)
+        self._catalogue = catalogue
 
     def _collect(self, subtrees: list[Ref], count: int) -> tuple[list[int], list[Ref], int]:
         """Return about `count` blobs to delete, the subtrees that are left, and the size of the stack below them."""
