@@ -237,8 +237,10 @@ def single_error() -> Iterator[None]:
     try:
         yield
     except BaseExceptionGroup as group:
-        # `NotReady` only says that a validator has stopped, and another exception says why.
-        first, *others = sorted(_flattened(group), key=lambda error: isinstance(error, NotReady))
+        # `NotReady` only says that a validator has stopped, and another exception says why. A cancellation comes
+        # back at the next checkpoint, but an error that it hides is lost.
+        errors, failures = {id(error): error for error in _flattened(group)}, (Exception, KeyboardInterrupt, SystemExit)
+        first, *others = sorted(errors.values(), key=lambda e: (isinstance(e, NotReady), not isinstance(e, failures)))
         for other in others:
             first.add_note(f"At the same time: {other!r}")
         raise first from first.__cause__

@@ -428,31 +428,41 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._call_soon = partial(thread_safe_caller(), callback_context().run)
         self._loop_thread, config = threading.get_ident(), self._config
         storage = await finish_in_thread(storage_at, config.data_dir)
-        disk, caller, opened = WorkerThread(), Caller(self._application), ExitStack()
+        disk, opened, has_failed = WorkerThread(), ExitStack(), False
+        caller = Caller(self._application, partial(self._log, logging.WARNING))
 
         def open_store() -> None:
             self._store = opened.enter_context(closing(ChainStore(storage, config.genesis, self.public_key)))
+            opened.callback(caller.close)
 
         try:
-            # The threads outlive the transport, which outlives the turns. An AsyncExitStack cannot replace these
-            # statements: with several task groups, it can chain a cancellation to itself and then loop forever.
+            # The application's last call outlives the transport, which outlives the turns. An AsyncExitStack cannot
+            # replace these statements: with several task groups, it can chain a cancellation to itself and then loop
+            # forever.
             with single_error():
                 await finish_in_thread(open_store)
-                async with _background() as threads:
+                async with anyio.create_task_group() as threads:
                     with ExitStack() as stopping:
-                        for thread in (disk, caller.thread):
+                        for thread in (disk, caller):
                             threads.start_soon(thread.run)
                             stopping.callback(thread.stop)
-                        threads.start_soon(caller.run)
                         machine, verifier = await self._recover(caller)
                         async with self._connected(storage, machine) as self._transport, _background() as tasks:
                             try:
                                 self._start(machine, verifier, disk, caller, tasks)
                                 yield self
                             finally:
-                                self._stop()
+                                caller.stop()
+        except Exception:
+            has_failed = True
+            raise
         finally:
-            await finish_in_thread(opened.close)
+            self._stop()  # only now, because the last call may use `map`, `block` or the mempool
+            try:
+                await finish_in_thread(opened.close)
+            except anyio.get_cancelled_exc_class():
+                if not has_failed:  # or `asyncio.Task.cancel` would hide the failure
+                    raise
 
     async def _recover(self, caller: Caller) -> tuple[Machine, SignatureVerifier]:
         store, config = self._store, self._config

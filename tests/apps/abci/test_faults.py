@@ -361,3 +361,43 @@ async def test_a_chain_is_noted_durably_before_the_key_signs_a_block(tmp_path, m
         await node.start()
         await node.validator.wait_for_height(1)
         assert steps[:2] == ["synced", "signed"]
+
+
+@VERSIONS
+async def test_a_stop_does_not_separate_a_block_from_its_commit(tmp_path, version):
+    async with members(tmp_path, version=version, empty_blocks=True) as [node]:
+        executing, method = anyio.Event(), "finalize_block" if version == "0.38" else "end_block"
+
+        async def slowly(request, fields):
+            if request.height == 3 and not executing.is_set():
+                executing.set()
+                await anyio.sleep(0.1)
+            return fields
+
+        node.application.edits[method] = slowly
+        await node.start()
+        await executing.wait()
+        await node.stop()
+        assert len(node.application.calls("commit")) == len(node.application.calls(method))
+        await node.start()
+        await node.validator.wait_for_height(4)
+        assert [each.height for each in node.application.calls(method)][:4] == [1, 2, 3, 4]
+
+
+async def test_a_cancelled_check_ends_before_the_next_block_is_executed(tmp_path):
+    async with members(tmp_path, empty_blocks=True) as [node]:
+        release = anyio.Event()
+
+        async def slowly(request, fields):
+            await release.wait()
+            return fields
+
+        await node.start()
+        node.application.edits["check_tx"] = slowly
+        await node.reply("broadcast_tx_sync", tx=b"a=1")
+        executed = len(node.application.calls("finalize_block"))
+        await until(lambda: node.validator.status().waiting_for == "the application's commit")
+        await anyio.sleep(0.05)
+        assert len(node.application.calls("finalize_block")) == executed
+        release.set()
+        await node.validator.wait_for_height(executed + 1)

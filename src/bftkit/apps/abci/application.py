@@ -10,7 +10,7 @@ import anyio
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from bftkit import ApplicationError, StateDiverged, TransactionRejected
+from bftkit import ApplicationError, NotReady, StateDiverged, TransactionRejected
 from bftkit.apps.abci import messages
 from bftkit.apps.abci.client import Connections, Version, body_of
 from bftkit.apps.abci.evidence import offences
@@ -82,6 +82,8 @@ class AbciApplication:
         self.known: State | None = None
         """The state after the last committed block, or None before the handshake or the end of state sync."""
         self._stored_height = self._retain_height = 0
+        self.is_stopping: anyio.Event = anyio.Event()
+        """Ends the call that waits at the halt height. The validator's stop would otherwise wait for it."""
 
     @property
     def _state(self) -> State:
@@ -99,7 +101,8 @@ class AbciApplication:
     async def _stop_at_halt_height(self) -> None:
         """Never return after the halt height, so that the old program neither accepts nor executes a later block."""
         if 0 < self._halt_height <= self._state.height:
-            await anyio.sleep_forever()
+            await self.is_stopping.wait()
+            raise NotReady("the node has stopped at its halt height")
 
     # --- The mempool -------------------------------------------------------------------------------------------------
 
@@ -192,6 +195,7 @@ class AbciApplication:
     async def finalize(self, block: Block, _: Certificate) -> Executed:
         """Execute a block, store its results, and then let the application commit it."""
         await self._stop_at_halt_height()
+        await self.connections.mempool.wait_until_idle()  # the validator may have cancelled a slow `CheckTx`
         before, transactions = self._state, _split(block.payload)
         execute = self._finalize_block if self.version == "0.38" else self._deliver_block
         app_hash, execution = await execute(block, transactions)

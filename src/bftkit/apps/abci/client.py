@@ -90,7 +90,8 @@ class Connection:
     """One connection to the application, with one exchange at a time.
 
     A lost connection or a malformed response is raised from the task group, and so stops the node. A caller may be
-    cancelled at any time, because only the connection's own tasks use the socket.
+    cancelled at any time, because only the connection's own tasks use the socket. Only `close` ends those tasks, so
+    that a node that is cancelled can finish its block.
     """
 
     def __init__(self, stream: ByteStream, version: Version, tasks: TaskGroup, siblings: "list[Connection]") -> None:
@@ -98,18 +99,43 @@ class Connection:
         self._exchange: _Exchange | None = None
         self._has_work = anyio.Event()
         self._has_answered = False
-        for task in (self._write, self._read, self._watch):
-            tasks.start_soon(task)
+        self._scope = anyio.CancelScope(shield=True)
+        self._error: BaseException | None = None
+        tasks.start_soon(self._run)
+
+    async def _run(self) -> None:
+        try:
+            with self._scope:
+                async with anyio.create_task_group() as tasks:
+                    for task in (self._write, self._read, self._watch):
+                        tasks.start_soon(task)
+        except ExceptionGroup as group:
+            self._error = group.exceptions[0]
+            if self._exchange is not None:
+                self._exchange.done.set()
+            raise self._error from None
+
+    def close(self) -> None:
+        """End the connection's tasks."""
+        self._scope.cancel()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until the application has answered all requests, including those of a caller that was cancelled."""
+        while self._exchange is not None and self._error is None:
+            await self._exchange.done.wait()
+        if self._error is not None:
+            raise ApplicationError(str(self._error))
 
     async def exchange(self, requests: Sequence[Message]) -> list[Message]:
         """Send requests without waiting in between, and return a `Response` for each."""
-        while self._exchange is not None:
-            await self._exchange.done.wait()
+        await self.wait_until_idle()
         sent = (*requests, _FLUSH)
         data = b"".join([frame(request, self._version) for request in sent])
         self._exchange = exchange = _Exchange(data, [request.WhichOneof("value") for request in sent])
         self._has_work.set()
         await exchange.done.wait()
+        if len(exchange.responses) < len(sent):
+            raise ApplicationError(str(self._error))
         return exchange.responses[:-1]
 
     async def call(self, kind: str, **fields: object) -> Message:
@@ -204,8 +230,11 @@ async def connected(address: str | tuple[str, int], version: Version) -> AsyncIt
         async with anyio.create_task_group() as tasks:
             opened: list[Connection] = []
             opened += (Connection(stream, version, tasks, opened) for stream in streams)
-            yield Connections(*opened)
-            tasks.cancel_scope.cancel()
+            try:
+                yield Connections(*opened)
+            finally:
+                for connection in opened:
+                    connection.close()
     finally:
         with anyio.CancelScope(shield=True):
             for stream in streams:

@@ -78,17 +78,21 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
             calls = _WithSnapshots(application, exporter, Importer(application, store, first))
             calls.validator = validator = Validator(config, key, DeferredExecution(calls), mempool=application.mempool)
             methods = Methods(application, validator, reader, started, settings.rpc)
-            async with validator, anyio.create_task_group() as tasks:
-                _check_halt_height(halt_height, application, config.state_sync)
-                home.note_chain(started, config.genesis)
-                tasks.start_soon(exporter.run)
-                tasks.start_soon(_prune, store)
-                if settings.rpc:
-                    listener = listening.enter_context(listen(*host_and_port(settings.rpc)))
-                    tasks.start_soon(serve, methods, listener)
-                    _logger.info("the RPC listens on %s", settings.rpc)
-                yield validator
-                tasks.cancel_scope.cancel()
+            async with validator:
+                try:
+                    async with anyio.create_task_group() as tasks:
+                        _check_halt_height(halt_height, application, config.state_sync)
+                        home.note_chain(started, config.genesis)
+                        tasks.start_soon(exporter.run)
+                        tasks.start_soon(_prune, store)
+                        if settings.rpc:
+                            listener = listening.enter_context(listen(*host_and_port(settings.rpc)))
+                            tasks.start_soon(serve, methods, listener)
+                            _logger.info("the RPC listens on %s", settings.rpc)
+                        yield validator
+                        tasks.cancel_scope.cancel()
+                finally:
+                    application.is_stopping.set()
 
 
 async def _prune(store: Database) -> None:

@@ -242,7 +242,10 @@ class Restore(msgspec.Struct, frozen=True, tag="restore"):
 
 
 class Cancel(msgspec.Struct, frozen=True):
-    """Cancel the outstanding call of `propose` if possible. `Answered` must follow anyway, with any value."""
+    """Cancel the outstanding call if possible. `Answered` must follow anyway."""
+
+    answer: object = None
+    """The value for `Answered` if the call ends without one."""
 
 
 class Report(msgspec.Struct, frozen=True):

@@ -135,6 +135,7 @@ class Machine:
         self.execution: Execution = Execution(context.genesis, tip, state, first_block)
         self.call: Call | Load | None = None
         """The application's outstanding call."""
+        self._called_at = context.now
         self.intake: Intake | None = Intake(context, context.mempool) if context.mempool else None
         self._gossip = Gossip(context, self.intake.pool) if self.intake else None
         self.barriers: Barriers = Barriers(context)
@@ -231,8 +232,7 @@ class Machine:
                 self._dispatch(*self._replays.popleft())
             elif not (self._pass_barriers() or self._watch() or self._call_application()):
                 break
-        if self.proposer.should_cancel(self.proposals, self.watchdog.timeout_ms):
-            context.outputs.append(events.Cancel())
+        self._time_call()
         # A validator that is within the depth has probably only not received the last votes yet.
         self._fetch(1 if self.proposals is None else context.genesis.depth + 1)
         if self._gossip is not None:
@@ -581,8 +581,25 @@ class Machine:
     # --- The application -------------------------------------------------------------------------------------------
 
     def _ask(self, call: Call | Load) -> None:
-        self.call = call
+        self.call, self._called_at = call, self.context.now
         self.context.outputs.append(call)
+
+    def _time_call(self) -> None:
+        """Report a call that keeps the node from all others, and cancel it unless it changes the state."""
+        context, call, limit_ms = self.context, self.call, 2 * self.watchdog.timeout_ms
+        if self.proposer.should_cancel(self.proposals, self.watchdog.timeout_ms):
+            self._called_at = context.now
+            context.outputs.append(events.Cancel())
+        elif isinstance(call, Call) and context.has_come(self._called_at + limit_ms):
+            self._called_at, text = context.now, f"{call.__struct_config__.tag} has not returned in {limit_ms:,} ms"
+            context.outputs.append(Report("slow-call", f"{text}, and the node can neither vote nor commit meanwhile"))
+            if isinstance(call, events.Validate):
+                context.outputs.append(events.Cancel(False))
+            elif isinstance(call, events.Admit):
+                context.outputs.append(events.Cancel([text] * len(call.values)))
+            elif isinstance(call, events.Export):  # any peer can ask again, so the other calls get most of the time
+                self._wants_export, self._next_export = False, context.now + 8 * limit_ms
+                context.outputs.append(events.Cancel())
 
     def _call_application(self) -> bool:
         """Make the next call, if one is needed and none is running. Return True if a block was judged without one."""

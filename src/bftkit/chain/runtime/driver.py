@@ -7,10 +7,9 @@ import inspect
 import time
 import traceback
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from functools import partial
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, cast
 
 import anyio
 
@@ -23,13 +22,16 @@ from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.runtime.scheduled_call import ScheduledCall
 from bftkit.chain.storage.store import ChainStore
 from bftkit.core.ids import PUBLIC_KEY_BYTES
-from bftkit.errors import ApplicationError, ConfigurationError
+from bftkit.errors import ApplicationError, ConfigurationError, NotReady
 
 MAX_TURN_MESSAGES = 256
 """Number of received messages after which the transport must wait for the next turn."""
 
 PEERS_INTERVAL_MS = 20
 """Minimum time between two looks at the transport's peers, in milliseconds."""
+
+STOP_TIMEOUT_S = 10.0
+"""How long a stop waits for `execute`, `commit` or `restore` before it cancels the call."""
 
 Notice = events.Work | events.Outcome | events.Fresh | events.Report
 """The outputs for workers, submitters, readers and operators."""
@@ -43,9 +45,15 @@ def clocks(wall_clock: Callable[[], float]) -> tuple[int, int]:
     return time.monotonic_ns() // 1_000_000, int(wall_clock() * 1_000)
 
 
-def _place_of(error: BaseException) -> str:
-    """Name the line that has raised an exception, because a log line has no traceback."""
-    return "".join(f" ({each.filename}:{each.lineno})" for each in traceback.extract_tb(error.__traceback__)[-1:])
+def _blamed(error: BaseException, name: str, arguments: tuple[Any, ...]) -> BaseException:
+    """Make an `ApplicationError` of a call's exception, with the line that has raised it: a log has no traceback."""
+    if isinstance(error, (ApplicationError, KeyboardInterrupt, SystemExit)):
+        return error
+    where = f" at height {arguments[0].height}" if name in ("propose", "validate", "execute", "commit") else ""
+    place = "".join(f" ({each.filename}:{each.lineno})" for each in traceback.extract_tb(error.__traceback__)[-1:])
+    wrapped = ApplicationError(f"{name} raised {type(error).__name__}{where}: {error}{place}")
+    wrapped.__cause__ = error
+    return wrapped
 
 
 class Signal:
@@ -94,46 +102,62 @@ class WorkerThread:
 
 
 class Caller:
-    """Calls the application: a coroutine function in the task of `run`, and a plain method in a thread of its own."""
+    """Calls the application: a coroutine function in the task of `run`, and a plain method in a thread of its own.
 
-    def __init__(self, application: Application) -> None:
-        self._application = application
+    Args:
+        application: The application.
+        warn: Logs the name of an event and a sentence.
+    """
+
+    def __init__(self, application: Application, warn: Callable[[str, str], None]) -> None:
+        self._application, self._warn = application, warn
         self.admit: Callable[..., Any] | None = None
         """The mempool's stateful check, which is called like a method of the application."""
-        self.thread: WorkerThread = WorkerThread()
+        self._thread: WorkerThread | None = WorkerThread()
+        self._thread_scope = anyio.CancelScope()
+        """Encloses what plain methods run with `anyio.from_thread`."""
         self._pending: tuple[Callable[[], Awaitable[Any]], Done] | None = None
-        self._has_call = Signal()
-        self._scope: anyio.CancelScope | None = None
-        """Encloses the current call of `propose`, as far as it is a coroutine."""
+        self._changed, self._stopping = Signal(), anyio.Event()
+        self._name = ""
+        """The method that was called last."""
+        self._scope = anyio.CancelScope()
+        """Encloses that call, as far as it is a coroutine."""
+        self._answer: object = None
+        self._error: BaseException | None = None
+        """What `execute` or `commit` has raised. The validator may stop before its machine has seen that."""
+        self._exported: Any = None
+        """The last file from `export`, which may not have reached the store."""
 
     def call(self, name: str, arguments: tuple[Any, ...], done: Done) -> None:
         """Start a call, after the previous one has ended. An exception reaches `done` as an `ApplicationError`."""
 
         def finish(value: Any, error: BaseException | None) -> None:
             if error is None and inspect.isawaitable(value):
-                self._start(lambda: value, finish)
-            elif error is not None and not isinstance(error, (ApplicationError, KeyboardInterrupt, SystemExit)):
-                has_height = name in ("propose", "validate", "execute", "commit")
-                where = f" at height {arguments[0].height}" if has_height else ""
-                wrapped = ApplicationError(f"{name} raised {type(error).__name__}{where}: {error}{_place_of(error)}")
-                wrapped.__cause__ = error
-                done(None, wrapped)
-            else:
-                done(value, error)
+                return self._start(lambda: value, finish)
+            if name == "export" and isinstance(value, tuple | list) and value:
+                self._exported = value[-1]
+            if error is not None and not (isinstance(error, NotReady) and self._stopping.is_set()):
+                error = _blamed(error, name, arguments)
+                if name in ("execute", "commit") and not self._scope.cancel_called:
+                    self._error = error
+                elif self._stopping.is_set():
+                    self._warn("failed-at-stop", str(error))
+            return None if self._stopping.is_set() else done(value, error)
 
-        method = self.admit if name == "admit" and self.admit else getattr(self._application, name)
-        start = self._start if inspect.iscoroutinefunction(method) else self.thread.submit
-        self._scope = anyio.CancelScope() if name == "propose" else None
-        start(partial(method, *arguments), finish)
+        if self._thread is not None and not self._stopping.is_set():
+            method = self.admit if name == "admit" and self.admit else getattr(self._application, name)
+            start = self._start if inspect.iscoroutinefunction(method) else self._thread.submit
+            self._name, self._scope = name, anyio.CancelScope()
+            start(partial(method, *arguments), finish)
 
-    def cancel(self) -> None:
-        """Cancel the running `propose`. A plain method cannot be interrupted."""
-        if self._scope is not None:
-            self._scope.cancel()
+    def cancel(self, answer: object) -> None:
+        """Cancel the running call, which then has this answer. A plain method cannot be interrupted."""
+        self._answer = answer
+        self._scope.cancel()
 
     def _start(self, function: Callable[[], Any], done: Done) -> None:
         self._pending = function, done
-        self._has_call.notify()
+        self._changed.notify()
 
     async def tip(self) -> object:
         """Call `tip`, and wait for its result."""
@@ -151,20 +175,71 @@ class Caller:
             raise error
         return value
 
+    def stop(self) -> None:
+        """Start no further call, and end `run` after the running one."""
+        self._stopping.set()
+        if self._thread is not None:
+            self._thread.stop()
+
+    def close(self) -> None:
+        """Close the last exported file."""
+        if hasattr(self._exported, "close"):
+            self._exported.close()
+
     async def run(self) -> None:
-        """Run the coroutines until cancelled."""
+        """Make the calls until `stop`. No cancellation from outside reaches them.
+
+        Raises:
+            ApplicationError: `execute` or `commit` has raised an exception.
+        """
+        with anyio.CancelScope(shield=True):
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._run_thread)
+                tasks.start_soon(self._limit_stop)
+                try:
+                    while self._thread is not None or self._pending is not None:
+                        await (self._changed.wait() if self._pending is None else self._run_coroutine(*self._pending))
+                finally:
+                    self.stop()
+                tasks.cancel_scope.cancel()
+        if self._error is not None:
+            raise self._error
+
+    async def _run_thread(self) -> None:
+        with self._thread_scope:
+            await cast("WorkerThread", self._thread).run()
+        self._thread = None
+        self._changed.notify()
+
+    async def _run_coroutine(self, function: Callable[[], Awaitable[Any]], done: Done) -> None:
+        """Await a call even if it is already cancelled, because Python warns about a coroutine that never ran."""
+        value: object = None
+        self._pending = None
+        try:
+            with self._scope, foreign_cancellation():
+                result = function()
+                while inspect.isawaitable(result):
+                    result = await result
+                value = result
+        except Exception as error:
+            done(None, error)
+        else:
+            done(self._answer if value is None and self._scope.cancel_called else value, None)
+
+    async def _limit_stop(self) -> None:
+        """Cancel the last call: at once, unless it changes the application's state. Then report what still runs."""
+        await self._stopping.wait()
+        name, began = self._name, anyio.current_time()
+        if name in ("execute", "commit", "restore"):
+            await anyio.sleep(STOP_TIMEOUT_S)
+            self._warn("slow-stop", f"cancelling {name}, which has not returned {STOP_TIMEOUT_S:g} s after the stop")
+        self.cancel(None)
+        self._thread_scope.cancel()
+        await anyio.sleep(STOP_TIMEOUT_S / 10)
         while True:
-            while self._pending is None:
-                await self._has_call.wait()
-            (function, done), self._pending = self._pending, None
-            scope, value = self._scope, None
-            try:
-                with scope or nullcontext(), foreign_cancellation():
-                    value = await function()
-            except Exception as error:
-                done(None, error)
-            else:
-                done(value, None)
+            text = f"the stop has been waiting for {anyio.current_time() - began:.0f} s for the application's {name}"
+            self._warn("slow-stop", f"{text}, which is a plain method or resists its cancellation")
+            await anyio.sleep(STOP_TIMEOUT_S)
 
 
 class Driver:
@@ -261,7 +336,7 @@ class Driver:
             elif isinstance(output, events.Call):
                 self._caller.call(str(output.__struct_config__.tag), self._store.arguments_of(output), self._on_answer)
             elif isinstance(output, events.Cancel):
-                self._caller.cancel()
+                self._caller.cancel(output.answer)
             elif isinstance(output, events.Serve):
                 self._outboxes.serve(output)
             elif isinstance(output, events.Load):

@@ -331,9 +331,9 @@ class ChainNode:
             self._running, delay_us = output, self._delay_us("apply", self._environment.profile.apply_us)
             self._later(self.call_us.get(str(output.__struct_config__.tag), delay_us), self._call, output, store)
         elif isinstance(output, events.Cancel):
-            if isinstance(self._running, events.Propose):
+            if self._running is not None:
                 self._running = None
-                self.submit(events.Answered(None))
+                self.submit(events.Answered(output.answer))
         elif isinstance(output, events.Fresh):
             self.fresh = output
             for number in [number for number in self._barriers if number <= output.number]:

@@ -195,7 +195,10 @@ class Proposer:
         if attempt is None or attempt.is_over:
             return False
         if proposals is None or self._is_obsolete(attempt, proposals):
-            attempt.is_over = True
+            attempt.is_over, took_ms = True, self._context.now - attempt.started_at
+            if attempt.place[2] == self._context.key and 2 * took_ms >= self._context.timeout_ms:
+                text = f"propose has not returned in {took_ms:,} ms, and this leader has lost its turn"
+                self._context.outputs.append(Report("slow-proposal", text))
         elif self._context.has_come(attempt.started_at + 2 * timeout_ms):
             attempt.is_over = True
             self._context.outputs.append(Report("slow-proposal", f"propose has not returned in {2 * timeout_ms:,} ms"))
