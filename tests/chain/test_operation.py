@@ -250,12 +250,12 @@ def unplugged(data):
     ("sign", "message"),
     [(unplugged, "cannot sign: no token"), (SigningKey(b"\1" * 32).sign, "do not match its public key")],
 )
-async def test_a_failing_signer_stops_the_validator_and_loses_nothing(tmp_path, sign, message):
-    notary = Notary()
-    with pytest.raises(KeyUnavailable, match=message):
-        async with alone(notary, tmp_path, key=ExternalKey(sign)) as validator:
-            await add(validator, notary, b"one")
-    async with alone(notary, tmp_path, key=ExternalKey(KEY.sign)) as validator:
+async def test_a_failing_signer_gives_a_warning_and_signs_again_later(sign, message, caplog):
+    async with alone(notary := Notary(), key=(key := ExternalKey(sign)), leader_timeout_ms=100) as validator:
+        notary.pool.append(b"one")
+        validator.wake()
+        await until(lambda: message in caplog.text and validator.status().waiting_for == "a key that can sign")
+        key.sign = KEY.sign
         await validator.wait_for_height(1)
 
 

@@ -14,9 +14,11 @@ from bftkit.chain import DeferredExecution, Executed, MemoryStorage, Mempool, Va
 from bftkit.chain.runtime import driver
 from bftkit.chain.runtime.driver import Caller
 from bftkit.testing import LocalChain
+from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.test_lifetime import run_forever
 from tests.chain.test_operation import until
 from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, NoPeers, Notary, alone
+from tests.chain.worlds import EXACT
 
 pytestmark = pytest.mark.anyio
 
@@ -60,6 +62,21 @@ async def test_a_node_whose_coroutine_hangs_warns_and_follows_the_chain(method, 
     async with LocalChain(applications, leader_timeout_ms=100, term_ms=0, block_interval_ms=5) as chain:
         await until(lambda: f"{method} has not returned" in logged(caplog, event))
         await chain.validators[3].wait_for_height(chain.validators[0].status().height + 3)
+
+
+@pytest.mark.parametrize("method", ["validate", "admit", "export"])
+def test_a_call_that_only_reads_is_cancelled_after_two_timeouts(method):
+    world = ChainWorld(profile=EXACT, block_interval_ms=100)
+    world.use_mempools()
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(2)
+    node = world.nodes[0]
+    node.call_us[method] = 10**12
+    world.submit(b"one", 0)
+    node.machine._wants_export = True
+    world.expect("the warning", lambda: any(f"{method} has not returned" in each.text for each in node.reports))
+    world.expect_blocks(3)
 
 
 async def test_a_hung_admit_refuses_its_transaction_and_no_other():

@@ -133,12 +133,16 @@ class Validator(anyio.AsyncContextManagerMixin):
 
     If the validator fails, the body of ``async with`` is cancelled and the error is raised from it: `ApplicationError`
     for an exception or an invalid result of the application, `StateDiverged` for another result than the certified
-    one, `KeyUnavailable` or `StorageError`. A new `Validator` on the same data continues after the application's tip.
+    one, or `StorageError`. A new `Validator` on the same data continues after the application's tip.
+
+    However the block ends, a running `execute`, `commit` or `restore` finishes first. A coroutine gets ten seconds for
+    that, and is then cancelled.
 
     Args:
         config: The genesis and this node's settings; `read_config` reads them from a file.
         key: This node's Ed25519 key, such as a `SigningKey` or a key in an HSM. It signs on the event loop, about four
-            times for each block. Only one running node may use a key.
+            times for each block. Only one running node may use a key. While it cannot sign, the node logs a warning and
+            follows the chain. The default transport needs one signature to start, and else raises `KeyUnavailable`.
         application: The node software.
         transport: Your own connections to the other nodes. By default, the validator makes TLS connections itself, from
             `config.listen` and `config.seeds`.

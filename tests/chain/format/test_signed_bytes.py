@@ -28,7 +28,7 @@ SIGNING_MODULES = {
     "bftkit.chain.protocol.consensus.votes",
     "bftkit.chain.protocol.swap",
 }
-PASSING_MODULES = {"bftkit.chain.keys.hsm", "bftkit.chain.validator"}
+PASSING_MODULES = {"bftkit.chain.keys.hsm", "bftkit.chain.protocol.context", "bftkit.chain.validator"}
 """The modules that only pass bytes on to the key."""
 
 
@@ -106,7 +106,8 @@ def test_the_table_has_exactly_the_kinds_that_a_key_signs(recording):
 
 def test_no_other_module_of_a_node_signs():
     sources = [each for each in product() if each.module.startswith(("bftkit.chain", "bftkit.apps", "bftkit.core"))]
-    signing = {each.module for each in sources if any(getattr(node, "attr", "") == "sign" for node in each.nodes)}
+    calls = "sign", "try_sign"
+    signing = {each.module for each in sources if any(getattr(node, "attr", "") in calls for node in each.nodes)}
     assert signing - PASSING_MODULES == SIGNING_MODULES, "describe the new signature in chain-format.md"
 
 

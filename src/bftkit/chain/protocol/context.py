@@ -11,7 +11,7 @@ from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DIGEST_BYTES
 from bftkit.core.statement import VerifySignature
-from bftkit.errors import ConfigurationError
+from bftkit.errors import ConfigurationError, KeyUnavailable
 
 COLLECT_ABOVE = 16
 """Number of validators above which votes go to a collector and statuses to one peer at a time, instead of to all."""
@@ -69,6 +69,7 @@ class Context:
     key: bytes
     """This node's public key."""
     sign: Callable[[bytes], bytes]
+    """Returns a signature, or raises `KeyUnavailable`. The protocol calls `try_sign`."""
     verify: VerifySignature
     find_engine: Callable[[str], EngineSpec]
     """Returns an installed engine, or raises `EngineError`."""
@@ -94,6 +95,8 @@ class Context:
     max_payload_bytes: int = 0
     """The limit of the current epoch, which the machine sets."""
     dropped_messages: int = 0
+    key_failed_at: int | None = None
+    """When the key has failed, unless it has signed since."""
 
     @property
     def tick_ms(self) -> int:
@@ -113,6 +116,21 @@ class Context:
         if self.now < time < self.deadline:
             self.deadline = time
         return self.now >= time
+
+    def may_sign(self) -> bool:
+        """Return whether the key is worth asking. After a failure it gets a pause, because it may be slow to fail."""
+        return self.key_failed_at is None or self.has_come(self.key_failed_at + self.tick_ms // 4)
+
+    def try_sign(self, data: bytes) -> bytes | None:
+        """Return a signature, or None if the key cannot sign now. The caller tries again when `may_sign`."""
+        if not self.may_sign():
+            return None
+        try:
+            self.key_failed_at, signature = None, self.sign(data)
+        except KeyUnavailable as error:
+            self.key_failed_at, signature = self.now, None
+            self.outputs.append(Report("key-failed", f"{error}; this node goes on, and asks the key again"))
+        return signature
 
     def send(self, peers: Iterable[bytes], message: Message) -> None:
         """Send a message to peers, except to this node."""

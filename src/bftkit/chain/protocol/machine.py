@@ -240,6 +240,8 @@ class Machine:
 
     def _advance(self, proposals: Proposals) -> bool:
         """Run the engine, or take the next block if it has a certificate. Return whether anything was done."""
+        if self.votes.resume():
+            return True
         if proposals.ordering.run() or proposals.answer_engine() or self.proposer.publish(self.state, proposals):
             return True
         context, certificate = self.context, self.votes.certificate

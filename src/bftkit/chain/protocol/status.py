@@ -141,6 +141,8 @@ def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
         return f"a peer that has not pruned block {height}", ahead
     if machine.engine_error is not None:
         return f"an engine that works: {machine.engine_error}", []
+    if (failed_at := machine.context.key_failed_at) and machine.context.now < failed_at + machine.context.timeout_ms:
+        return "a key that can sign", []
     if machine.proposals is not None and not peers.hears_quorum():  # a full node hears only a few validators
         share = "half" if state.validators.majority else "two thirds"
         return f"validators with more than {share} of the power", peers.silent()

@@ -93,7 +93,8 @@ class SwapRequests:
             context.outputs.append(Report("unusable-engine", f"cannot request a hot swap: {problem}"))
             return False
         fields = state.height, preference.engine, context.find_engine(preference.engine.name).version
-        signature = context.sign(request_bytes(context.genesis.hash, *fields))
+        if (signature := context.try_sign(request_bytes(context.genesis.hash, *fields))) is None:
+            return False
         self.requests[context.key] = SwapRequest(context.key, *fields, signature)
         return True
 

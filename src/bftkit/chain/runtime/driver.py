@@ -217,7 +217,7 @@ class Caller:
         self._pending = None
         try:
             with self._scope, foreign_cancellation():
-                result = function()
+                result: object = function()
                 while inspect.isawaitable(result):
                     result = await result
                 value = result

@@ -89,6 +89,8 @@ class Profile(msgspec.Struct, frozen=True):
     """Number of times that all earlier blocks become invalid, which each application notices at another time."""
     slow_builders: int = 0
     """Number of periods in which some applications' `propose` is slow, or hangs."""
+    key_failures: int = 0
+    """Number of periods in which some validators' keys fail to make all, or half, of their signatures."""
     outage_ms: int = 0
     """Duration of one long fault that follows the others, such as a partition or applications that all disagree."""
     clock_rates: tuple[int, ...] = (1_000,)
@@ -140,6 +142,7 @@ _MAX_FAULTS = {
     "refusals": 3,
     "price_moves": 4,
     "slow_builders": 3,
+    "key_failures": 4,
 }
 """Maximum number of planned faults of each kind."""
 
@@ -208,6 +211,8 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
         byzantine, twins = 1, True  # twins provide the conflicting messages that the adversary needs for a fork
     counts: dict[str, Any] = {kind: random.randint(1, most) for kind, most in _MAX_FAULTS.items() if kind in on}
     rates: dict[str, Any] = {kind: random.random() * most for kind, most in _RATES.items() if kind in on}
+    if profile in ("application", "all") and (keys := Random(f"{seed}/keys")).random() < share:
+        counts["key_failures"] = keys.randint(1, _MAX_FAULTS["key_failures"])
     return Profile(
         name=profile,
         duration_ms=(random.randint(800, 2_500) if possible else 1_000) + _ATTACK_MS * ("adversarial" in on),

@@ -15,7 +15,7 @@ from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import CODEC, Vote, has_type
 from bftkit.chain.storage.store import ChainStore
 from bftkit.core.engine import EngineSpec
-from bftkit.errors import ApplicationError, BftkitError, StorageError
+from bftkit.errors import ApplicationError, BftkitError, KeyUnavailable, StorageError
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from bftkit.testing.simulator.checks import ChainChecks
@@ -67,6 +67,8 @@ class ChainNode:
     """Whether the node stays down."""
     may_halt: bool = False
     """Whether such an error is expected. Otherwise it is a violation."""
+    key_fails: Callable[[], bool] | None = None
+    """Returns whether the key fails to make the signature for which it is being asked."""
     crash_at_output: int = -1
     """Number of outputs after which the node crashes, if not negative."""
 
@@ -146,7 +148,14 @@ class ChainNode:
 
     def _context(self) -> Context:
         context = self._new_context()
-        common = context.find_engine
+        common, sign = context.find_engine, context.sign
+
+        def failing(data: bytes) -> bytes:
+            if self.key_fails is not None and self.is_correct and self.key_fails():
+                raise KeyUnavailable("the key cannot sign")
+            return sign(data)
+
+        context.sign = failing
         context.find_engine = lambda name: self.plugins.get(name) or common(name)
         return context
 

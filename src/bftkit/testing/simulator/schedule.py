@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
+from random import Random
 from typing import Any
 
 from msgspec.structs import replace
@@ -360,11 +361,19 @@ class ChainSchedule:
                 for member in fault.members[: fault.share]:
                     self._disturb(world.nodes[member], fault)
                     events.after(fault.lasts_us, self._calm, world.nodes[member])
+            case "key_failures":
+                self._fail_keys(fault)
             case "price_moves":
                 self._price_ms = BEGINNING_MS + world.now_ms
                 for number, member in enumerate(fault.members):
                     events.after(number * (fault.number % 20_000), self._calm, world.nodes[member])
         world.environment.hits[fault.kind] += 1
+
+    def _fail_keys(self, fault: Fault) -> None:
+        random, rate = Random(fault.number), (0.5, 1.0)[fault.number % 2]
+        for node in (self.world.nodes[member] for member in fault.members[: fault.share]):
+            node.key_fails = lambda: random.random() < rate
+            self.world.environment.events.after(fault.lasts_us, setattr, node, "key_fails", None)
 
     def _disturb(self, node: ChainNode, fault: Fault) -> None:
         """Let an application accept only its own blocks, or take up to three timeouts to build one."""
@@ -447,7 +456,7 @@ class ChainSchedule:
         self._newcomer.crash()
         for node in world.nodes:
             node.disk.end_faults()
-            node.crash_at_output = -1
+            node.crash_at_output, node.key_fails = -1, None
             self._calm(node)
             if node.plugins:
                 node.plugins.clear()

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from bftkit import NotReady, OutcomeUnknown, TransactionRejected
 from bftkit.apps.replicated.node.sender import Sender
 from bftkit.apps.replicated.node.transaction import MAX_COMMANDS, decode
-from bftkit.errors import KeyUnavailable
 from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Group, until
 
 pytestmark = pytest.mark.anyio
@@ -138,11 +137,16 @@ async def test_a_transaction_is_bounded(count, length, fitting):
         assert [len(each.commands) for each in script.sent] == [1, fitting, count - fitting]
 
 
-async def test_a_key_that_cannot_sign_stops_the_sender():
-    key = SimpleNamespace(public_key=bytes(32), sign=lambda data: 1 / 0)
-    sender = Sender(key, Group().genesis, lambda: 0)
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(sender.order, b"a", PATIENCE_S)
-        with pytest.raises(KeyUnavailable):
-            await sender.run(None)
-        tasks.cancel_scope.cancel()
+@pytest.mark.parametrize("fault", [lambda data: 1 / 0, KEYS[1].sign])
+async def test_calls_wait_while_the_key_cannot_sign(fault, caplog, monkeypatch):
+    monkeypatch.setattr("bftkit.apps.replicated.node.sender.RETRY_S", 0.25)  # `wait_all_tasks_blocked` polls at 0.1 s
+    async with scripted() as script:
+        script.sender._key = key = SimpleNamespace(public_key=KEYS[0].public_key, sign=fault)
+        await script.order(b"patient")
+        await script.order(b"hasty", timeout=0.01)
+        await until(lambda: script.outcomes)
+        assert not script.sent and "the key cannot sign the calls" in caplog.text
+        key.sign = KEYS[0].sign
+        await until(lambda: script.sent)
+        await script.execute(script.sent[0])
+        assert script.outcomes == {b"hasty": NotReady, b"patient": b"PATIENT"}

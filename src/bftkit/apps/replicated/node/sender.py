@@ -6,6 +6,7 @@ transaction with its peers. If a block then has another transaction of this node
 one in flight can never be executed, so its calls can safely be signed again.
 """
 
+import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,10 +26,15 @@ from bftkit.apps.replicated.node.transaction import (
 )
 from bftkit.chain import Genesis, Mempool
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import KeyUnavailable, NotReady, OutcomeUnknown, TransactionRejected
+from bftkit.errors import NotReady, OutcomeUnknown, TransactionRejected
 
 RETRY_S = 0.1
-"""The pause after the mempool has dropped a transaction, in seconds."""
+"""The pause after the mempool has dropped a transaction, or the key has failed, in seconds."""
+
+REPORT_INTERVAL_S = 10
+"""Minimum time between two warnings about the key."""
+
+_logger = logging.getLogger("bftkit.application")
 
 
 @dataclass(eq=False)
@@ -88,16 +94,24 @@ class Sender:
         raise NotReady(f"the command was not executed: {reason}", is_final=self._is_closed)
 
     async def run(self, mempool: Mempool[Transaction]) -> None:
-        """Send transactions until cancelled.
-
-        Raises:
-            KeyUnavailable: The key cannot sign.
-        """
+        """Send transactions until cancelled. While the key cannot sign, the calls wait."""
+        next_report = anyio.current_time()
         while True:
             while not self._waiting:
                 self._has_calls = anyio.Event()
                 await self._has_calls.wait()
-            flight, data = self._next_flight()
+            flight = self._next_flight()
+            try:
+                data = sign(flight.transaction, self._key, self._genesis.hash)
+            except Exception as error:
+                if anyio.current_time() >= next_report:
+                    next_report = anyio.current_time() + REPORT_INTERVAL_S
+                    _logger.warning("%s: the key cannot sign the calls: %s", self._key.public_key.hex()[:8], error)
+                await anyio.sleep(RETRY_S)
+                continue
+            for call in flight.calls:
+                del self._waiting[call]
+            self._flight = flight
             while not flight.has_ended.is_set():
                 receipt = await mempool.submit(data)
                 with suppress(TransactionRejected):  # another mempool may still have it, so only a block decides
@@ -105,7 +119,7 @@ class Sender:
                 with anyio.move_on_after(RETRY_S):
                     await flight.has_ended.wait()
 
-    def _next_flight(self) -> tuple[_Flight, bytes]:
+    def _next_flight(self) -> _Flight:
         calls: dict[_Call, None] = {}
         room = command_room(self._genesis)
         for call in self._waiting:
@@ -115,14 +129,7 @@ class Sender:
             calls[call] = None
         commands = tuple(call.command for call in calls)
         transaction = Transaction(self._key.public_key, self._last_number() + 1, os.urandom(NONCE_BYTES), commands)
-        try:
-            data = sign(transaction, self._key, self._genesis.hash)
-        except Exception as error:
-            raise KeyUnavailable(f"the validator's key cannot sign: {error}") from error
-        for call in calls:
-            del self._waiting[call]
-        self._flight = _Flight(transaction, calls)
-        return self._flight, data
+        return _Flight(transaction, calls)
 
     def on_final(self, transaction: Transaction, results: list[Result]) -> None:
         """Handle a transaction of this node's key in a committed block, and the results of its commands."""

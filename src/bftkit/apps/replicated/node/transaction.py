@@ -18,8 +18,8 @@ from bftkit.chain import Genesis
 from bftkit.core.bounds import Number, Payload, PublicKey, WireStruct
 from bftkit.core.ids import DECODE_ERRORS, SIGNATURE_BYTES
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import TransactionRejected
-from bftkit.signatures import verify
+from bftkit.errors import KeyUnavailable, TransactionRejected
+from bftkit.signatures import SigningKey, verify
 
 MAX_COMMANDS: Final = 1_024
 """Maximum number of commands in a transaction."""
@@ -59,9 +59,16 @@ def _signed_bytes(genesis_hash: bytes, body: bytes) -> bytes:
 
 
 def sign(transaction: Transaction, key: PrivateKey, genesis_hash: bytes) -> bytes:
-    """Encode and sign a transaction for one chain."""
+    """Encode and sign a transaction for one chain.
+
+    Raises:
+        Exception: The key has failed, or has returned a wrong signature.
+    """
     body = msgspec.msgpack.encode(transaction)
-    return bytes(key.sign(_signed_bytes(genesis_hash, body))) + body
+    signature = bytes(key.sign(data := _signed_bytes(genesis_hash, body)))
+    if type(key) is not SigningKey and not verify(key.public_key, data, signature):
+        raise KeyUnavailable("its signature does not match its public key")
+    return signature + body
 
 
 def decode(data: bytes) -> Transaction:

@@ -48,6 +48,9 @@ REQUESTS_PER_DEPTH = 8
 MAX_STEPS = 256
 """Number of logged steps after which the engine's records are compacted, even without a new checkpoint."""
 
+MAX_UNSENT = 256
+"""Number of the engine's messages that wait while the key cannot sign. Older ones are lost, as in a network."""
+
 SPARE_POSITIONS = 1_024
 """Number of decisions beyond the window that catch-up accepts. Engines may decide empty positions there."""
 
@@ -127,6 +130,8 @@ class Ordering:
         self._tip = Checkpoint(0, handoff.epoch, handoff.result.block_hash)
         """The log's last position, with the last block that the log has decided."""
         self._unsigned: CheckpointVote | None = None
+        self._unsent: deque[outputs.Send | outputs.Broadcast] = deque(maxlen=MAX_UNSENT)
+        """The messages that the guard has admitted, and that are waiting for the key."""
         self._guard = SigningGuard(spec.signing)
         self._last_step = max(saved.steps, default=0)
         self._steps_since_compaction = len(saved.steps)
@@ -215,7 +220,10 @@ class Ordering:
             self._inbox.append(inputs.SuspectLeader(self._context.now))
 
     def run(self) -> bool:
-        """Deliver all queued inputs, or else one expired timer, and return whether there was anything to deliver."""
+        """Sign what waits for the key, or deliver all queued inputs or one expired timer. Return False if idle."""
+        if not self._inbox and (self._unsent or self._unsigned) and self._context.may_sign():
+            self._guarded(self._resume_signing)
+            return True
         if not self._inbox:
             # Only now, because any earlier input may cancel or restart the timer.
             expired = next((timer for timer, expiry in self._timers.items() if self._context.has_come(expiry)), None)
@@ -225,6 +233,12 @@ class Ordering:
             self._inbox.append(inputs.TimerFired(self._context.now, expired))
         self._guarded(self._drain)
         return True
+
+    def _resume_signing(self) -> None:
+        while self._unsent and self._send(self._unsent[0]):
+            self._unsent.popleft()
+        if not self._inbox:
+            self._maintain_checkpoint()
 
     def _drain(self) -> None:
         while self._inbox:
@@ -308,8 +322,8 @@ class Ordering:
             for signer, statement, signature in claims
         )
 
-    def _sign(self, statement: Statement) -> bytes:
-        return self._context.sign(statement_bytes(self.domain, statement))
+    def _sign(self, statement: Statement) -> bytes | None:
+        return self._context.try_sign(statement_bytes(self.domain, statement))
 
     # --- The engine's outputs --------------------------------------------------------------------------------------
 
@@ -320,8 +334,8 @@ class Ordering:
         refused = self._log_step(steps)
         for output in steps:
             if isinstance(output, (outputs.Send, outputs.Broadcast)):
-                if not any(output is each for each in refused):
-                    self._send(output)
+                if not (any(output is each for each in refused) or output in self._unsent or self._send(output)):
+                    self._unsent.append(output)
             elif isinstance(output, outputs.SetTimer):
                 jitter = int.from_bytes(digest_of("jitter", (context.key, context.now))) % (output.jitter_ms + 1)
                 self._timers[output.timer] = context.now + max(1, output.delay_ms + jitter)
@@ -354,15 +368,19 @@ class Ordering:
         self._steps_since_compaction = 0 if record.replaces_earlier else self._steps_since_compaction + 1
         self._context.outputs.append(Write(Step(self.epoch, self._last_step, record, self._spec.version)))
 
-    def _send(self, output: outputs.Send | outputs.Broadcast) -> None:
+    def _send(self, output: outputs.Send | outputs.Broadcast) -> bool:
+        """Sign and send a message, or return False if the key cannot sign."""
         message = output.message
         if isinstance(message, SignedMessage) and not getattr(message, "signature", None):
-            message = msgspec.structs.replace(message, signature=self._sign(message.statement()))
+            if (signature := self._sign(message.statement())) is None:
+                return False
+            message = msgspec.structs.replace(message, signature=signature)
         receivers = (self._keys[output.to],) if isinstance(output, outputs.Send) else self._keys
         self._context.send(receivers, EngineMessage(self.epoch, self.codec.encode(message)))
         # The engine may count its own vote at once, because no output leaves before the step's record is durable.
         if self._context.key in receivers:
             self._inbox.append(inputs.Received(self._context.now, self._setup.own, message))
+        return True
 
     def _settle_offers(self) -> None:
         """Forget the offers that are ordered, or withdraw all if a rival of theirs is."""
@@ -465,9 +483,9 @@ class Ordering:
 
     def _maintain_checkpoint(self) -> None:
         """Vote for a checkpoint that the engine has reached, and keep the engine's records few."""
-        if (vote := self._unsigned) is not None:
+        vote = self._unsigned
+        if vote and (signature := self._sign(Checkpoint(vote.position, vote.height, vote.block_hash).statement())):
             self._unsigned = None
-            signature = self._sign(Checkpoint(vote.position, vote.height, vote.block_hash).statement())
             self._checkpoint_votes[self._setup.own] = vote = msgspec.structs.replace(vote, signature=signature)
             self._context.send([self.leader] if self._has_collector and self.leader else self._keys, vote)
             self._count_checkpoint_votes()

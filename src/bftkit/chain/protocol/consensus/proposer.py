@@ -267,7 +267,9 @@ class Proposer:
             proposals.ordering.version,
             bool(attempt.requests) or self.is_resuming or proposals.is_term_over(),
         )
-        signature = context.sign(proposal_bytes(context.genesis.hash, header.height, header.hash))
+        if (signature := context.try_sign(proposal_bytes(context.genesis.hash, header.height, header.hash))) is None:
+            self._retry_at = context.now + context.tick_ms
+            return
         proposals.add_draft(Proposal(Block(header, *body), signature))
         self._built_at = context.now
 

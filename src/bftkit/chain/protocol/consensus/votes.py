@@ -91,6 +91,8 @@ class Votes:
         self._context, self._state, self._pool = context, state, pool
         self.own: Vote | None = own
         """This validator's last vote. It is never replaced by another for the same height."""
+        self._unsigned: tuple[BlockResult, tuple[bytes, ...]] | None = None
+        """The last result that the key has failed to sign, with the receivers of the vote."""
         self.last: Tally = Tally(state.height, state.last_validators, pool)
         self.next: Tally = Tally(state.height + 1, state.validators, pool)
         self.certificate: Certificate | None = None
@@ -130,7 +132,10 @@ class Votes:
         if own is not None and own.height > result.height:
             return  # the application has lost a final block in a crash, and has executed it again
         if own is None or own.height < result.height:
-            self.own = own = Vote(result, context.sign(result.signed_bytes()))
+            if (signature := context.try_sign(result.signed_bytes())) is None:
+                self._unsigned = result, tuple(receivers)
+                return
+            self.own = own = Vote(result, signature)
             if not is_late:
                 context.outputs.append(Write(own))
         elif own.result != result:
@@ -139,6 +144,14 @@ class Votes:
             return
         context.send(receivers, own)
         self._count(context.key, own)
+
+    def resume(self) -> bool:
+        """Cast the vote that is waiting for the key, and return whether the key was due for that."""
+        if (unsigned := self._unsigned) is None or not self._context.may_sign():
+            return False
+        self._unsigned = None
+        self.cast(*unsigned)
+        return True
 
     def repeat(self) -> None:
         """Send this validator's vote for the next block to all validators."""

@@ -1,0 +1,92 @@
+"""A key that cannot sign for a while delays its validator's messages, and loses nothing that the chain needs."""
+
+from itertools import count, pairwise
+
+import pytest
+
+from bftkit.chain.protocol.consensus import ordering
+from bftkit.testing.simulator.world import ChainWorld, short_choice
+from tests.chain.worlds import engines, running
+
+needed = pytest.mark.parametrize("validators", [1, 4])
+
+
+def with_needed_key(engine: str, validators: int, **settings) -> ChainWorld:
+    """Return a chain that makes no block without its first validator."""
+    world = running(engine, (1,) * validators, block_interval_ms=20, **settings)
+    if validators > 1:
+        world.nodes[-1].is_retired = True
+        world.nodes[-1].crash()
+        world.expect_blocks(2)
+    return world
+
+
+@engines
+@needed
+def test_the_chain_continues_whichever_signature_has_failed(engine, validators):
+    options = {"retransmit_ms": 5_000} if engine == "pbft" else {}  # an engine need not repeat its own copy
+    world = with_needed_key(engine, validators, checkpoint_interval=4, term_ms=60_000, engine_options=options)
+    node, view = world.nodes[0], world.nodes[0].machine.ordering.view
+    for failing in range(12):
+        asked = count()
+        node.key_fails = lambda: next(asked) == failing
+        world.expect("the failure", lambda: node.machine.context.key_failed_at is not None)
+        world.expect_blocks(2)
+    assert node.machine.ordering.view == view or engine == "hotstuff", "a single failure must not cost the view"
+    assert {report.code for report in node.reports} >= {"key-failed"}
+
+
+@engines
+@needed
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_chain_continues_after_a_long_failure_of_a_needed_key(engine, validators, restarts):
+    world = with_needed_key(engine, validators)
+    node = world.nodes[0]
+    node.key_fails = lambda: True
+    world.run(3 * world.timeout_ms)
+    if restarts:
+        node.crash(down_us=1_000)
+    height = world.checks.height
+    world.run(7 * world.timeout_ms)
+    assert world.checks.height == height
+    node.key_fails = None
+    world.expect_blocks(5)
+
+
+@engines
+def test_a_node_without_its_key_follows_the_chain_in_bounded_memory_and_votes_again(engine, monkeypatch):
+    monkeypatch.setattr(ordering, "MAX_UNSENT", 8)
+    world = running(engine, block_interval_ms=20, term_ms=60_000)
+    node = world.nodes[0]
+    node.key_fails = lambda: True
+    world.expect_blocks(40)
+    assert len(node.machine.ordering._unsent) <= 8
+    node.key_fails, world.nodes[3].is_retired = None, True
+    world.nodes[3].crash()
+    world.expect_blocks(40)
+
+
+def test_a_checkpoint_and_a_swap_request_are_signed_when_the_key_is_back():
+    world = running("raft", (1,), block_interval_ms=20, checkpoint_interval=1, term_ms=60_000)
+    node, asked = world.nodes[0], count()
+    world.set_busy(is_busy=False)
+    world.run(world.timeout_ms)
+    node.key_fails = lambda: next(asked) > 0  # the proposal is signed, and Raft itself signs nothing
+    world.submit(b"one", 0)
+    world.run(world.timeout_ms)
+    position, stable = node.machine.ordering.progress
+    assert stable < position
+    node.key_fails = None
+    world.expect("the checkpoint", lambda: node.machine.ordering.progress[1] == position)
+    node.key_fails = lambda: True
+    node.configure(short_choice(world.find_engine("pbft")))
+    world.run(world.timeout_ms)
+    node.key_fails = None
+    world.expect("the swap", lambda: world.checks.engine.name == "pbft")
+
+
+def test_a_key_that_has_failed_is_not_asked_again_at_once():
+    world, times = with_needed_key("pbft", 4), []
+    world.nodes[0].key_fails = lambda: not times.append(world.now_ms)  # type: ignore[func-returns-value]
+    world.run(5 * world.timeout_ms)
+    assert min(later - earlier for earlier, later in pairwise(times)) >= world.timeout_ms // 20
