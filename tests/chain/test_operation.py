@@ -279,6 +279,19 @@ async def test_a_cancellation_in_the_application_is_an_error(anyio_backend, tmp_
 # --- Monitoring -----------------------------------------------------------------------------------------------------
 
 
+async def test_a_new_validator_takes_the_place_of_a_stopped_one_in_a_registry():
+    registry, other_key = CollectorRegistry(), SigningKey.generate()
+    live = partial(registry.get_sample_value, "bftkit_chain_live", {"chain_id": GENESIS.chain_id})
+    alone(Notary()).export_metrics(registry)  # it never starts
+    for key in (KEY, KEY, other_key):
+        async with alone(Notary(), key=key) as validator:
+            validator.export_metrics(registry)
+            with pytest.raises(ValueError, match="Duplicated"):
+                alone(Notary(), key=key).export_metrics(registry)
+            assert live() == 1
+        assert live() == 0
+
+
 async def test_metrics_and_the_log_name_an_absent_validator(monkeypatch, caplog):
     monkeypatch.setattr(driver, "WATCH_INTERVAL_S", 0.01)
     monkeypatch.setattr(driver, "REPORT_INTERVAL_S", 0.05)

@@ -1,10 +1,12 @@
 """A validator's status as Prometheus metrics."""
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
+from prometheus_client.registry import Collector, CollectorRegistry
 
 from bftkit.chain.protocol.status import ValidatorStatus
 
@@ -72,11 +74,21 @@ class ValidatorCollector(Collector):
     Args:
         chain_id: The value of the label `chain_id`.
         read: Returns the status, or None if the validator is stopped or its event loop is blocked.
+        gives_way: Returns whether the validator with a public key may take this one's place.
     """
 
-    def __init__(self, chain_id: str, read: Callable[[], ValidatorStatus | None]) -> None:
-        self._chain_id = chain_id
-        self._read = read
+    def __init__(
+        self, chain_id: str, read: Callable[[], ValidatorStatus | None], gives_way: Callable[[bytes], bool]
+    ) -> None:
+        self._chain_id, self._read, self._gives_way = chain_id, read, gives_way
+
+    def register(self, registry: CollectorRegistry, key: bytes) -> None:
+        """Add the metrics to a registry, in place of a stopped validator's, or raise ValueError."""
+        if (earlier := _registered.get(registry)) is not None and earlier._gives_way(key):
+            with suppress(KeyError):  # the program has cleared the registry
+                registry.unregister(earlier)
+        registry.register(self)
+        _registered[registry] = self
 
     def describe(self) -> Iterator[Metric]:
         """Yield the metrics without values, so that a registry can detect duplicate names."""
@@ -97,3 +109,7 @@ class ValidatorCollector(Collector):
             for labels, value in values.items() if isinstance(values, Mapping) else [("", values)]:
                 family.add_metric([self._chain_id, labels], value)
             yield family
+
+
+_registered: WeakKeyDictionary[CollectorRegistry, ValidatorCollector] = WeakKeyDictionary()
+"""The collector in each registry. That of a stopped validator stays, so that `live` shows 0."""

@@ -177,7 +177,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._own_transport = transport
         self._watcher = ConfigWatcher(config.file, config, self._on_edit, self._log) if config.file else None
         self._address: str | None = None
-        self._is_running = False
+        self._is_running = self._has_stopped = False
         self._height = -1
         self._has_committed = Signal()
         self._barriers = 0
@@ -313,18 +313,24 @@ class Validator(anyio.AsyncContextManagerMixin):
     def export_metrics(self, registry: "CollectorRegistry | None" = None) -> None:
         """Add this node's metrics, which are read at each scrape, to a Prometheus registry.
 
+        They take the place of a stopped validator's metrics.
+
         Args:
-            registry: By default, that of `prometheus_client.start_http_server`. Each validator needs its own.
+            registry: By default, that of `prometheus_client.start_http_server`. Each running validator needs its own.
 
         Raises:
-            ValueError: The registry already has the metrics of a validator.
+            ValueError: The registry already has the metrics of a validator that has not stopped.
         """
         from prometheus_client import REGISTRY
 
         from bftkit.chain.metrics import ValidatorCollector
 
-        collector = ValidatorCollector(self._config.genesis.chain_id, self._status_for_any_thread)
-        (REGISTRY if registry is None else registry).register(collector)
+        collector = ValidatorCollector(self._config.genesis.chain_id, self._status_for_any_thread, self._gives_way)
+        collector.register(REGISTRY if registry is None else registry, self.public_key)
+
+    def _gives_way(self, key: bytes) -> bool:
+        """Return whether this validator has stopped, or has a successor although it has never run."""
+        return not self._is_running and (self._has_stopped or key == self.public_key)
 
     def _status_for_any_thread(self) -> ValidatorStatus | None:
         if not self._is_running or threading.get_ident() == self._loop_thread:
@@ -525,7 +531,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._driver.submit(events.Worked(shard, results))
 
     def _stop(self) -> None:
-        self._is_running = False
+        self._is_running, self._has_stopped = False, True
         self._has_committed.notify()
         self._has_passed.notify()
         if self._link is not None:
