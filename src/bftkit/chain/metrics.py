@@ -80,11 +80,12 @@ class ValidatorCollector(Collector):
     def __init__(
         self, chain_id: str, read: Callable[[], ValidatorStatus | None], gives_way: Callable[[bytes], bool]
     ) -> None:
-        self._chain_id, self._read, self._gives_way = chain_id, read, gives_way
+        self._chain_id, self._read = chain_id, read
+        self.gives_way: Callable[[bytes], bool] = gives_way
 
     def register(self, registry: CollectorRegistry, key: bytes) -> None:
         """Add the metrics to a registry, in place of a stopped validator's, or raise ValueError."""
-        if (earlier := _registered.get(registry)) is not None and earlier._gives_way(key):
+        if (earlier := _registered.get(registry)) is not None and earlier.gives_way(key):
             with suppress(KeyError):  # the program has cleared the registry
                 registry.unregister(earlier)
         registry.register(self)

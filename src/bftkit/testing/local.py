@@ -93,6 +93,8 @@ class LocalChain(anyio.AsyncContextManagerMixin, Generic[A]):
         Args:
             node: The node's index.
         """
+        if node in self._stopping and self._stopping[node][0].is_set():
+            await self._stopping[node][1].wait()  # the caller of `stop` may have been cancelled
         if node not in self.validators:
             await self._tasks.start(self._run, node)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -155,9 +156,8 @@ class ChainNode:
                 raise KeyUnavailable("the key cannot sign")
             return sign(data)
 
-        context.sign = failing
         context.find_engine = lambda name: self.plugins.get(name) or common(name)
-        return context
+        return replace(context, sign=failing)
 
     def _recover(self) -> None:
         context = self._context()

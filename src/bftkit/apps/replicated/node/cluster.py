@@ -143,6 +143,8 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
             ConfigurationError: There is no such node, or it is running.
             NotReady: The cluster is not running.
         """
+        if index in self._stopping and self._stopping[index][0].is_set():
+            await self._stopping[index][1].wait()  # the caller of `stop_node` may have been cancelled
         tasks = self._running()
         if index not in range(len(self._keys)) or index in self._stopping:
             raise ConfigurationError(f"cannot start node {index!r}: it is running, or is not in the cluster")
