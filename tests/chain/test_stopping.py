@@ -121,15 +121,18 @@ async def test_a_plain_propose_that_blocks_is_reported_while_it_delays_the_node_
 
 
 async def test_a_stop_cancels_what_a_plain_propose_runs_in_the_event_loop():
-    is_waiting = threading.Event()
+    is_waiting = anyio.Event()
+
+    async def wait():
+        is_waiting.set()  # only here: on asyncio, anyio may not cancel what a thread starts after the cancellation
+        await anyio.sleep_forever()
 
     class Waiting(Notary):
         def propose(self, context):
-            is_waiting.set()
-            anyio.from_thread.run(anyio.sleep_forever)
+            anyio.from_thread.run(wait)
 
     async with alone(Waiting()):
-        await until(is_waiting.is_set)
+        await is_waiting.wait()
 
 
 @pytest.mark.parametrize("name", ["propose", "commit"])
