@@ -8,12 +8,13 @@ from functools import partial
 from hashlib import sha256
 
 import anyio
+import msgspec
 import psutil
 import pytest
 from prometheus_client import CollectorRegistry
 
 from benchmarks.bank import Bank, check, transfer, verifications
-from bftkit import ApplicationError, ConfigurationError, NotReady, SigningKey, TransactionRejected
+from bftkit import ConfigurationError, NotReady, SigningKey, TransactionRejected
 from bftkit.chain import Executed, Mempool, StateSync, Validator, ValidatorConfig, read_config, write_genesis
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.testing import LocalChain
@@ -106,22 +107,95 @@ async def test_a_synchronous_application(admit):
         assert await (await plain.mempool.submit(b"one")).finalized() == 1
 
 
-@pytest.mark.parametrize(("admit", "message"), [(int, "admit raised ValueError"), (len, "Admission or None, not 3")])
-async def test_a_fault_of_the_stateful_check_stops_the_validator(admit, message):
-    plain = Plain(admit)
-    with pytest.raises(ApplicationError, match=message):
-        async with alone(plain, plain.mempool):
-            await (await plain.mempool.submit(b"one")).finalized()
+async def number(checked):
+    return None if int(checked) else "zero"
+
+
+async def numbers(checked):
+    return [await number(each) for each in checked]
 
 
 @pytest.mark.parametrize(
-    ("split", "message"), [(int, "ValueError"), (lambda payload: payload.decode().split(), "TypeError")]
+    "checks", [{"admit": lambda checked: None if int(checked) else "zero"}, {"admit": number}, {"admit_many": numbers}]
 )
-async def test_a_fault_of_split_stops_the_validator(split, message):
-    plain = Plain(split=split)
-    with pytest.raises(ApplicationError, match=f"split must return .* bytes, but raised {message} at height 1"):
-        async with alone(plain, plain.mempool):
-            await (await plain.mempool.submit(b"one")).finalized()
+async def test_a_fault_of_the_stateful_check_refuses_only_its_transaction(checks, caplog):
+    plain = Plain()
+    plain.mempool = Mempool(bytes.upper, split=bytes.split, **checks)
+    async with alone(plain, plain.mempool):
+        first, word, zero, last = [await plain.mempool.submit(each) for each in (b"1", b"one", b"0", b"2")]
+        for receipt, message in ((word, "admit raised ValueError"), (zero, "Admission or None, not 'zero'")):
+            with pytest.raises(TransactionRejected, match=message):
+                await receipt.admitted()
+        assert await first.finalized() <= await last.finalized()
+    assert "admit raised ValueError" in caplog.text
+
+
+async def test_a_fault_of_split_for_one_transaction_costs_no_other(caplog):
+    plain = Plain(split=lambda payload: [b"%d" % int(each) for each in payload.split()])
+    async with alone(plain, plain.mempool):
+        receipts = [await plain.mempool.submit(each) for each in (b"one", b"2")]
+        assert await receipts[1].finalized() == 1
+    assert "split must return the transactions as bytes: ValueError" in caplog.text
+
+
+class Removing(Plain):
+    """Removes what starts with "bad" in `propose`."""
+
+    def propose(self, context):
+        self.mempool.remove([each for each in context.transactions if each.startswith(b"bad")], "it is bad")
+        return b" ".join(each for each in context.transactions if not each.startswith(b"bad")) or None
+
+
+class AwaitedRemoving(Removing):
+    async def propose(self, context):
+        return super().propose(context)
+
+
+@pytest.mark.parametrize("kind", [Removing, AwaitedRemoving])
+async def test_the_application_removes_a_transaction_from_its_thread_or_the_event_loop(kind):
+    async with alone(application := kind(), mempool := application.mempool):
+        bad, good = [await mempool.submit(each) for each in (b"bad", b"good")]
+        with pytest.raises(TransactionRejected, match="it is bad"):
+            await bad.finalized()
+        assert (await good.finalized(), mempool.pending()) == (1, [])
+        for wrong in ((b"bad",), ([b"bad"], "")):
+            with pytest.raises(TypeError):
+                mempool.remove(*wrong)
+
+
+class Builder(Notary):
+    """Leaves out what starts with "fails", and adds bytes of its own."""
+
+    def __init__(self, own: bytes) -> None:
+        super().__init__()
+        self.own, self.mempool = own, Mempool(bytes, split=lambda payload: msgspec.msgpack.decode(payload)[1:])
+
+    async def propose(self, context):
+        working = [each for each in context.transactions if not each.startswith(b"fails")]
+        return msgspec.msgpack.encode([self.own, *working]) if working else None
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_two_large_omitted_transactions_starve_no_others(anyio_backend):
+    builders = [Builder(b"") for _ in range(4)]
+    mempools = [each.mempool for each in builders]
+    async with LocalChain(builders, mempools=mempools, empty_block_interval_ms=0, block_interval_ms=50) as chain:
+        for number in range(2):
+            await mempools[number].submit((b"fails %d" % number).ljust(2**19 - 20))
+        await until(lambda: all(len(each.pending()) == 2 for each in mempools))
+        receipts = [await mempools[number % 4].submit((b"valid %d" % number).ljust(100)) for number in range(10)]
+        height = chain.validators[0].status().height
+        assert max([await each.finalized() for each in receipts]) <= height + 40
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_an_application_that_forgets_its_own_bytes_gets_a_warning_and_smaller_blocks(anyio_backend, caplog):
+    builders = [Builder(b"x" * 400) for _ in range(4)]
+    async with LocalChain(builders, mempools=[each.mempool for each in builders], max_payload_bytes=4_096):
+        for receipt in [await builders[0].mempool.submit(b"%0100d" % number) for number in range(100)]:
+            await receipt.finalized()
+    assert "but max_payload_bytes is 4,096" in caplog.text
 
 
 async def test_a_verdict_depends_neither_on_the_callers_stack_nor_on_the_kind_of_failure():

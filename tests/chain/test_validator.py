@@ -166,10 +166,7 @@ HALF: dict = {KEY.public_key: 0.5}
 
 FAULTS = {
     "tip must return the height of the last committed block, not None": ("tip", lambda: None),
-    "propose must return bytes or None, not str": ("propose", lambda context: "text"),
-    "propose returned 1,048,577 bytes": ("propose", lambda context: bytes(context.max_payload_bytes + 1)),
     "validate must return True or False, not None": ("validate", lambda block, pending: None),
-    "propose raised KeyError at height 1": ("propose", raising),
     r"execute must return Executed\(1": ("execute", lambda block: Executed(0)),
     "execute raised KeyError at height 1": ("execute", raising),
     "commit raised KeyError at height 1": ("commit", raising),

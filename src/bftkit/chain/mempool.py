@@ -1,6 +1,7 @@
 """The optional mempool, as its user sees it. Its rules are in `protocol/mempool`."""
 
 import inspect
+import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -9,20 +10,26 @@ from typing import Any, Generic, TypeVar
 
 from anyio.lowlevel import checkpoint
 
+from bftkit.chain.event_loop import callback_context, thread_safe_caller
 from bftkit.chain.protocol.context import MempoolRules
-from bftkit.chain.protocol.events import Outcome, Submitted
+from bftkit.chain.protocol.events import Outcome, Removed, Submitted
 from bftkit.chain.protocol.genesis import check_ranges
 from bftkit.chain.protocol.ingress import JOB_ITEMS
-from bftkit.chain.protocol.mempool.intake import Intake, run_check
+from bftkit.chain.protocol.mempool.intake import Intake, describe, run_check
 from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, Admission
 from bftkit.chain.runtime.driver import Signal
 from bftkit.chain.runtime.workers import Workers
-from bftkit.errors import ConfigurationError, NotReady, TransactionRejected
+from bftkit.errors import ApplicationError, ConfigurationError, NotReady, TransactionRejected
 
 MAX_SUBMITTED_BYTES = 4 << 20
 """Size of the submitted transactions, with 1 KiB added for each, that may wait for their checks."""
 
-_RANGES = {"max_bytes": (1 << 16, 1 << 40), "max_per_sender": (1, 1 << 20)}
+_RANGES = {
+    "max_bytes": (1 << 16, 1 << 40),
+    "max_per_sender": (1, 1 << 20),
+    "lifetime_s": (1, 10**9),
+    "rechecks": (1, 1 << 30),
+}
 _DEFAULT = Admission()
 
 T = TypeVar("T")
@@ -79,25 +86,31 @@ class Mempool(Generic[T]):
     """Admits, gossips and orders transactions for one `Validator`, which gets it as its argument `mempool`.
 
     `propose` finds the best transactions in `ProposalContext.transactions`. The pool is in memory. Call its methods in
-    the validator's event loop.
+    the validator's event loop, except for `remove`.
 
     Args:
         check: The stateless check, such as decoding and verifying a signature. It takes a transaction's bytes, and
             returns any value for `admit`. False or any exception refuses the transaction; raise `TransactionRejected`
             to give a reason. It runs in the workers if it can be pickled and imported there, and must return the same
             everywhere.
-        admit: The stateful check, which is called like a method of the application, and again after each block. It
-            takes the result of `check`, and returns an `Admission` or None, or raises `TransactionRejected`. Any other
-            exception stops the validator. By default, all transactions are admitted in the order of their arrival.
+        admit: The stateful check, which is called like a method of the application, and again before a transaction is
+            offered after a block. It takes the result of `check`, and returns an `Admission` or None, or raises
+            `TransactionRejected`. Any other exception is logged, and refuses the transaction too. By default, all
+            transactions are admitted in the order of their arrival.
         split: Returns the transactions in a payload that is not empty, exactly as they were submitted. If a
-            separator joins them, `check` must refuse a transaction that contains it. The pool offers none
-            that a pending block has, and removes those of an executed block. It runs in the event loop, only for blocks
-            that `validate` has accepted here or elsewhere. An exception stops the validator.
+            separator joins them, `check` must refuse a transaction that contains it. The pool offers none that a
+            pending block has, and removes those of an executed block. It runs in the event loop, for this node's own
+            payloads and for blocks that `validate` has accepted here or elsewhere. An exception is logged.
         admit_many: In place of `admit`, a coroutine function for a list of those results, if a round trip for each is
-            too slow. It returns an `Admission`, None or a `TransactionRejected` for each, in order.
+            too slow. It returns an `Admission`, None or a `TransactionRejected` for each, in order. After an
+            exception it is called again for each half of the list.
         max_bytes: The size of the pool, in which a transaction counts twice its length plus 1 KiB. One peer's
             transactions may take a quarter.
         max_per_sender: The number of transactions of one sender.
+        lifetime_s: How long a transaction may stay in the pool, in seconds. Keep it far above the block interval.
+        rechecks: The number of transactions that `admit` gets again after each block, besides those of the next offer.
+            If a verdict depends on the earlier ones since the last block, as in ABCI, make it more than the pool holds.
+            All are then checked in the order of their arrival, before any new one.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -112,13 +125,15 @@ class Mempool(Generic[T]):
         admit_many: Callable[[list[T]], Awaitable[Sequence[Admission | TransactionRejected | None]]] | None = None,
         max_bytes: int = 16 << 20,
         max_per_sender: int = 4_096,
+        lifetime_s: int = MempoolRules.lifetime_s,
+        rechecks: int = MempoolRules.rechecks,
     ) -> None:
         plain = check, split
         if not all(map(callable, (*plain, admit or check))) or any(map(inspect.iscoroutinefunction, plain)):
             raise ConfigurationError("check and split must be plain functions, and admit a function or None")
         if admit_many is not None and (admit is not None or not callable(admit_many)):
             raise ConfigurationError("admit_many must be a coroutine function, and excludes admit")
-        self._rules = MempoolRules(check, split, max_bytes, max_per_sender)
+        self._rules = MempoolRules(check, split, max_bytes, max_per_sender, lifetime_s, rechecks)
         check_ranges(self._rules, _RANGES)
         self._admit, self._admit_many = admit, admit_many
         self._link: MempoolLink | None = None
@@ -147,6 +162,23 @@ class Mempool(Generic[T]):
         while (link := self._running()).unchecked_bytes >= MAX_SUBMITTED_BYTES:
             await link.has_room.wait()
         return link.submit(transaction)
+
+    def remove(self, transactions: Iterable[bytes], reason: str = "the application has removed it") -> None:
+        """Remove transactions from this node's pool, and refuse the peers' copies for `lifetime_s`.
+
+        Any thread may call this. If a method of the application does, no later call of `propose` gets the transactions.
+
+        Args:
+            transactions: The transactions, which need not be in the pool. `submit` can add them again.
+            reason: The message of the `TransactionRejected` that their receipts raise.
+
+        Raises:
+            TypeError: A transaction is not bytes, or the reason is not a string with some text.
+            NotReady: The validator is not running.
+        """
+        if type(reason) is not str or not reason:
+            raise TypeError(f"the reason must be a string with some text, not {reason!r:.200}")
+        self._running().remove(Removed([sha256(each).digest() for each in transactions], reason))
 
     def pending(self) -> list[bytes]:
         """List the transactions in the pool.
@@ -197,7 +229,7 @@ class MempoolLink:
     """Connects a mempool to its validator for one run."""
 
     def __init__(
-        self, mempool: Mempool[Any], intake: Intake, workers: Workers, submit: Callable[[Submitted], None]
+        self, mempool: Mempool[Any], intake: Intake, workers: Workers, submit: Callable[[Submitted | Removed], None]
     ) -> None:
         if mempool._link is not None:
             raise ConfigurationError("each running validator needs a Mempool of its own")
@@ -207,6 +239,7 @@ class MempoolLink:
         self._receipts: dict[bytes, Receipt] = {}
         self.unchecked_bytes: int = 0
         self.has_room: Signal = Signal()
+        self._thread, self._call_soon = threading.get_ident(), partial(thread_safe_caller(), callback_context().run)
 
     @staticmethod
     def rules_of(mempool: Mempool[Any]) -> MempoolRules:
@@ -219,27 +252,32 @@ class MempoolLink:
         admit_many: Any = self._mempool._admit_many
 
         def plain(values: list[Any]) -> list[Any]:
-            admissions: list[Admission | str] = []
+            admissions: list[Admission | str | ApplicationError] = []
             for value in values:
                 try:
                     admissions.append(_checked(admit(value)))
-                except TransactionRejected as error:
-                    admissions.append(_reason(error))
+                except Exception as error:
+                    admissions.append(_refusal(error))
             return admissions
 
         async def awaiting(values: list[Any]) -> list[Any]:
-            admissions: list[Admission | str] = []
+            admissions: list[Admission | str | ApplicationError] = []
             for value in values:
                 try:
                     admissions.append(_checked(admit and await admit(value)))
-                except TransactionRejected as error:
-                    admissions.append(_reason(error))
+                except Exception as error:
+                    admissions.append(_refusal(error))
             return admissions
 
         async def together(values: list[Any]) -> list[Any]:
-            if len(verdicts := await admit_many(values)) != len(values):
-                raise TypeError(f"admit_many has returned {len(verdicts)} results for {len(values)} transactions")
-            return [_reason(each) if isinstance(each, TransactionRejected) else _checked(each) for each in verdicts]
+            try:
+                if len(verdicts := await admit_many(values)) != len(values):
+                    raise TypeError(f"admit_many has returned {len(verdicts)} results for {len(values)} transactions")
+                return [_refusal(each) if isinstance(each, Exception) else _checked(each) for each in verdicts]
+            except Exception as error:
+                if len(values) == 1:
+                    return [_refusal(error)]
+            return await together(values[: len(values) // 2]) + await together(values[len(values) // 2 :])
 
         if admit_many is not None:
             return together
@@ -253,6 +291,13 @@ class MempoolLink:
             self.unchecked_bytes += size
             self._submit(Submitted(transaction))
         return self._receipts[digest]
+
+    def remove(self, event: Removed) -> None:
+        """Queue a removal from any thread, ahead of the answer of the application's running call."""
+        if threading.get_ident() == self._thread:
+            self._submit(event)
+        else:
+            self._call_soon(self._submit, event)
 
     def on_outcome(self, outcome: Outcome) -> None:
         """Update a receipt."""
@@ -279,8 +324,9 @@ def _check_again(function: Callable[[bytes], tuple[Any, str]], data: bytes) -> t
         return thread.submit(function, data).result()
 
 
-def _reason(error: TransactionRejected) -> str:
-    return str(error) or "the application has refused it"
+def _refusal(error: Exception) -> str | ApplicationError:
+    reason = describe(error)
+    return reason if isinstance(error, TransactionRejected) else ApplicationError(f"admit raised {reason}")
 
 
 def _checked(admission: object) -> Admission:

@@ -190,12 +190,14 @@ async def test_an_exception_is_shown_even_if_the_application_then_leaves(tmp_pat
         assert "closed the connection after CheckTx has failed: boom" in await node.failure()
 
 
-async def test_an_oversized_proposal_stops_a_node(tmp_path):
+async def test_an_oversized_proposal_costs_a_node_only_that_block(tmp_path, caplog):
     async with members(tmp_path) as [node]:
         node.application.edits["prepare_proposal"] = lambda *_: {"txs": [bytes(8 << 20)]}
         await node.start()
         await send(node, b"a=1")
-        assert "more than" in await node.failure()
+        await until(lambda: "PrepareProposal has returned more than" in caplog.text)
+        del node.application.edits["prepare_proposal"]
+        await node.commit(b"b=2")
 
 
 async def test_nonsense_about_its_own_proposal_costs_a_node_only_that_block(tmp_path, caplog):

@@ -155,9 +155,9 @@ async def test_a_result_that_waits_at_a_stop_is_certified_after_the_restart(kept
     """The application has either kept its first block, or finalizes it again."""
     disk, first, second = MemoryStorage(), Finalizing(), Finalizing()
     first.changes[b"one"] = second.changes[b"one"] = {"engine": "raft"}
-    first.propose = lambda context: b"one" if context.height == 1 else raising()
-    with pytest.raises(ApplicationError, match="propose raised KeyError at height 2"):
-        await run_until_it_fails(DeferredExecution(first), disk)
+    first.propose = lambda context: b"one" if context.height == 1 else anyio.sleep_forever()
+    async with alone(DeferredExecution(first), disk) as validator:
+        await validator.wait_for_height(1)
     second.final, second.results = first.final[:kept], first.results[: kept + 1]
     async with alone(DeferredExecution(second), disk) as validator:
         await validator.wait_for_height(2)
@@ -165,8 +165,8 @@ async def test_a_result_that_waits_at_a_stop_is_certified_after_the_restart(kept
         assert await add(validator, second, b"two") == 3
 
 
-async def run_until_it_fails(application, disk=None) -> None:
-    async with alone(application, disk) as validator:
+async def run_until_it_fails(application) -> None:
+    async with alone(application) as validator:
         await validator.wait_for_height(100)
 
 
@@ -228,7 +228,6 @@ FAULTS = {
     r"finalize must return Executed\(1, ...\), not 7": ("finalize", lambda *_: later(int, 7)),
     r"commit raised KeyError at height 1: .*test_validator.py": ("finalize", raising),
     "engine 'paxos' is not installed": ("finalize", lambda block, _: Executed(block.height, engine="paxos")),
-    "propose must return bytes or None, not str": ("propose", lambda context: "text"),
     "validate must return True or False, not None": ("validate", lambda block, pending: None),
 }
 

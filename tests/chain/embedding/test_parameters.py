@@ -6,10 +6,10 @@ from itertools import pairwise
 
 import pytest
 
-from bftkit import ApplicationError, SigningKey, TransactionRejected
+from bftkit import SigningKey, TransactionRejected
 from bftkit.chain import BlockParameters, Genesis, MemoryStorage, Mempool, Validator, ValidatorConfig
 from bftkit.testing import LocalChain
-from tests.chain.test_operation import add
+from tests.chain.test_operation import add, until
 from tests.chain.test_validator import AsyncNotary, Notary, alone, height_of, include
 
 pytestmark = pytest.mark.anyio
@@ -41,14 +41,14 @@ async def test_empty_blocks_begin_at_the_new_interval_and_end_again(depth):
     assert min(after.time_ms - before.time_ms for before, after in pairwise(blocks)) >= 30
 
 
-async def test_a_lowered_limit_binds_the_next_proposal_also_after_a_restart():
+async def test_a_lowered_limit_binds_the_next_proposal_also_after_a_restart(caplog):
     disk, notary = MemoryStorage(), notary_with(lower=SMALL)
     async with alone(notary, disk) as validator:
         await add(validator, notary, b"lower")
         await add(validator, notary, bytes(1_024))
-    with pytest.raises(ApplicationError, match="propose returned 1,025 bytes, but max_payload_bytes is 1,024"):
-        async with alone(notary, disk) as validator:
-            await add(validator, notary, bytes(1_025))
+    notary.pool.append(bytes(1_025))
+    async with alone(notary, disk):
+        await until(lambda: "propose returned 1,025 bytes, but max_payload_bytes is 1,024" in caplog.text)
 
 
 async def test_a_mempool_follows_the_limit():

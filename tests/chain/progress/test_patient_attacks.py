@@ -224,7 +224,7 @@ def test_a_leader_cannot_give_its_turn_to_an_ally():
 
 def test_a_transaction_that_no_other_validator_admits_is_reported_and_dropped():
     world = ChainWorld((1, 1, 1, 1), "pbft", EXACT)
-    world.use_mempools()
+    world.use_mempools(lifetime_s=60)
     for node in (world.nodes[0], *world.nodes[2:]):
         node.ledger.admit = lambda transactions: ["it is not wanted here"] * len(transactions)
     world.start()

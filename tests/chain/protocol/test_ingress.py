@@ -7,11 +7,11 @@ from msgspec.structs import replace
 from bftkit.chain.protocol import events, ingress
 from bftkit.chain.protocol.context import MempoolRules
 from bftkit.chain.protocol.ingress import JOB_ITEMS, MAX_QUEUED, MAX_QUEUED_PER_STRANGER, Ingress
-from bftkit.chain.protocol.mempool.intake import GAP_TIMEOUTS, MAX_OTHER_BATCHES
+from bftkit.chain.protocol.mempool.intake import MAX_OTHER_BATCHES
 from bftkit.chain.protocol.mempool.pool import Admission
 from bftkit.chain.protocol.messages import CODEC, MAX_TRANSACTIONS, Acknowledgement, Status, Transactions
 from bftkit.testing.simulator.ledger import check, split
-from tests.chain.lone import TIMEOUT, WALL, Lone
+from tests.chain.lone import WALL, Lone
 
 STRANGER = 4
 
@@ -183,6 +183,6 @@ def test_a_submitter_learns_of_an_unusable_length_and_of_a_gap_that_stays():
     rig.settle(*map(events.Submitted, (b"", bytes(600_000), b"second")))
     assert all("the limits are 1 and" in rig.outcome(each).reason for each in (b"", bytes(600_000)))
     assert not rig.outcome(b"second").reason
-    rig.now += GAP_TIMEOUTS * TIMEOUT
+    rig.now += 1_000 * MempoolRules.lifetime_s
     rig.turn()
     assert "earlier sequence number" in rig.outcome(b"second").reason

@@ -187,7 +187,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          proposals.test_a_missing_block_is_requested_from_the_leader_and_then_by_power),
     ],
     "protocol.consensus.proposer": [
-        ("only the leader proposes", "Proposer.on_payload", "proposals.ordering.leader == self._context.key", "True",
+        ("only the leader proposes", "Proposer.on_payload", "attempt.place[2] == self._context.key", "True",
          proposer.test_only_the_leader_proposes),
         ("a leader obeys the depth", "Proposer.open_ancestors", ">= self._context.genesis.depth", "> 16",
          proposer.test_a_leader_builds_on_its_own_blocks_up_to_the_depth_above_the_last_commit, 3),
@@ -198,7 +198,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          proposer.test_a_payload_that_the_own_application_refuses_is_not_sent_and_is_built_again),
         ("a leader leaves out pending evidence", "Proposer.next_call", "for_block(ancestors)", "for_block(())",
          votes.test_a_leader_does_not_repeat_the_evidence_in_a_pending_block),
-        ("a leader ends its term with a swap", "Proposer._build", "bool(attempt.requests) or ", "",
+        ("a leader ends its term with a swap", "Proposer._block", "bool(attempt.requests) or ", "",
          swap.test_a_leader_puts_the_requests_into_one_block_that_ends_its_term),
     ],
     "protocol.consensus.votes": [

@@ -33,9 +33,7 @@ MUTANTS = mutants_of("patient attacks", "bftkit.chain.protocol", {
          attacks.test_a_leader_of_a_majority_with_a_wrong_clock_waits_for_the_clocks_of_the_others),
         ("work that reaches no leader is reported", "Proposer._note_work", "if self.is_unheard(proposals)", "if False",
          _UNWANTED),
-        ("work that reaches no leader is dropped", "Proposer._note_work", "intake.drop(waited,", "intake.drop([],",
-         _UNWANTED),
-        ("a restarted leader ends its term", "Proposer._build", " or self.is_resuming", "",
+        ("a restarted leader ends its term", "Proposer._block", " or self.is_resuming", "",
          attacks.test_a_restarted_leader_ends_its_term_before_the_others_would_refuse_its_block),
     ],
     "consensus.proposals": [

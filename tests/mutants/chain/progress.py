@@ -57,7 +57,7 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
     "consensus.proposer": [
         ("no block is due without work", "Proposer.due_at", "not (self._work or", "not (True or", *_IDLE),
         ("work is passed on to a silent leader", "Proposer._note_work",
-         "gossip.remind(", "(",
+         "self._mempool[1].remind(", "(",
          watchdog.test_a_validator_cannot_frame_the_leader_with_suspicions_or_with_work, "pbft", 200),
         ("a leader spaces its blocks", "Proposer.next_call", "max(self._pace_ms, interval_ms)", "interval_ms",
          blocks.test_a_leader_spaces_its_blocks_so_that_no_transaction_waits_for_a_burst, "pbft"),

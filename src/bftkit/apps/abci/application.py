@@ -75,7 +75,10 @@ class AbciApplication:
         self.connections: Connections = connections
         self.version: Version = version
         self.genesis: GenesisDocument = genesis
-        self.mempool: Mempool[Transaction] = Mempool(Transaction, split=_split, admit_many=self._check)
+        # CheckTx rebuilds its state after each Commit, so it must see all transactions again, in order.
+        self.mempool: Mempool[Transaction] = Mempool(
+            Transaction, split=_split, admit_many=self._check, rechecks=1 << 30
+        )
         self.submissions: dict[bytes, Submission] = {}
         """The transactions whose responses are wanted."""
         self._store, self._halt_height = store, halt_height

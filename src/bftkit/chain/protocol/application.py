@@ -93,7 +93,7 @@ class ProposalContext:
     transactions: tuple[bytes, ...] = field(default=(), repr=False)
     """The best transactions of the `Mempool` that are not in `pending`, in order.
 
-    They fit into a payload with 8 further bytes for each.
+    They fit into a payload with 8 further bytes for each. If the block cannot take all, take the first ones.
     """
     pending: tuple[Block, ...] = field(default=(), repr=False)
     """The block's ancestors that are not executed yet, oldest first. At depth 1 there are none."""
@@ -108,7 +108,7 @@ class Application(Protocol):
     called between the two. An application that can only apply final blocks uses `DeferredExecution`.
 
     Each method may be a coroutine function, which runs in the validator's event loop. Plain methods run in one
-    thread of their own. An exception stops the validator with `ApplicationError`, except as described for `validate`.
+    thread of their own. An exception stops the validator with `ApplicationError`, except in `propose` and `validate`.
     """
 
     def tip(self) -> int | Awaitable[int]:
@@ -130,7 +130,8 @@ class Application(Protocol):
         learn whether a block is due: if it gets a payload, it asks for another leader after a timeout. So every
         validator must know the work, and software without a `Mempool` must gossip it.
 
-        A coroutine is cancelled when its block is no longer needed, or after twice the leader timeout.
+        A coroutine is cancelled when its block is no longer needed, or after twice the leader timeout. An exception
+        or an unusable payload is logged, and the method is called again, with fewer transactions if it had any.
 
         Args:
             context: The rest of the block.

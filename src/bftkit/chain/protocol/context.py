@@ -59,6 +59,8 @@ class MempoolRules:
     split: Callable[[bytes], Iterable[bytes]]
     max_bytes: int
     max_per_sender: int
+    lifetime_s: int = 600
+    rechecks: int = 64
 
 
 @dataclass(eq=False)

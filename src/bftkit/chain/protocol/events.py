@@ -59,11 +59,18 @@ class Barrier(msgspec.Struct, frozen=True):
     number: int
 
 
+class Removed(msgspec.Struct, frozen=True):
+    """The application has removed the transactions with these hashes from the mempool."""
+
+    hashes: list[bytes]
+    reason: str
+
+
 class Tick(msgspec.Struct, frozen=True):
     """The machine's deadline has passed."""
 
 
-Input = Received | Answered | Loaded | Woken | Configured | Connected | Barrier | Tick
+Input = Received | Answered | Loaded | Woken | Configured | Connected | Barrier | Removed | Tick
 """All inputs of the machine."""
 
 
@@ -224,7 +231,7 @@ class Commit(msgspec.Struct, frozen=True, tag="commit"):
 
 
 class Admit(msgspec.Struct, frozen=True, tag="admit"):
-    """Run the mempool's stateful check on each value, and return an `Admission` or the reason for a refusal."""
+    """Run the mempool's stateful check on each value, and return an `Admission`, a refusal or an error."""
 
     values: list[Any]
 

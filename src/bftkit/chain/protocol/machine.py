@@ -62,6 +62,7 @@ from bftkit.chain.protocol.messages import (
     FetchHeight,
     FetchProposal,
     FetchSnapshot,
+    FetchVoucher,
     Granted,
     Message,
     Proposal,
@@ -200,7 +201,9 @@ class Machine:
             self.call = None
             self.execution.on_loaded(event)
         elif isinstance(event, events.Woken):
-            self.proposer.wake()
+            self.proposer.wake(is_news=True)
+        elif isinstance(event, events.Removed) and self.intake is not None:
+            self.intake.remove(event.hashes, event.reason)
         elif isinstance(event, events.Barrier):
             if self._readers and self._readers[-1][0] > self.barriers.asked:
                 self._readers.pop()  # the new request stands for it
@@ -322,7 +325,8 @@ class Machine:
         self.barriers.repeat(state.validators)
         if self.intake is not None and self._gossip is not None:
             self._gossip.tick(self.peers.heard(), state.validators.indices, is_validator=proposals is not None)
-            self.intake.expire()
+            if self.intake.tick():
+                self.proposer.wake()
         if self.first_block > context.genesis.initial_height:
             context.outputs.append(events.Prune(self.first_block, is_overdue=True))
         if self.engine_error is not None:
@@ -447,6 +451,8 @@ class Machine:
         if not isinstance(message, Proposal):
             if proposals is not None:
                 proposals.receive(peer, message)
+                if isinstance(message, FetchVoucher):
+                    self.proposer.on_doubt(peer, message.block_hash)
                 if isinstance(message, FetchProposal) and message.block_hash not in proposals.candidates:
                     self.context.send([peer], self._status())  # the block may be final here
             return
@@ -663,14 +669,14 @@ class Machine:
             self._on_exported(value, call.highest, error)
         elif isinstance(call, events.Validate):
             self._on_verdict(call.block, value, error)
+        elif isinstance(call, events.Propose):
+            self.proposer.on_payload(self.state, self.proposals, value, error)
         elif error is not None:
             raise error
         elif isinstance(call, events.Execute):
             self._on_executed(call.block, self.execution.on_executed(call.block, value))
         elif isinstance(call, events.Commit):
             self._on_committed()
-        elif isinstance(call, events.Propose):
-            self.proposer.on_payload(self.state, self.proposals, value)
         elif self.intake is not None and self.intake.on_admissions(cast("list[Admission | str]", value)):
             self.proposer.wake()
 
@@ -680,7 +686,9 @@ class Machine:
             raise ApplicationError(f"validate must return True or False, not {value!r:.200}")
         if self.proposals is not None:
             what = "it" if block.payload else "its empty payload, which a block for a swap or evidence may have"
-            self.proposals.judge(block, None if value else str(error or f"the application does not accept {what}"))
+            problem = None if value else str(error or f"the application does not accept {what}")
+            self.proposals.judge(block, problem)
+            self.proposer.on_verdict(self.proposals, block, problem)
 
     def _on_executed(self, block: Block, result: BlockResult) -> None:
         if self.intake is not None:

@@ -18,6 +18,12 @@ Changes = Callable[[int], tuple[Mapping[bytes, int] | None, tuple[str, Mapping[s
 SNAPSHOT_INTERVAL = 4
 """Number of blocks between two snapshots."""
 
+OMITTED = b"omitted"
+"""The start of a transaction that `admit` lets pass, but `propose` leaves out."""
+
+POISONOUS = b"poisonous"
+"""The start of a transaction that `admit` lets pass, but for which `propose` raises an exception."""
+
 
 def check(transaction: bytes) -> bytes:
     """Refuse an invalid transaction, as the stateless check of a mempool."""
@@ -77,7 +83,9 @@ class Ledger:
             return b""
         waiting = (each for each in self.pool if all(each != block.payload for block in context.pending))
         payload = next(waiting, b"load %d" % context.time_ms if self.is_busy else None)
-        payload = b"\n".join(context.transactions) or payload
+        if any(each.startswith(POISONOUS) for each in context.transactions):
+            raise ApplicationError("a transaction is poisonous")
+        payload = b"\n".join(each for each in context.transactions if not each.startswith(OMITTED)) or payload
         return INVALID + payload if self.cheats and payload is not None else payload
 
     def validate(self, block: Block, pending: Sequence[Block]) -> bool:

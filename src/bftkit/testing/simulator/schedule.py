@@ -16,7 +16,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from bftkit.chain.protocol.block import Block, BlockParameters
-from bftkit.chain.protocol.status import status_of
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.engine import EngineSpec
 from bftkit.core.quorum import FaultModel, Quorum
@@ -32,7 +31,7 @@ from bftkit.testing.simulator.checks import INVALID
 from bftkit.testing.simulator.clock import BEGINNING_MS
 from bftkit.testing.simulator.engine_checks import EngineChecks
 from bftkit.testing.simulator.journal import Journal
-from bftkit.testing.simulator.ledger import SNAPSHOT_INTERVAL
+from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, SNAPSHOT_INTERVAL
 from bftkit.testing.simulator.link_faults import LinkFaults
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.outcome import Outcome
@@ -56,6 +55,9 @@ IDLE_MS = 2 * TIMEOUT_MS
 
 _ADMISSION_MS = 50
 """More than a mempool needs to check a transaction once the faults have ended. Until then it does not hold it."""
+
+_UNUSABLE = OMITTED, POISONOUS
+"""The starts of the transactions that stay in the pools until they expire."""
 
 OUTAGE_STEPS = 24
 """How often the timers fire during a fault that lasts minutes."""
@@ -83,7 +85,8 @@ def _is_own(node: ChainNode, block: Block) -> bool:
 
 
 def _holds_transactions(node: ChainNode) -> bool:
-    return bool(node.ledger.pool or (node.machine and status_of(node.machine).mempool_transactions))
+    entries = node.machine.intake.pool.entries.values() if node.machine and node.machine.intake else ()
+    return bool(node.ledger.pool) or not all(entry.data.startswith(_UNUSABLE) for entry in entries)
 
 
 def run_schedule(
@@ -320,7 +323,7 @@ class ChainSchedule:
 
     def _burst(self, instance: int) -> None:
         for number in range(100):
-            self.world.submit(self._random.choice((b"a", b"b", INVALID)) + b" %d" % number, instance)
+            self.world.submit(self._random.choice((b"a", b"b", INVALID, *_UNUSABLE)) + b" %d" % number, instance)
 
     def _strike(self, fault: Fault) -> None:
         """Inject a planned fault of a machine or its disk."""

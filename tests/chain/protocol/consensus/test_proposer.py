@@ -2,7 +2,6 @@
 
 import pytest
 
-from bftkit import ApplicationError
 from bftkit.chain.protocol.events import Cancel, Propose, Woken
 from bftkit.chain.protocol.messages import Proposal, Status
 from tests.chain.lone import TICK, TIMEOUT, WALL, Lone
@@ -99,11 +98,14 @@ def test_a_payload_for_a_view_that_has_ended_is_discarded():
 
 
 @pytest.mark.parametrize(("payload", "problem"), [("text", "bytes or None"), (bytes(11), "max_payload_bytes is 10")])
-def test_an_unusable_payload_stops_the_validator(payload, problem):
+def test_an_unusable_payload_costs_only_a_tick(payload, problem):
     lone = Lone(max_payload_bytes=10)
     lone.ledger.propose = lambda context: payload
     lone.change_view(leader=0)
-    assert isinstance(lone.error, ApplicationError) and problem in str(lone.error)
+    assert lone.codes == ["proposal-failed"] and problem in lone.reports[0]
+    lone.ledger.propose = lambda context: b"good"
+    lone.wait(TICK)
+    assert [block.payload for block in built(lone)] == [b"good"]
 
 
 def test_a_proposer_whose_clock_runs_ahead_takes_the_time_of_the_others():

@@ -43,6 +43,13 @@ def test_a_lost_message_is_repeated(lost):
     world.expect("both", lambda: all(height_of(world, 4, each) for each in (b"one", b"two")), within_ms=4_000)
 
 
+def test_a_long_outage_does_not_delay_a_short_batch_afterwards():
+    world = started()
+    world.drops = lambda sender, receiver, message: isinstance(message, Transactions) and world.now_ms < 11_000
+    world.submit(b"one", 4)
+    world.expect("its block", lambda: height_of(world, 4, b"one") > 0, within_ms=12_000)
+
+
 def test_a_transaction_outlives_the_pools_of_all_validators():
     world = started((1, 1, 0))
     world.nodes[1].crash()

@@ -4,12 +4,11 @@ from hashlib import sha256
 
 import pytest
 
-from bftkit import ApplicationError
 from bftkit.chain import Admission, BlockParameters
 from bftkit.chain.protocol.events import Propose, Submitted
-from bftkit.chain.protocol.mempool.intake import GAP_TIMEOUTS, REMEMBERED
+from bftkit.chain.protocol.mempool.intake import REMEMBERED
 from bftkit.chain.protocol.messages import Proposal, Transactions
-from tests.chain.lone import TICK, TIMEOUT
+from tests.chain.lone import TICK
 from tests.chain.protocol.test_ingress import Rig
 
 
@@ -55,14 +54,14 @@ def test_a_hostile_payload_that_is_refused_is_never_split():
     assert not rig.accepts(rig.block(b"invalid"))
     rig.change_view(leader=0)
     rig.settle(Submitted(b"one"))
-    assert rig.error is None
+    assert "split-failed" not in rig.codes
 
 
 @pytest.mark.parametrize("split", [lambda payload: [1 // 0], lambda payload: ["text"], lambda payload: None])
-def test_a_fault_of_split_stops_the_validator_before_it_votes(split):
+def test_a_fault_of_split_in_an_accepted_block_is_only_reported(split):
     rig = Rig(split=split)
-    assert not rig.accepts(rig.block())
-    assert isinstance(rig.error, ApplicationError) and "split must return" in str(rig.error)
+    assert rig.accepts(rig.block())
+    assert rig.codes == ["split-failed"] and "split must return" in rig.reports[0]
 
 
 def test_a_transaction_that_no_longer_fits_into_a_block_is_dropped():
@@ -70,7 +69,7 @@ def test_a_transaction_that_no_longer_fits_into_a_block_is_dropped():
     rig.settle(Submitted(bytes(100)))
     rig.parameters[1] = BlockParameters(0, None, 50)
     rig.grow()
-    rig.now += GAP_TIMEOUTS * TIMEOUT // 8
+    rig.now += TICK
     rig.turn()
     assert rig.outcome(bytes(100)).reason == "the payload limit was lowered"
 

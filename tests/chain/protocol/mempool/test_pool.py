@@ -30,7 +30,7 @@ class Rig:
         self.add(f"{sender}{sequence}", source, sender=sender, sequence=sequence, next_sequence=0, priority=priority)
 
     def best(self, count: int = 1_000) -> list[str]:
-        return [entry.data.decode().strip() for entry in self.pool.best(count * (4 + FRAMING_BYTES))]
+        return [entry.data.decode().strip() for entry in self.pool.best(count * (4 + FRAMING_BYTES), 1_000)[0]]
 
 
 def test_without_attributes_the_order_is_that_of_arrival():
@@ -70,7 +70,7 @@ def test_a_pending_transaction_takes_no_room_and_holds_back_no_successor():
     rig = Rig()
     for sequence in range(3):
         rig.pay("a", sequence)
-    assert [entry.hash for entry in rig.pool.best(4 + FRAMING_BYTES, {b"a0"})] == [b"a1"]
+    assert [entry.hash for entry in rig.pool.best(4 + FRAMING_BYTES, 1, {b"a0"})[0]] == [b"a1"]
 
 
 def test_only_a_higher_priority_replaces_a_transaction():
@@ -126,6 +126,15 @@ def test_a_high_priority_behind_a_low_one_evicts_nothing():
         rig.pay("a", sequence, priority=10**12, source=b"peer")
     rig.pay("b", 0, priority=5, source=b"peer")
     assert list(rig.dropped) == ["a2"]
+
+
+def test_a_transaction_that_was_held_back_is_evicted_first():
+    rig = Rig(room=2)
+    rig.add("poor")
+    rig.add("junk", priority=9)
+    rig.pool.hold(rig.pool.entries[b"junk"].lane, 0, 1, "")
+    rig.add("new")
+    assert list(rig.dropped) == ["junk"]
 
 
 def test_a_replacement_keeps_its_successors_ready():

@@ -138,7 +138,8 @@ class Proposals:
         """
         ordering = self.ordering
         place = ordering.leader, ordering.view, ordering.ordered[1]
-        origins = [(each.sender, each.view, each.block.header.parent_hash) for each in self.candidates.values()]
+        known = [each for each in self.candidates.values() if each.is_accepted or each.sender != self._context.key]
+        origins = [(each.sender, each.view, each.block.header.parent_hash) for each in known]
         is_busy = ordering.requests() or ordering.void_positions > MAX_VOID_POSITIONS
         if self._proposed != place and (is_busy or any(place == origin for origin in origins)):
             self._proposed = place

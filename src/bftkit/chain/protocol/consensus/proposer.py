@@ -3,9 +3,11 @@
 Every validator learns from its own `propose` whether there is work. The leader asks as soon as there is room for a
 block, and proposes the payload. Another validator asks only when the leader has been silent for a tick, and discards
 the payload. So no peer can claim that a block is due, and work that the application would not propose makes none due.
+
+A call that yields no acceptable block costs at most the turn. The mempool learns each outcome, and makes another offer.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from bftkit.chain.protocol.application import ProposalContext
@@ -13,9 +15,10 @@ from bftkit.chain.protocol.block import Block, Header, SwapRequest, body_hashes,
 from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.consensus.votes import EvidencePool, Votes
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.events import Propose, Report
+from bftkit.chain.protocol.events import Admit, Propose, Report, Validate
 from bftkit.chain.protocol.mempool.gossip import Gossip
-from bftkit.chain.protocol.mempool.intake import GAP_TIMEOUTS, Intake
+from bftkit.chain.protocol.mempool.intake import Intake
+from bftkit.chain.protocol.mempool.offers import Offer
 from bftkit.chain.protocol.mempool.pool import Entry
 from bftkit.chain.protocol.messages import Proposal
 from bftkit.chain.protocol.peers import Peers
@@ -37,10 +40,12 @@ class _Attempt:
     place: _Place
     context: ProposalContext
     requests: tuple[SwapRequest, ...]
-    entries: list[Entry]
+    offer: Offer
     started_at: int
     is_over: bool = False
     """Whether the call has returned, or was cancelled."""
+    doubters: dict[bytes, None] = field(default_factory=dict)
+    """The validators that have received the block, and have not accepted it within a tick."""
 
 
 def _place_of(proposals: Proposals) -> _Place:
@@ -76,6 +81,14 @@ class Proposer:
         self._pace_ms = 0
         self._retry_at = context.now
         self._attempt: _Attempt | None = None
+        self._published: dict[bytes, _Attempt] = {}
+        """This leader's blocks that are not ordered, by their hashes."""
+        self._trial: tuple[Block, list[Entry]] | None = None
+        """The block that this follower would propose, and its transactions, until `validate` has judged it."""
+        self._retrying_since: int | None = None
+        """When the first of the calls began that have followed each other without a pause."""
+        self._offers_nothing = False
+        """Whether the next call gets no transactions, so that failing ones do not hold up the other work."""
         self._is_woken = False
         """Whether work has arrived during the last call of `propose`."""
 
@@ -84,8 +97,10 @@ class Proposer:
         """Whether `propose` has returned a payload since the last block."""
         return self._work is not None
 
-    def wake(self) -> None:
-        """Note that the application may have new work."""
+    def wake(self, *, is_news: bool = False) -> None:
+        """Note that the application may have new work. If it says so itself, it may now take what it has omitted."""
+        if is_news and self._mempool is not None:
+            self._mempool[0].pool.forgive()
         if not self.may_have_work:
             self._ask_at = self._context.now + self._context.tick_ms
         self.may_have_work = self._is_woken = True
@@ -152,12 +167,18 @@ class Proposer:
 
     # --- Calling `propose` -----------------------------------------------------------------------------------------
 
-    def next_call(self, state: ChainState, proposals: Proposals, executed: int) -> Propose | None:
-        """Return the call of `propose` if it is time for one. `executed` is the last executed height."""
+    def next_call(self, state: ChainState, proposals: Proposals, executed: int) -> Propose | Admit | Validate | None:
+        """Return `propose`, or the check before or after it, if it is time. `executed` is the last executed height."""
         context, ordering = self._context, proposals.ordering
+        if self._published:
+            self._review(state, proposals)
         ancestors = None if proposals.draft else self.open_ancestors(state, proposals, ordering.parent_hash)
         if ancestors is None:
             return None
+        pending, attempt = ancestors[executed - state.height :], self._attempt
+        if self._trial and attempt and not self._is_obsolete(attempt, proposals):
+            return Validate(self._trial[0], pending)
+        self._trial = None
         required, interval_ms = self._is_required(state, ancestors), state.parameters.block_interval_ms
         earliest_ms = state.earliest_time_ms(ancestors)
         if ordering.leader == context.key:
@@ -171,8 +192,12 @@ class Proposer:
             call_at = max(self._ask_at, self._turn_at(state) + context.tick_ms)
         if not (is_wanted and context.has_come(call_at) and context.is_timely(earliest_ms)):
             return None
-        pending = ancestors[executed - state.height :]
-        entries = self._mempool[0].best(pending) if self._mempool else []
+        offer = Offer(is_partial=self._offers_nothing)
+        if self._mempool is not None and not self._offers_nothing:
+            if isinstance(made := self._mempool[0].offer(pending), Admit):
+                return made
+            offer = made
+        self._offers_nothing = False
         draft = ProposalContext(
             state.height + len(ancestors) + 1,
             max(self._peers.time_ms(), earliest_ms),
@@ -181,12 +206,12 @@ class Proposer:
             self._evidence.for_block(ancestors),
             context.max_payload_bytes,
             required,
-            tuple(entry.data for entry in entries),
+            tuple(entry.data for entry in offer.entries),
             pending,
             partial(state.is_certified, context.genesis),
         )
         requests = self._swaps.granted(state, ancestors)
-        self._attempt, self._is_woken = _Attempt(_place_of(proposals), draft, requests, entries, context.now), False
+        self._attempt, self._is_woken = _Attempt(_place_of(proposals), draft, requests, offer, context.now), False
         return Propose(draft)
 
     def should_cancel(self, proposals: Proposals | None, timeout_ms: int) -> bool:
@@ -197,40 +222,101 @@ class Proposer:
         if proposals is None or self._is_obsolete(attempt, proposals):
             attempt.is_over, took_ms = True, self._context.now - attempt.started_at
             if attempt.place[2] == self._context.key and 2 * took_ms >= self._context.timeout_ms:
-                text = f"propose has not returned in {took_ms:,} ms, and this leader has lost its turn"
-                self._context.outputs.append(Report("slow-proposal", text))
+                self._be_late(attempt, ", and this leader has lost its turn")
         elif self._context.has_come(attempt.started_at + 2 * timeout_ms):
-            attempt.is_over = True
-            self._context.outputs.append(Report("slow-proposal", f"propose has not returned in {2 * timeout_ms:,} ms"))
-            self._note_work(attempt, proposals)
+            self._be_late(attempt)
+            self._note_work(proposals, attempt.offer.entries)
         return attempt.is_over
+
+    def _be_late(self, attempt: _Attempt, consequence: str = "") -> None:
+        attempt.is_over, problem = True, f"propose has not returned in {self._context.now - attempt.started_at:,} ms"
+        self._context.outputs.append(Report("slow-proposal", problem + consequence))
+        self._learn_failure(attempt, problem, is_costly=True)
 
     def _is_obsolete(self, attempt: _Attempt, proposals: Proposals) -> bool:
         leads = proposals.ordering.leader == self._context.key
         return attempt.place != _place_of(proposals) or (not leads and proposals.is_proposed())
 
-    def on_payload(self, state: ChainState, proposals: Proposals | None, payload: object) -> None:
-        """Take what `propose` has returned."""
+    def on_payload(
+        self, state: ChainState, proposals: Proposals | None, payload: object, error: ApplicationError | None
+    ) -> None:
+        """Take what `propose` has returned or raised."""
         attempt = self._attempt
         if attempt is None or attempt.is_over:
             return
-        attempt.is_over, limit = True, attempt.context.max_payload_bytes
-        if payload is not None and type(payload) is not bytes:
-            raise ApplicationError(f"propose must return bytes or None, not {type(payload).__name__}")
-        if payload is not None and len(payload) > limit:
-            raise ApplicationError(f"propose returned {len(payload):,} bytes, but max_payload_bytes is {limit:,}")
+        attempt.is_over, offer = True, attempt.offer
+        if isinstance(contents := str(error) if error else self._contents(attempt, payload), str):
+            self._context.outputs.append(Report("proposal-failed", contents))
+            self._fail(attempt, contents)
+            return
+        leads, is_idle = attempt.place[2] == self._context.key, payload is None and not attempt.context.required
+        taken, is_void = list[Entry](), False
+        if self._mempool is not None:
+            taken, is_void = self._mempool[0].offers.on_payload(offer, contents, leads=leads)
         if proposals is None or self._is_obsolete(attempt, proposals):
             return
-        if payload is None and not attempt.context.required:
-            self.may_have_work, self._work = False, None
+        if is_idle and not offer.is_partial:
+            self.may_have_work, self._work, self._retrying_since = False, None, None
             if self._is_woken:
                 self.wake()
-            return
-        self._note_work(attempt, proposals)
-        if proposals.ordering.leader == self._context.key:
-            self._build(state, proposals, attempt, payload or b"")
+        elif is_idle or (offer.entries and not taken and not leads):
+            # Only a call without the omitted transactions shows whether a block is due.
+            self._offers_nothing = not self._retry(attempt)
+        elif not (leads and is_void and self._retry(attempt)):
+            data = payload if isinstance(payload, bytes) else b""
+            if taken and not leads:
+                self._trial = self._block(state, proposals, attempt, data), taken
+                return
+            self._note_work(proposals, taken)
+            if leads:
+                self._sign(proposals, self._block(state, proposals, attempt, data))
 
-    def _note_work(self, attempt: _Attempt, proposals: Proposals) -> None:
+    def on_verdict(self, proposals: Proposals, block: Block, problem: str | None) -> None:
+        """Take what `validate` has said. Transactions that no leader can propose must not make a block due."""
+        if self._trial and block is self._trial[0] and (attempt := self._attempt):
+            taken, self._trial = self._trial[1], None
+            if problem is not None:
+                self._fail(attempt, problem)
+            elif not self._is_obsolete(attempt, proposals):
+                self._retrying_since = None
+                self._note_work(proposals, taken)
+
+    def _contents(self, attempt: _Attempt, payload: object) -> set[bytes] | str | None:
+        """Return the transactions in what `propose` has returned, or why that is unusable."""
+        if payload is None:
+            return None
+        if type(payload) is not bytes:
+            return f"propose must return bytes or None, not {type(payload).__name__}"
+        if len(payload) > (limit := attempt.context.max_payload_bytes):
+            return f"propose returned {len(payload):,} bytes, but max_payload_bytes is {limit:,}"
+        contents = self._mempool[0].contents(payload) if self._mempool and attempt.offer.entries else []
+        return contents if isinstance(contents, str) else set(contents)
+
+    def _retry(self, attempt: _Attempt) -> bool:
+        """Call `propose` again before the pool admits anything, so that no stream can keep ahead of the offers.
+
+        Returns:
+            False after a tick of such calls. The other calls then get a turn.
+        """
+        now, since = self._context.now, self._retrying_since or attempt.started_at
+        is_prompt = now < since + self._context.tick_ms
+        self._retrying_since = since if is_prompt else None
+        self._retry_at = self._ask_at = now if is_prompt else now + 1
+        return is_prompt
+
+    def _fail(self, attempt: _Attempt, problem: str) -> None:
+        """Try again: at once with a smaller offer, or else after a tick."""
+        self._learn_failure(attempt, problem, is_costly=False)
+        if attempt.offer.entries:
+            self._offers_nothing = not self._retry(attempt)
+        else:
+            self._retry_at = self._ask_at = self._context.now + self._context.tick_ms
+
+    def _learn_failure(self, attempt: _Attempt, problem: str, *, is_costly: bool) -> None:
+        if self._mempool is not None:
+            self._mempool[0].offers.on_failure(attempt.offer, problem, is_costly=is_costly)
+
+    def _note_work(self, proposals: Proposals, entries: list[Entry]) -> None:
         """Make a block due, and make sure that the leader knows the transactions, and later all validators."""
         context, ordering = self._context, proposals.ordering
         if self._work is None or self._work[0] != ordering.view or not self._could_be_heard(proposals):
@@ -240,18 +326,12 @@ class Proposer:
             text = "this validator has work that no leader proposes; the other validators must know the work too"
             context.outputs.append(Report("work-not-proposed", text))
         if self._mempool is not None and ordering.leader is not None:
-            intake, gossip = self._mempool
             is_alone = self._waited_ms(proposals) >= context.timeout_ms  # the others have not replaced the leader
-            gossip.remind(self._peers.heard() if is_alone else [ordering.leader], attempt.entries)
-            if self._waited_ms(proposals) >= GAP_TIMEOUTS * context.timeout_ms:
-                waited = [entry for entry in attempt.entries if entry.admitted_at <= self._work[1]]
-                intake.drop(waited, "no leader has proposed it, so the other validators do not admit it")
-                self._work = ordering.view, context.now
+            self._mempool[1].remind(self._peers.heard() if is_alone else [ordering.leader], entries)
 
     # --- The leader's block ----------------------------------------------------------------------------------------
 
-    def _build(self, state: ChainState, proposals: Proposals, attempt: _Attempt, payload: bytes) -> None:
-        """Sign a block. It is sent only if this validator accepts it, because an engine counts the offer as a vote."""
+    def _block(self, state: ChainState, proposals: Proposals, attempt: _Attempt, payload: bytes) -> Block:
         context, draft = self._context, attempt.context
         body = payload, draft.last_certificate, draft.evidence, attempt.requests
         header = Header(
@@ -267,11 +347,15 @@ class Proposer:
             proposals.ordering.version,
             bool(attempt.requests) or self.is_resuming or proposals.is_term_over(),
         )
-        if (signature := context.try_sign(proposal_bytes(context.genesis.hash, header.height, header.hash))) is None:
+        return Block(header, *body)
+
+    def _sign(self, proposals: Proposals, block: Block) -> None:
+        """Sign a block. It is sent only if this validator accepts it, because an engine counts the offer as a vote."""
+        context = self._context
+        if (signature := context.try_sign(proposal_bytes(context.genesis.hash, block.height, block.hash))) is None:
             self._retry_at = context.now + context.tick_ms
-            return
-        proposals.add_draft(Proposal(Block(header, *body), signature))
-        self._built_at = context.now
+        else:
+            proposals.add_draft(Proposal(block, signature))
 
     def publish(self, state: ChainState, proposals: Proposals) -> bool:
         """Send and offer this leader's block once it is accepted, or give it up. Return whether either was done."""
@@ -282,9 +366,26 @@ class Proposer:
             if candidate.is_accepted:
                 context.send(state.validators.keys, candidate.proposal)
                 proposals.ordering.offer(candidate.block.header)
+                self._published[proposals.draft], self._retrying_since = self._attempt, None
+                self._built_at = candidate.arrived_at
             elif candidate.judged_at is None:
                 return False
             else:
-                self._retry_at = context.now + context.tick_ms
+                self._fail(self._attempt, proposals.refusal or "validate has refused it")
         proposals.draft = None
         return True
+
+    def on_doubt(self, peer: bytes, block_hash: bytes) -> None:
+        """Note that a validator has asked who accepts a block, which it does only if it does not."""
+        if attempt := self._published.get(block_hash):
+            attempt.doubters[peer] = None
+
+    def _review(self, state: ChainState, proposals: Proposals) -> None:
+        """Forget the published blocks that are settled. One has failed if a correct validator has not accepted it."""
+        ordered, view = proposals.ordering.ordered[0], _place_of(proposals)[:3]
+        attempts = {key: each for key, each in self._published.items() if each.context.height > ordered}
+        self._published = {key: each for key, each in attempts.items() if each.place[:3] == view}
+        for attempt in (each for key, each in attempts.items() if key not in self._published):
+            if attempt.place[0] == state.epoch and state.validators.includes_correct(attempt.doubters):
+                self._learn_failure(attempt, "the other validators have not accepted it", is_costly=True)
+                break  # the later blocks have only failed with this one

@@ -2,5 +2,6 @@
 
 * `intake.py`: the checks that a transaction must pass, and the limits for each source.
 * `pool.py`: the order of the admitted transactions, and their eviction.
+* `offers.py`: what `propose` is offered, and what the pool learns from the outcome.
 * `gossip.py`: the exchange of transactions with peers.
 """

@@ -8,7 +8,7 @@ other source's transactions.
 from bisect import bisect_right
 from collections.abc import Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, islice
+from itertools import accumulate
 from operator import attrgetter
 
 from bftkit.chain.protocol.context import Context
@@ -27,7 +27,10 @@ RESEND_TIMEOUTS = 1
 """How long a batch may at least stay unacknowledged before it is sent again, in leader timeouts."""
 
 SLOWEST_TIMEOUTS = 32
-"""The most that this wait grows to on a slow link, where a copy would only queue behind the original and the votes."""
+"""The most that this wait grows to for a full batch, whose copy would only queue behind the original and the votes.
+
+For a shorter batch the limit is lower in proportion, so a long outage does not delay a few transactions afterwards.
+"""
 
 REPEAT_TIMEOUTS = 10
 """The longest interval at which a transaction that is due for a block is offered again. The first ones are shorter."""
@@ -94,7 +97,7 @@ class Gossip:
         ):
             return []
         self._next_repeat, overdue, room = now + timeout, [], BATCH_BYTES
-        for entry in islice(self._pool.best(self._context.max_payload_bytes), MAX_TRANSACTIONS):
+        for entry in self._pool.best(self._context.max_payload_bytes, MAX_TRANSACTIONS)[0]:
             interval = min(
                 max(entry.offered_at - entry.admitted_at, RESEND_TIMEOUTS * timeout), REPEAT_TIMEOUTS * timeout
             )
@@ -142,7 +145,8 @@ class Gossip:
 
     def _transmit(self, peer: bytes, link: _Link, data: bytes) -> None:
         now, timeout = self._context.now, self._context.timeout_ms
-        link.resend_at = now + min(max(link.patience_ms, RESEND_TIMEOUTS * timeout), SLOWEST_TIMEOUTS * timeout)
+        longest = SLOWEST_TIMEOUTS * timeout * len(data) // BATCH_BYTES
+        link.resend_at = now + RESEND_TIMEOUTS * timeout + min(max(link.patience_ms - timeout, 0), longest)
         self._context.outputs.append(Send((peer,), data))
 
     def _batch(self, peer: bytes, link: _Link) -> tuple[list[bytes], dict[bytes, int]]:

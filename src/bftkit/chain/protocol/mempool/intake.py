@@ -9,11 +9,14 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
+from itertools import takewhile
+from operator import attrgetter
 from typing import Any
 
 from bftkit.chain.protocol.block import Block
 from bftkit.chain.protocol.context import Context, MempoolRules
 from bftkit.chain.protocol.events import Admit, Outcome, Report
+from bftkit.chain.protocol.mempool.offers import Offer, Offers
 from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, PEER_DIVISOR, Admission, Entry, Pool
 from bftkit.chain.protocol.messages import BATCH_BYTES, Acknowledgement, Transactions
 from bftkit.chain.protocol.validator_set import short
@@ -23,13 +26,16 @@ MAX_OTHER_BATCHES = 96
 """Number of waiting batches from peers without power at which a further one displaces another, or is dropped."""
 
 REMEMBERED = 65_536
-"""Number of final transactions whose hashes are kept, so that late copies are not checked again."""
+"""Number of final transactions whose hashes are kept, so that late copies are ignored. Likewise for removed ones."""
 
 MAX_ADMITTED = {True: 256, False: 32}
 """New transactions in one stateful check, for which consensus waits: from all sources with power, and from others."""
 
-GAP_TIMEOUTS = 60
-"""How long a transaction waits for an earlier one of its sender or for a leader that admits it, in leader timeouts."""
+RECHECK_BYTES = 8 << 10
+"""How much the transactions of a routine recheck may count towards the pool's size, on average."""
+
+MAX_ROUNDS = 4
+"""Number of rechecks for one offer, each of which may refuse transactions, after which the offer is cut short."""
 
 _PORTIONS = {True: 32, False: 4}  # transactions in one turn of a source with power, and of another
 _DUPLICATES_PER_CHECK = 8  # they cost about as much
@@ -42,10 +48,15 @@ def run_check(check: Callable[[bytes], Any], data: bytes) -> tuple[Any, str]:
     except (KeyboardInterrupt, SystemExit):
         raise
     except BaseException as error:  # a panic in a Rust extension is not an `Exception`
-        reason = type(error).__name__
-        with suppress(Exception):  # the text may need a hostile value, such as a number that is too long to print
-            reason = str(error) if isinstance(error, TransactionRejected) else f"{reason}: {error}"
-        return None, reason[:500] or "it is invalid"
+        return None, describe(error)
+
+
+def describe(error: BaseException) -> str:
+    """Return the reason that an exception gives."""
+    reason = type(error).__name__
+    with suppress(Exception):  # the text may need a hostile value, such as a number that is too long to print
+        reason = str(error) if isinstance(error, TransactionRejected) else f"{reason}: {error}"
+    return reason[:500] or "it is invalid"
 
 
 @dataclass(slots=True, eq=False)
@@ -69,9 +80,9 @@ class Intake:
     def __init__(self, context: Context, rules: MempoolRules) -> None:
         self._context = context
         self.check: Callable[[bytes], Any] = rules.check
-        self._max_bytes = rules.max_bytes
-        self._split = rules.split
+        self._rules, self._max_bytes = rules, rules.max_bytes
         self.pool: Pool = Pool(context.key, rules.max_bytes, rules.max_per_sender, self._on_dropped)
+        self.offers: Offers = Offers(context, self.pool)
         self.inboxes: dict[bytes, _Inbox] = {}
         self.turns: deque[_Inbox] = deque()
         """The inboxes with waiting transactions."""
@@ -81,15 +92,20 @@ class Intake:
         """The transactions whose submitter wants to know their outcome."""
         self._final: OrderedDict[bytes, int] = OrderedDict()
         """The height of each recent final transaction, or 0 while its block is executed but not committed."""
+        self._removed: OrderedDict[bytes, tuple[int, str]] = OrderedDict()
+        """Until when the peers' copies of an expired or removed transaction are refused, and why."""
         self._contents: dict[bytes, list[bytes]] = {}
         """The hashes of the transactions in pending blocks, by the hash of the block."""
         self._executed: list[bytes] = []
         self._verdicts: dict[bytes, tuple[Any, str]] = {}
         """The valid transactions in the proposals for the next block, which the application has had checked."""
-        self._verdict_bytes = self._next_expiry = self._served = 0
+        self._verdict_bytes = self._served = self._rounds = 0
+        self._longest = 0
+        """The length of the longest transaction that may be in the pool."""
         self._has_news = False
-        self.is_stale: bool = False
-        """Whether a block has changed the state since the pool was checked."""
+        self._rechecks = 0
+        """The number of stale transactions for the next stateful check."""
+        self._ticked_version = self._openings = 0
         self._asked: tuple[list[Entry], list[Entry]] = [], []
 
     @property
@@ -107,6 +123,8 @@ class Intake:
         if not inbox.waiting:
             self.turns.append(inbox)
         inbox.waiting.append(data)
+        if self._removed:
+            self._removed.pop(sha256(data).digest(), None)
 
     def has_room(self, peer: bytes) -> bool:
         """Return whether a peer may send a batch."""
@@ -163,6 +181,10 @@ class Intake:
             self._tell(digest, height=self._final[digest])
         elif digest in self.pool.entries:
             self._tell(digest)
+            if inbox.has_power:  # that validator may be waiting for a block with it
+                self.pool.forgive([self.pool.entries[digest].lane])
+        elif reason := self._why_removed(digest):
+            self._on_dropped(digest, reason)
         elif not 0 < len(data) <= self.max_length:
             self._on_dropped(digest, f"it has {len(data):,} bytes, but the limits are 1 and {self.max_length:,}")
         elif (entry := self._pending.get(digest)) is not None:
@@ -170,6 +192,7 @@ class Intake:
             entry.holders += 1
             inbox.taken.append(entry)
         else:
+            self._longest = max(self._longest, len(data))
             entry = self._pending[digest] = Entry(digest, data, inbox.key, self._verdicts.get(digest))
             inbox.taken.append(entry)
             return entry if entry.verdict is None else None
@@ -192,12 +215,21 @@ class Intake:
         if self._verdict_bytes <= self._max_bytes and not verdict[1]:
             self._verdicts[digest] = verdict
 
+    @property
+    def is_stale(self) -> bool:
+        """Whether a routine recheck is due."""
+        return bool(self._rechecks)
+
     def next_call(self) -> Admit | None:
-        """Return the stateful check for a stale pool and for the transactions that have passed the stateless one."""
-        if not (self._has_news or self.is_stale):
+        """Return the stateful check for some stale transactions, and for those that have passed the stateless one."""
+        if not (self._has_news or self._rechecks):
             return None
-        old, self.is_stale, self._has_news = list(self.pool.entries.values()) if self.is_stale else [], False, False
-        self._asked = old, self._release_in_turns()
+        old = self.pool.stale(self._rechecks, self._rechecks * RECHECK_BYTES)
+        self._rechecks, self._has_news = 0, False
+        return self._ask(old, self._release_in_turns())
+
+    def _ask(self, old: list[Entry], new: list[Entry]) -> Admit | None:
+        self._asked = sorted(old, key=attrgetter("arrival")), new
         values = [entry.verdict[0] for entries in self._asked for entry in entries if entry.verdict]
         if not values:
             self._acknowledge()
@@ -243,45 +275,71 @@ class Intake:
             self._context.outputs.append(Report("invalid-transaction", text))
         return entries
 
-    def on_admissions(self, admissions: list[Admission | str]) -> bool:
-        """Apply the answer to `next_call`, and return whether the pool has anything new to propose."""
+    def on_admissions(self, answers: Sequence[Admission | str | ApplicationError]) -> bool:
+        """Apply the answer to an `Admit`, and return whether the pool has anything new to propose."""
         (old, new), self._asked, context = self._asked, ([], []), self._context
+        if fault := next((each for each in answers if isinstance(each, ApplicationError)), None):
+            context.outputs.append(Report("admit-failed", f"refused a transaction: {fault}"))
+        admissions = [each if isinstance(each, Admission) else str(each) for each in answers]
         if old:
             self.pool.recheck(old, admissions[: len(old)])
         for entry, admission in zip(new, admissions[len(old) :], strict=True):
             del self._pending[entry.hash]
             if isinstance(admission, str):
                 self._on_dropped(entry.hash, admission)
+            elif reason := self._why_removed(entry.hash):
+                self._on_dropped(entry.hash, reason)
             else:
                 inbox, entry.admitted_at, entry.offered_at = self.inboxes.get(entry.source), context.now, context.now
                 self.pool.add(entry, admission, has_power=inbox is not None and inbox.has_power)
                 if entry.hash in self.pool.entries:
                     self._tell(entry.hash)
         self._acknowledge()
-        return any(entry.hash in self.pool.entries and entry.is_ready for entry in new)
+        return self._has_opened() or any(entry.hash in self.pool.entries and entry.is_ready for entry in new)
+
+    def _has_opened(self) -> bool:
+        before, self._openings = self._openings, self.pool.openings
+        return before != self._openings
 
     def _acknowledge(self) -> None:
         for inbox in [inbox for inbox in self.inboxes.values() if not (inbox.waiting or inbox.taken)]:
             del self.inboxes[inbox.key]
             self._context.send([inbox.key], Acknowledgement(inbox.number))
 
-    # --- Leaving -----------------------------------------------------------------------------------------------------
+    # --- Offers ------------------------------------------------------------------------------------------------------
+
+    def contents(self, payload: bytes) -> list[bytes] | str:
+        """Return the transactions in a payload, or why `split` has failed."""
+        parts = self._rules.split if payload else lambda _: ()
+        # `join` refuses anything but bytes, and copies nothing.
+        listed, problem = run_check(lambda _: [b"".join([each]) for each in parts(payload)], payload)
+        return f"split must return the transactions as bytes: {problem}" if problem else listed
 
     def _hashes_in(self, block: Block) -> list[bytes]:
         if block.hash not in self._contents:
-            try:
-                hashes = [sha256(data).digest() for data in (self._split(block.payload) if block.payload else ())]
-            except Exception as error:
-                what = f"{type(error).__name__} at height {block.height}: {error}"
-                raise ApplicationError(f"split must return the transactions as bytes, but raised {what}") from error
-            self._contents[block.hash] = hashes
+            if isinstance(contents := self.contents(block.payload), str):
+                self._context.outputs.append(Report("split-failed", f"in block {block.height}, {contents}"))
+                contents = []
+            self._contents[block.hash] = [sha256(data).digest() for data in contents]
         return self._contents[block.hash]
 
-    def best(self, pending: Sequence[Block]) -> list[Entry]:
-        """Return the transactions for the block after these. Those of a block that has died are offered again."""
+    def offer(self, pending: Sequence[Block]) -> Offer | Admit:
+        """Return the offer for the block after these, or first the stateful check for its stale transactions.
+
+        The transactions of a block that has died are offered again.
+        """
         self._contents = {block.hash: self._hashes_in(block) for block in pending}
-        taken = {digest for hashes in self._contents.values() for digest in hashes}
-        return list(self.pool.best(self._context.max_payload_bytes, taken))
+        offer = self.offers.make({digest for hashes in self._contents.values() for digest in hashes})
+        if stale := [entry for entry in offer.entries if entry.checked_in < self.pool.version]:
+            if self._rounds < MAX_ROUNDS and (call := self._ask(stale, [])):
+                self._rounds += 1
+                return call
+            count = offer.entries.index(stale[0])
+            offer = Offer(offer.entries[:count], min(count, offer.best), is_partial=True)
+        self._rounds = 0
+        return offer
+
+    # --- Leaving -----------------------------------------------------------------------------------------------------
 
     def on_executed(self, block: Block) -> None:
         """Remove the transactions of an executed block, which the stateful check would now refuse."""
@@ -293,31 +351,46 @@ class Intake:
                 self.pool.remove(entry)
 
     def on_committed(self, height: int) -> None:
-        """Report the executed block's transactions as final. The others need the stateful check again."""
+        """Report the executed block's transactions as final. The others are stale."""
         for digest in self._executed:
             self._final[digest] = height
             self._tell(digest, height=height)
         while len(self._final) > REMEMBERED:
             self._final.popitem(last=False)
-        self._verdicts, self._verdict_bytes, self.is_stale = {}, 0, True
+        self._verdicts, self._verdict_bytes, self._rechecks = {}, 0, self._rules.rechecks
+        self.pool.version += 1
 
-    def expire(self) -> None:
-        """Drop the transactions that have waited too long for an earlier one, or that no longer fit into a block."""
-        context = self._context
-        if context.now < self._next_expiry or self.is_stale or self.is_rechecking:
-            return  # during a recheck, a block may have closed the gap
-        self._next_expiry = context.now + GAP_TIMEOUTS * context.timeout_ms // 8
-        oldest = context.now - GAP_TIMEOUTS * context.timeout_ms
-        for entry in [each for each in self.pool.entries.values() if each.admitted_at <= oldest and not each.is_ready]:
-            self.pool.remove(entry, "an earlier sequence number of its sender has not arrived")
-        longest, entries = self.max_length, self.pool.entries.values()
-        self.drop([each for each in entries if len(each.data) > longest], "the payload limit was lowered")
+    def tick(self) -> bool:
+        """Drop what has expired, go on with the recheck, and return whether the pool has anything new to propose."""
+        now, pool, lifetime_ms = self._context.now, self.pool, 1_000 * self._rules.lifetime_s
+        for entry in list(takewhile(lambda each: each.admitted_at + lifetime_ms <= now, pool.entries.values())):
+            # The peers' copies expire at about the same time. A later one has probably been submitted again.
+            self._remove(entry.hash, f"it has expired: {_obstacle(entry)}", lifetime_ms // 60)
+        before, self._longest = self._longest, min(self._longest, self.max_length)
+        for entry in list(pool.entries.values()) if self._longest < before else ():
+            if len(entry.data) > self._longest:
+                pool.remove(entry, "the payload limit was lowered")
+        if self._ticked_version == pool.version and pool.stale(1, 1):
+            self._rechecks = self._rules.rechecks
+        self._ticked_version = pool.version
+        pool.end_holds(now)
+        return self._has_opened() or self._longest < before
 
-    def drop(self, entries: Iterable[Entry], reason: str) -> None:
-        """Remove those of the transactions that are still in the pool, and tell their submitters why."""
-        for entry in entries:
-            if entry.data:
-                self.pool.remove(entry, reason)
+    def remove(self, hashes: Iterable[bytes], reason: str) -> None:
+        """Drop transactions for the application, and refuse the peers' copies for as long as those may live."""
+        for digest in hashes:
+            self._remove(digest, reason, 1_000 * self._rules.lifetime_s)
+
+    def _remove(self, digest: bytes, reason: str, refused_ms: int) -> None:
+        self._removed[digest] = self._context.now + refused_ms, reason
+        if len(self._removed) > REMEMBERED:
+            self._removed.popitem(last=False)
+        if entry := self.pool.entries.get(digest):
+            self.pool.remove(entry, reason)
+
+    def _why_removed(self, digest: bytes) -> str:
+        until, reason = self._removed.get(digest, (0, ""))
+        return reason if self._context.now < until else ""
 
     def _on_dropped(self, digest: bytes, reason: str) -> None:
         self._tell(digest, reason=reason)
@@ -327,3 +400,13 @@ class Intake:
             self._context.outputs.append(Outcome(digest, height, reason))
             if height or reason:
                 self._watched.remove(digest)
+
+
+def _obstacle(entry: Entry) -> str:
+    if not entry.is_ready:
+        return "an earlier sequence number of its sender has not arrived"
+    if entry.lane.problem:
+        return f"a block with it has failed: {entry.lane.problem}"
+    return (
+        "no leader has proposed it" if entry.lane.passed_in is None and not entry.lane.hold_ms else "propose omits it"
+    )

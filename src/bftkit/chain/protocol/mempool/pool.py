@@ -1,13 +1,19 @@
 """The admitted transactions: the order in which they are proposed, and which of them leave a full pool.
 
 A transaction is *ready* unless a lower sequence number of its sender is missing. The worst transaction is one that is
-not ready, then one with the lowest priority up to it in its sender's order, then one from the largest source, and then
-the newest.
+not ready or has been held back, then one with the lowest priority up to it in its sender's order, then one from the
+largest source, and then the newest.
+
+No work for a block is proportional to the size of the pool. The heaps keep outdated items, which are skipped, and are
+rebuilt when those are the majority.
 """
 
-from collections.abc import Callable, Container, Hashable, Iterator
+from bisect import bisect_left, insort
+from collections import OrderedDict
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, heapreplace
+from itertools import islice, takewhile
 from typing import Any
 
 import msgspec
@@ -20,6 +26,9 @@ FRAMING_BYTES = 8
 
 PEER_DIVISOR = 4
 """The part (1/N) of the pool that one peer's transactions may take."""
+
+MAX_SKIPPED = 64
+"""Number of further transactions that are tried after one has not fitted into an offer."""
 
 MAX_SOURCES = 128
 """Number of sources at which further peers without power share one."""
@@ -71,8 +80,10 @@ class Entry:
     priority: int = 0
     floor: int = 0
     """The lowest priority of this and its sender's earlier transactions, without which it pays nothing."""
-    lane: "Lane | None" = None
+    lane: "Lane" = field(init=False)
     position: int = 0
+    checked_in: int = 0
+    """The version of the state in which the stateful check has last passed."""
 
     @property
     def size(self) -> int:
@@ -82,7 +93,7 @@ class Entry:
     @property
     def is_ready(self) -> bool:
         """Whether no earlier transaction of the sender is missing."""
-        return self.lane is None or self.lane.expected is None or self.position < self.lane.gap
+        return self.lane.expected is None or self.position < self.lane.gap
 
     def follow(self, previous: "Entry | None") -> None:
         """Find the floor, given the sender's previous transaction."""
@@ -90,18 +101,52 @@ class Entry:
 
     def rank(self) -> tuple[bool, int, int, "Entry"]:
         """Return a key by which the worst entry comes first."""
-        return self.is_ready, self.floor, -self.arrival, self
+        return self.is_ready and not self.lane.hold_ms, self.floor, -self.arrival, self
+
+
+_Ticket = tuple[int, int, "Lane", int]
+"""An entry's place in the order of offers, its lane, and its index there."""
 
 
 @dataclass(slots=True, eq=False)
 class Lane:
-    """One sender's transactions, by their sequence numbers or, without those, by their arrival."""
+    """One sender's transactions, by their sequence numbers or, without those, by their arrival.
+
+    A transaction without a sender has a lane of its own.
+    """
 
     key: Hashable
     entries: dict[int, Entry] = field(default_factory=dict)
+    order: list[int] = field(default_factory=list)
+    """The keys of `entries`, sorted."""
     expected: int | None = None
     gap: int = 0
     """The first missing sequence number from `expected` on."""
+    ticket: _Ticket | None = None
+    """The place of the first entry, unless that is not ready or is held back."""
+    passed_in: int | None = None
+    """The version of the state in which `propose` has first passed over the first entry."""
+    is_tried: bool = False
+    """Whether the first entry has been offered alone."""
+    hold_ms: int = 0
+    """The length of the last hold."""
+    held_until: int | None = None
+    problem: str = ""
+    """Why the offer that has caused the hold has failed, or nothing after an omission."""
+
+    def ready(self, index: int) -> Entry | None:
+        """Return the entry with an index, if there is one and it is ready."""
+        entry = self.entries[self.order[index]] if index < len(self.order) else None
+        return entry if entry and entry.is_ready else None
+
+    def __iter__(self) -> Iterator[Entry]:
+        """Yield the ready entries in order."""
+        return takewhile(lambda entry: entry.is_ready, map(self.entries.__getitem__, self.order))
+
+    def before(self, entry: Entry) -> Entry | None:
+        """Return the previous entry."""
+        index = bisect_left(self.order, entry.position)
+        return self.entries[self.order[index - 1]] if index else None
 
     def expect(self, sequence: int | None) -> None:
         """Note the number that the state expects, and find the gap."""
@@ -128,7 +173,7 @@ class Source:
             was_ready, floor, _, entry = self.heap[0]
             if not entry.data:
                 heappop(self.heap)
-            elif (entry.is_ready, entry.floor) != (was_ready, floor):
+            elif entry.rank()[:2] != (was_ready, floor):
                 heapreplace(self.heap, entry.rank())
             else:
                 return entry
@@ -154,12 +199,25 @@ class Pool:
         self, own: bytes, max_bytes: int, max_per_sender: int, on_dropped: Callable[[bytes, str], None]
     ) -> None:
         self._own, self._max_bytes, self._max_per_sender, self._on_dropped = own, max_bytes, max_per_sender, on_dropped
-        self.entries: dict[bytes, Entry] = {}
+        self.entries: OrderedDict[bytes, Entry] = OrderedDict()
         """By hash, in the order of their arrival."""
         self.sources: dict[bytes, Source] = {}
         self._lanes: dict[Hashable, Lane] = {}
+        self._tickets: list[_Ticket] = []
+        self.turns: OrderedDict[Lane, None] = OrderedDict()
+        """The lanes with a ticket, by the time of their last offer."""
+        self.untried: OrderedDict[Lane, None] = OrderedDict()
+        """The lanes that may have been passed over only because of their company."""
+        self._holds: list[tuple[int, int, Lane]] = []
+        """A heap of the times at which holds end."""
+        self._checks: OrderedDict[Entry, None] = OrderedDict()
+        """The entries, by the time of their last stateful check."""
         self.size: int = 0
         self.arrivals: int = 0
+        self.version: int = 0
+        """The number of blocks that have changed the state. An entry that was checked before the last is *stale*."""
+        self.openings: int = 0
+        """How often a lane has become available for offers."""
 
     def add(self, entry: Entry, admission: Admission, *, has_power: bool) -> None:
         """Insert a transaction, and then evict until the limits hold. It may itself be dropped."""
@@ -174,15 +232,16 @@ class Pool:
             self.remove(rival, "a transaction with a higher priority has replaced it")
         self.arrivals = entry.arrival = self.arrivals + 1
         entry.priority, entry.position = admission.priority, entry.arrival if sequence is None else sequence
-        entry.floor = entry.priority
-        if admission.sender is not None:
-            entry.lane = self._lanes.get(key) or self._lanes.setdefault(key, Lane(key))
-            entry.follow(next(reversed(entry.lane.entries.values()), None))
-            entry.lane.entries[entry.position] = entry
-            if gap is not None:  # a replacement leaves its successors as they are, until the next recheck
-                entry.lane.gap = gap
-                entry.follow(entry.lane.entries.get(entry.position - 1))
-            entry.lane.expect(admission.next_sequence)
+        name = entry.arrival if admission.sender is None else key
+        lane = entry.lane = self._lanes.get(name) or self._lanes.setdefault(name, Lane(name))
+        entry.follow(lane.before(entry))
+        lane.entries[entry.position], entry.checked_in, self._checks[entry] = entry, self.version, None
+        insort(lane.order, entry.position)
+        if gap is not None:  # a replacement leaves its successors as they are, until their next recheck
+            lane.gap = gap
+        lane.expect(admission.next_sequence)
+        lane.held_until = lane.held_until if lane.problem else None  # `propose` may take this one
+        self._place(lane)
         if entry.source not in self.sources and len(self.sources) >= MAX_SOURCES and not has_power:
             entry.source = b""
         source = self.sources.get(entry.source) or self.sources.setdefault(entry.source, Source())
@@ -193,8 +252,8 @@ class Pool:
         return self._enforce_limits(entry, source)
 
     def _enforce_limits(self, entry: Entry, source: Source) -> None:
-        if entry.lane is not None and len(entry.lane.entries) > self._max_per_sender:
-            self.remove(entry.lane.entries[max(entry.lane.entries)], "its sender has too many pending transactions")
+        if len(entry.lane.entries) > self._max_per_sender:
+            self.remove(entry.lane.entries[entry.lane.order[-1]], "its sender has too many pending transactions")
         while source.size > self._max_bytes // PEER_DIVISOR and entry.source != self._own:
             self._evict(source.worst())
         while self.size > self._max_bytes:
@@ -203,7 +262,7 @@ class Pool:
     def _evict(self, entry: Entry) -> None:
         """Remove an entry, and the ready ones that cannot be proposed without it."""
         lane, successors = entry.lane, []
-        if lane is not None and lane.expected is not None and entry.position >= lane.expected:
+        if lane.expected is not None and entry.position >= lane.expected:
             successors = [lane.entries[position] for position in range(entry.position + 1, lane.gap)]
         for each in (entry, *successors):
             self.remove(each, "the mempool is full of transactions with no lower priority")
@@ -212,16 +271,21 @@ class Pool:
         """Remove an entry. With a reason, it counts as dropped, and otherwise as final."""
         source, size = self.sources[entry.source], entry.size
         self.size, source.size, source.count = self.size - size, source.size - size, source.count - 1
-        del self.entries[entry.hash]
-        if (lane := entry.lane) is not None:
-            del lane.entries[entry.position]
-            if not reason and lane.expected == entry.position:
-                lane.expected = entry.position + 1
-            elif lane.expected is not None and lane.expected <= entry.position < lane.gap:
-                lane.gap = entry.position
-            if not lane.entries:
-                del self._lanes[lane.key]
-        entry.data, entry.verdict, entry.lane = b"", None, None
+        lane = entry.lane
+        del self.entries[entry.hash], self._checks[entry], lane.entries[entry.position]
+        if lane.order[0] == entry.position:
+            lane.passed_in, lane.hold_ms, lane.held_until, lane.problem = None, 0, None, ""
+            lane.is_tried = False
+            self.untried.pop(lane, None)
+        del lane.order[bisect_left(lane.order, entry.position)]
+        if not reason and lane.expected == entry.position:
+            lane.expected = entry.position + 1
+        elif lane.expected is not None and lane.expected <= entry.position < lane.gap:
+            lane.gap = entry.position
+        if not lane.entries:
+            del self._lanes[lane.key]
+        self._place(lane)
+        entry.data, entry.verdict = b"", None
         if not source.count:
             del self.sources[entry.source]
         elif len(source.log) > 2 * source.count:
@@ -229,48 +293,116 @@ class Pool:
         if reason:
             self._on_dropped(entry.hash, reason)
 
+    def _rank_again(self, entry: Entry) -> None:
+        source = self.sources[entry.source]
+        heappush(source.heap, entry.rank())
+        if len(source.heap) > 4 * source.count:
+            source.rebuild()
+
+    # --- The stateful check after a block ----------------------------------------------------------------------------
+
+    def stale(self, count: int, size: int) -> list[Entry]:
+        """Return the stale entries that have waited longest for a check, until a count or a size is reached."""
+        entries: list[Entry] = []
+        for entry in islice(self._checks, count):
+            if entry.checked_in == self.version or size <= 0:
+                break
+            entries.append(entry)
+            size -= entry.size
+        return entries
+
     def recheck(self, entries: list[Entry], admissions: list[Admission | str]) -> None:
         """Apply the verdicts of the stateful check after a block: a new place, or the reason for a refusal."""
         for entry, admission in zip(entries, admissions, strict=True):
             if not entry.data:
-                continue  # it has expired during the check
+                continue  # it has left during the check
             if isinstance(admission, str):
                 self.remove(entry, admission)
             elif problem := _sequence_problem(admission):
                 self.remove(entry, problem)
             else:
-                entry.floor = entry.priority = admission.priority
-                if entry.lane is not None:
-                    entry.lane.expect(admission.next_sequence)
-        for lane in self._lanes.values():
-            previous = None
-            for _, entry in sorted(lane.entries.items()):
-                entry.follow(previous)
-                previous = entry
-        for source in self.sources.values():
-            source.rebuild()
+                entry.priority, entry.checked_in = admission.priority, self.version
+                entry.lane.expect(admission.next_sequence)
+                entry.follow(entry.lane.before(entry))
+                self._checks.move_to_end(entry)
+                self._place(entry.lane)
+                self._rank_again(entry)
 
-    def best(self, max_bytes: int, pending: Container[bytes] = ()) -> Iterator[Entry]:
-        """Yield the ready transactions that fit into a payload: by priority, arrival and each sender's order.
+    # --- The order of offers -----------------------------------------------------------------------------------------
+
+    def _place(self, lane: Lane) -> None:
+        """Bring a lane's ticket up to date."""
+        if (first := lane.ready(0)) is None or lane.problem:
+            self.untried.pop(lane, None)
+        if first is None or lane.held_until is not None:
+            lane.ticket = None
+            self.turns.pop(lane, None)
+        elif (ticket := (-first.priority, first.arrival, lane, 0)) != lane.ticket:
+            self.openings += lane.ticket is None
+            lane.ticket, self.turns[lane] = ticket, None
+            heappush(self._tickets, ticket)
+            if len(self._tickets) > 4 * len(self.turns):
+                self._tickets = sorted([each.ticket for each in self.turns if each.ticket])
+
+    def best(self, room: int, count: int, pending: Container[bytes] = ()) -> tuple[list[Entry], bool, bool]:
+        """Look at `count` ready transactions that are not held back: by priority, arrival and each sender's order.
 
         Those whose hashes are `pending` are left out, but their successors are not.
+
+        Returns:
+            The transactions that fit into `room` bytes, whether any did not, and whether there may be more.
         """
-        queues = [[entry] for entry in self.entries.values() if entry.lane is None]
-        for lane in self._lanes.values():
-            ready = lane.entries if lane.expected is None else filter(lane.gap.__gt__, lane.entries)
-            queues.append([lane.entries[position] for position in sorted(ready, reverse=True)])
-        heads = [(-queue[-1].priority, queue[-1].arrival, queue) for queue in queues if queue]
-        heapify(heads)
-        while heads and max_bytes > FRAMING_BYTES:
-            queue = heappop(heads)[2]
-            entry = queue.pop()
-            if entry.hash not in pending:
-                if len(entry.data) + FRAMING_BYTES > max_bytes:
+        tickets, drawn, successors, entries, is_full = self._tickets, [], list[_Ticket](), [], False
+        while count and (tickets or successors):
+            if successors and (not tickets or successors[0] < tickets[0]):
+                ticket = heappop(successors)
+            elif (ticket := heappop(tickets)) is ticket[2].ticket:
+                drawn.append(ticket)
+            else:
+                continue
+            _, _, lane, index = ticket
+            if (entry := lane.entries[lane.order[index]]).hash not in pending:
+                if len(entry.data) + FRAMING_BYTES > room:
+                    count, is_full = min(count - 1, MAX_SKIPPED), True
                     continue
-                max_bytes -= len(entry.data) + FRAMING_BYTES
-                yield entry
-            if queue:
-                heappush(heads, (-queue[-1].priority, queue[-1].arrival, queue))
+                count, room = count - 1, room - len(entry.data) - FRAMING_BYTES
+                entries.append(entry)
+            if successor := lane.ready(index + 1):
+                heappush(successors, (-successor.priority, successor.arrival, lane, index + 1))
+        for ticket in drawn:
+            heappush(tickets, ticket)
+        return entries, is_full, bool(successors) or len(drawn) < len(self.turns)
+
+    def rotate(self, offered: Iterable[Entry]) -> None:
+        """Let other senders come before those of an offer in `turns`."""
+        for entry in offered:
+            if entry.lane.ticket:
+                self.turns.move_to_end(entry.lane)
+
+    def hold(self, lane: Lane, now: int, hold_ms: int, problem: str) -> None:
+        """Keep a lane out of offers for a while, or until its first transaction has left."""
+        is_new, lane.hold_ms, lane.held_until, lane.problem = not lane.hold_ms, hold_ms, now + hold_ms, problem
+        self._place(lane)
+        for entry in lane.entries.values() if is_new else ():
+            self._rank_again(entry)
+        heappush(self._holds, (now + hold_ms, lane.entries[lane.order[0]].arrival, lane))
+        if len(self._holds) > 4 * len(self._lanes):
+            self._holds = sorted({each for each in self._holds if each[0] == each[2].held_until})
+
+    def end_holds(self, now: int) -> None:
+        """End the holds whose time is up."""
+        while self._holds and self._holds[0][0] <= now:
+            until, _, lane = heappop(self._holds)
+            if lane.held_until == until:
+                lane.held_until = None
+                self._place(lane)
+
+    def forgive(self, lanes: Iterable[Lane] | None = None) -> None:
+        """End the holds after omissions, of some lanes or of all."""
+        for lane in [lane for _, _, lane in self._holds] if lanes is None else lanes:
+            if lane.held_until is not None and not lane.problem:
+                lane.held_until = None
+                self._place(lane)
 
 
 def _sequence_problem(admission: Admission) -> str | None:

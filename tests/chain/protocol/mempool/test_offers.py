@@ -1,0 +1,364 @@
+"""No transaction that passes `admit` keeps others out of blocks, or stops a chain."""
+
+from functools import partial
+from hashlib import sha256
+from itertools import count
+
+import pytest
+
+from bftkit import ApplicationError
+from bftkit.chain import Admission
+from bftkit.chain.protocol.events import Propose, Removed, Submitted, Woken
+from bftkit.chain.protocol.mempool.intake import RECHECK_BYTES
+from bftkit.chain.protocol.mempool.offers import MIN_WINDOW
+from bftkit.chain.protocol.messages import FetchVoucher, Proposal, Transactions
+from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, split
+from bftkit.testing.simulator.node import ChainNode
+from bftkit.testing.simulator.world import ChainWorld
+from tests.chain.lone import TICK, TIMEOUT
+from tests.chain.protocol.test_ingress import Rig
+from tests.chain.worlds import EXACT
+
+HONEST = [b"honest %d" % number for number in range(10)]
+
+
+def admit(transactions):
+    """Anything that is not honest has a higher priority."""
+    return [Admission(priority=int(not each.startswith(b"honest"))) for each in transactions]
+
+
+def join(transactions):
+    return b"\n".join(transactions) or None
+
+
+class Leader(Rig):
+    """A leader whose blocks become final when the test says so."""
+
+    def __init__(self, *transactions: bytes, propose=None, **rules) -> None:
+        self.batches: list = []
+        super().__init__(**{"max_payload_bytes": 1_000} | rules)
+        self.ledger.admit = lambda values: self.admit(values) and admit(values)
+        self.ledger.propose = propose or self.ledger.propose
+        self.final: list[bytes] = []
+        self.submit(*transactions)
+        self.change_view(leader=0)
+
+    def submit(self, *transactions: bytes) -> None:
+        self.settle(*map(Submitted, transactions))
+
+    def perform_outputs(self, produced) -> None:
+        """Answer the calls in a loop, because a search makes many."""
+        self.batches.append(produced)
+        if len(self.batches) == 1:
+            while self.batches:
+                super().perform_outputs(self.batches[0])
+                del self.batches[0]
+
+    @property
+    def open(self):
+        return [each.block for each in self.sent(Proposal) if each.block.height > self.height]
+
+    def finish(self) -> list[bytes]:
+        """Make the proposed block final, and return its transactions."""
+        assert self.open, "nothing is proposed"
+        block = self.open[-1]
+        self.outputs = [each for each in self.outputs if not hasattr(each, "peers")]
+        self.decide(block)
+        self.cast(block, 1, 2)
+        self.wait(50)
+        self.final += split(block.payload)
+        return split(block.payload)
+
+
+def world_with(engine="pbft", **rules) -> ChainWorld:
+    world = ChainWorld((1, 1, 1, 1), engine, EXACT, **{"max_payload_bytes": 1_000} | rules)
+    world.use_mempools(16 << 20, lifetime_s=100)
+    for node in world.nodes:
+        node.ledger.admit = admit
+    world.start()
+    world.run(1_000)
+    return world
+
+
+def final(world: ChainWorld) -> list[bytes]:
+    return [each for block in world.checks.blocks.values() for each in split(block.payload)]
+
+
+def submit(world: ChainWorld, *transactions: bytes) -> None:
+    for transaction in transactions:
+        world.submit(transaction, 1)
+
+
+def expect_honest(world: ChainWorld, within_ms: int) -> None:
+    world.expect("the honest transactions", lambda: set(HONEST) <= set(final(world)), within_ms)
+
+
+def suspicions(world: ChainWorld) -> list[bytes]:
+    return [key for node in world.nodes if node.machine for key in node.machine.watchdog.suspected]
+
+
+def reason(world: ChainWorld, transaction: bytes) -> str:
+    return world.nodes[1].outcomes[sha256(transaction).digest()].reason
+
+
+# --- Omissions ---
+
+
+@pytest.mark.parametrize(("number", "length"), [(2, 490), (20, 490), (200, 12)])
+@pytest.mark.parametrize("rules", [{}, {"term_ms": 0}, {"depth": 3}, {"empty_block_interval_ms": 0}], ids=str)
+def test_omitted_transactions_starve_nothing_and_depose_no_leader(number, length, rules):
+    world = world_with(block_interval_ms=100, **rules)
+    submit(world, *((OMITTED + b"%d" % each).ljust(length) for each in range(number)), *HONEST)
+    expect_honest(world, 2_000)
+    world.run(3_000)
+    assert not suspicions(world)
+
+
+@pytest.mark.parametrize("junk", [OMITTED, b"with a\nseparator"])
+def test_a_payload_that_never_has_its_transaction_makes_one_block_and_then_it_expires(junk):
+    world = world_with()
+    for node in world.nodes:
+        node.ledger.propose = lambda context: (
+            b"\n".join(each for each in context.transactions if each != OMITTED) if context.transactions else None
+        )
+    submit(world, junk)
+    world.run_coarsely(101_000, 250)
+    assert (world.checks.height, suspicions(world), reason(world, junk)) == (1, [], "it has expired: propose omits it")
+
+
+@pytest.mark.parametrize("bait", [False, True], ids=["alone", "behind one that is taken"])
+@pytest.mark.parametrize("length", [20, 480])
+def test_a_stream_of_new_omitted_transactions_starves_nothing(bait, length):
+    numbers = count()
+
+    def flood():
+        junk = [(OMITTED + b"%d" % next(numbers)).ljust(length) for _ in range(2_000 // length)]
+        return [b"bait %d" % next(numbers)] * bait + junk
+
+    rig = Leader(*flood(), *HONEST, empty_block_interval_ms=0, block_interval_ms=50)
+    for _ in range(12):
+        rig.submit(*flood())
+        rig.wait(50)
+        rig.finish()
+    assert set(HONEST) <= set(rig.final)
+
+
+def test_successors_that_are_omitted_starve_nothing():
+    def first_of_each(context):
+        return join({each[:6]: each for each in context.transactions[::-1]}.values())
+
+    rig = Leader(propose=first_of_each)
+    rig.ledger.admit = lambda values: [Admission(sender=each[:6], priority=each[0]) for each in values]
+    rig.change_view(leader=1)
+    rig.submit(*(b"sender %0100d" % number for number in range(50)), b"honest".ljust(200))
+    rig.change_view(leader=0)
+    assert b"honest".ljust(200) in rig.finish() + rig.finish()
+
+
+@pytest.mark.parametrize("most", [[3] * 100, [3, 3, 200, 94]])
+def test_a_limit_on_gas_neither_drops_nor_reorders(most):
+    transactions, most = [b"honest %d" % number for number in range(300)], list(most)
+    rig = Leader(*transactions, propose=lambda context: join(context.transactions[: most[0]]), max_payload_bytes=9_000)
+    while rig.open:
+        most[:] = most[1:] or most
+        rig.finish()
+    assert rig.final == transactions
+
+
+def test_propose_may_wait_for_a_fuller_block():
+    rig = Leader(propose=lambda context: join(context.transactions * (len(context.transactions) == 10)))
+    for transaction in HONEST:
+        rig.submit(transaction)
+    assert rig.finish() == HONEST
+
+
+@pytest.mark.parametrize("cause", ["time", "wake", "reminder"])
+def test_an_omitted_transaction_is_offered_again(cause):
+    transactions = [each.ljust(400) for each in HONEST[:3]]
+    rig = Leader(*transactions, propose=lambda context: None)
+    rig.wait(5 * TIMEOUT)
+    del rig.ledger.propose
+    if cause != "time":
+        rig.settle(Woken() if cause == "wake" else rig.message(1, Transactions(0, tuple(transactions))))
+    rig.wait(5 * TIMEOUT if cause == "time" else TICK)
+    assert transactions[0] in rig.finish()
+
+
+def test_an_omitted_transaction_is_offered_ever_less_often():
+    rig = Leader(*((OMITTED + each).ljust(400) for each in HONEST[:3]))
+    rig.wait(16 * TIMEOUT)
+    assert sum(HONEST[0] in b"".join(call.context.transactions) for call in rig.of_kind(Propose)) <= 8
+
+
+# --- Failures ---
+
+
+def poison(ledger, fault: str) -> None:
+    def propose(context):
+        if b"bad" in context.transactions and fault != "refused":
+            if fault == "raises":
+                raise ApplicationError("it is bad")
+            before = context.transactions[: context.transactions.index(b"bad")]
+            return {"text": "text", "too long": bytes(1_001), "gives up": None, "stops": join(before)}[fault]
+        return join(context.transactions)
+
+    ledger.propose, ledger.accepts = propose, lambda block: b"bad" not in split(block.payload)
+
+
+@pytest.mark.parametrize("fault", ["raises", "text", "too long", "refused"])
+def test_a_poisonous_transaction_is_isolated_at_once_and_deposes_no_leader(fault):
+    world = world_with()
+    for node in world.nodes:
+        poison(node.ledger, fault)
+    submit(world, b"bad", *HONEST)
+    expect_honest(world, 200)
+    assert world.checks.height == 1
+    world.run(10_000)
+    assert not suspicions(world)
+
+
+@pytest.mark.parametrize("fault", ["gives up", "stops"])
+@pytest.mark.parametrize("rules", [{}, {"term_ms": 0}, {"depth": 3}, {"empty_block_interval_ms": 0}], ids=str)
+def test_a_transaction_for_which_propose_omits_the_others_too_starves_nothing(fault, rules):
+    world = world_with(block_interval_ms=100, **rules)
+    for node in world.nodes:
+        poison(node.ledger, fault)
+    submit(world, b"bad", *HONEST)
+    expect_honest(world, 2_000)
+    world.run(3_000)
+    assert not suspicions(world)
+
+
+def test_the_submitter_of_a_poisonous_transaction_learns_why():
+    rig = Leader(POISONOUS)
+    rig.now += 600_000
+    rig.turn()
+    assert rig.outcome(POISONOUS).reason == "it has expired: a block with it has failed: a transaction is poisonous"
+
+
+def test_many_poisonous_transactions_cost_about_one_call_each():
+    rig = Leader(*(POISONOUS + b"%d" % number for number in range(200)), *HONEST)
+    assert len(rig.of_kind(Propose)) < 260 and rig.finish()[0] == HONEST[0]
+
+
+def test_a_long_search_does_not_hold_up_a_required_block():
+    def slow(context):
+        rig.now += TICK // 4
+        return "text" if context.transactions else None
+
+    rig = Leader(empty_block_interval_ms=0)
+    rig.change_view(leader=1)
+    rig.submit(*(b"%d" % number for number in range(50)))
+    rig.ledger.propose, rig.outputs = slow, []
+    rig.change_view(leader=0)
+    rig.wait(50)
+    assert rig.open and len(rig.of_kind(Propose)) < 8
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff", "raft"])
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_transaction_that_only_the_other_validators_refuse_stops_no_chain(engine, is_first):
+    world = world_with(engine)
+    bad = b"bad" if is_first else b"honest but bad"
+    for node in world.nodes:
+        node.ledger.accepts = partial(
+            lambda key, block: block.proposer == key or bad not in split(block.payload), node.key
+        )
+    submit(world, *HONEST[:5], bad, *HONEST[5:])
+    expect_honest(world, 40_000)
+
+
+@pytest.mark.parametrize("doubters", [(1,), (1, 2)])
+def test_only_a_third_of_the_power_can_blame_an_offer(doubters):
+    rig = Leader(*HONEST)
+    for peer in doubters:
+        rig.hear(peer, FetchVoucher(rig.open[0].hash))
+    rig.change_view(leader=0)
+    assert list(rig.of_kind(Propose)[-1].context.transactions) == (HONEST if len(doubters) == 1 else HONEST[1:2])
+
+
+@pytest.mark.parametrize("rules", [{}, {"empty_block_interval_ms": 500}], ids=str)
+def test_a_transaction_for_which_propose_hangs_stops_no_chain(rules):
+    class Node(ChainNode):
+        def _perform(self, output, store) -> None:
+            hangs = isinstance(output, Propose) and b"bad" in output.context.transactions
+            self.call_us = {"propose": 10**12} if hangs else {}
+            super()._perform(output, store)
+
+    world = world_with(**rules)
+    for node in world.nodes:
+        node.__class__ = Node
+    submit(world, b"bad", *HONEST)
+    expect_honest(world, 15_000)
+
+
+def test_the_blocks_of_another_leader_teach_nothing():
+    rig = Leader()
+    rig.change_view(leader=1)
+    rig.submit(*HONEST)
+    assert not rig.allows(rig.block(b"\n".join([b"invalid", *HONEST])))
+    rig.grow(5)
+    rig.change_view(leader=0)
+    assert rig.finish() == HONEST
+
+
+# --- Leaving ---
+
+
+def test_a_removed_transaction_returns_only_by_submission():
+    rig = Rig()
+    rig.settle(Submitted(b"one"))
+    rig.settle(Removed([sha256(b"one").digest()], "unwanted"))
+    rig.settle(rig.message(1, Transactions(0, (b"one",))))
+    assert (rig.outcome(b"one").reason, rig.machine.intake.pool.entries) == ("unwanted", {})
+    rig.settle(Submitted(b"one"))
+    assert not rig.outcome(b"one").reason
+
+
+def test_an_expired_transaction_is_not_gossiped_back_but_may_be_submitted_elsewhere_later():
+    rig, sizes = Rig(), []
+    for pause_ms in (0, 600_000, 60_000):
+        rig.now += pause_ms
+        rig.turn()
+        rig.settle(rig.message(1, Transactions(0, (b"one",))))
+        sizes.append(len(rig.machine.intake.pool.entries))
+    assert sizes == [1, 0, 1]
+
+
+# --- The recheck ---
+
+
+def backlog(number: int) -> Leader:
+    transactions = (b"honest %d" % each for each in range(number))
+    return Leader(*transactions, propose=lambda context: join(context.transactions[:2]), max_payload_bytes=1 << 20)
+
+
+def test_the_recheck_after_a_block_is_bounded_and_reaches_all():
+    rig, rechecked = backlog(1_000), set()
+    for _ in range(16):
+        rig.admitted = []
+        rig.finish()
+        assert len(rig.admitted) <= 4 * MIN_WINDOW
+        rechecked.update(rig.admitted)
+    assert rechecked >= {each.data for each in rig.machine.intake.pool.entries.values()}
+
+
+def test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time():
+    rig, transactions = Rig(), [bytes([65 + number]) * 100_000 for number in range(12)]
+    rig.settle(*map(Submitted, transactions))
+    rig.admitted = []
+    rig.machine.proposals = None  # as on a full node, which makes no offers
+    rig.grow()
+    assert 0 < 2 * sum(map(len, rig.admitted[:-1])) < 64 * RECHECK_BYTES
+    rig.wait(2 * TIMEOUT)
+    assert rig.admitted == transactions
+
+
+@pytest.mark.parametrize("valid_from", [10, 900])
+def test_no_transaction_that_a_block_has_invalidated_is_offered(valid_from):
+    rig = backlog(1_000)
+    rig.ledger.admit = lambda values: [Admission() if int(each[7:]) >= valid_from else "spent" for each in values]
+    rig.outputs = [each for each in rig.outputs if not isinstance(each, Propose)]
+    rig.finish()
+    assert min(int(each[7:]) for call in rig.of_kind(Propose) for each in call.context.transactions) == valid_from
+    assert rig.finish()[0] == b"honest %d" % valid_from
