@@ -130,7 +130,7 @@ async def pay_well(bank: Bank, validator: Validator, seconds: int) -> dict:
 
 async def serve(mode: str, rate: int, seconds: int, node: int, directory: str, seeds: list[str]) -> None:
     bank, transfers = Bank() if rate else Bank(most=100), signed(rate * seconds // len(KEYS))
-    config = ValidatorConfig(GENESIS, directory, listen="127.0.0.1:0", seeds=seeds)
+    config = ValidatorConfig(GENESIS, directory, listen="127.0.0.1:0", seeds=seeds, public=mode != "transfers")
     async with Validator(config, KEYS[node], bank, mempool=bank.mempool) as validator:
         print(json.dumps(validator.address), flush=True)
         while len(validator.status().peers) < len(KEYS) - 1:

@@ -22,6 +22,9 @@ collect_ignore = ["outside", *(() if find_spec("fastapi") else ["examples"])]
 
 load_profile()
 
+# A system's settings can hide what a peer may ask of OpenSSL. It reads them at its first use, as do child processes.
+os.environ["OPENSSL_CONF"] = os.devnull
+
 
 def pytest_configure() -> None:
     """Adapt the defaults of macOS: 256 open files, and temporary paths that are too long for Unix sockets."""

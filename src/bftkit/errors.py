@@ -164,6 +164,10 @@ class NotReady(ClientError):
         """Whether retrying is pointless, because the node has stopped or failed."""
 
 
+class NoQuorum(NotReady):
+    """A full node cannot confirm that a read is fresh, because it is not connected to a quorum of the validators."""
+
+
 class Rejected(ClientError):
     """The command or query was rejected.
 

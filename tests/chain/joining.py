@@ -15,6 +15,7 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from hashlib import file_digest, sha256
 from pathlib import Path
+from typing import Any
 
 import anyio
 import psutil
@@ -99,7 +100,8 @@ async def join(directory: Path, megabytes: int) -> dict:
         stores = [Store(directory / "true", digest.digest(), directory / "false") for _ in range(4)]
         for node, store in enumerate(stores):
             seeds = [str(each.address) for each in validators[:1]]
-            config = ValidatorConfig(genesis, directory / str(node), listen="127.0.0.1:0", seeds=seeds)
+            access: dict[str, Any] = {"listen": "127.0.0.1:0", "allowed_peers": [KEYS[4].public_key]}
+            config = ValidatorConfig(genesis, directory / str(node), seeds=seeds, **access)
             validators.append(await stack.enter_async_context(Validator(config, KEYS[node], store)))
         await validators[0].wait_for_height(SNAPSHOT_HEIGHT + 3)
         block, _ = await validators[0].block(SNAPSHOT_HEIGHT - 1)

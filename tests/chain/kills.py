@@ -180,6 +180,7 @@ class Node:
         self.log = self.home / "node.log"
         self.process: subprocess.Popen | None = None
         self._addresses = f'listen = "127.0.0.1:{port}"\nseeds = ["127.0.0.1:{seed_port}"]\n'
+        self._addresses += f'allowed_peers = ["{KEYS[GUEST].public_key.hex()}"]\n'
         self.home.mkdir()
         self.log.touch()
         write_genesis(genesis, self.home / "genesis.toml")

@@ -18,7 +18,6 @@ import pytest
 
 from bftkit import BftkitError, ConfigurationError, SigningKey, StorageError
 from bftkit.chain import MemoryStorage, Validator, ValidatorConfig, verify_headers
-from bftkit.chain.network import tls
 from bftkit.chain.storage.store import ChainStore
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
@@ -30,7 +29,7 @@ pytestmark = pytest.mark.anyio
 
 
 def listening(notary, place, port) -> Validator:
-    return Validator(ValidatorConfig(GENESIS, place, listen=f"127.0.0.1:{port}"), KEY, notary)
+    return Validator(ValidatorConfig(GENESIS, place, listen=f"127.0.0.1:{port}", public=True), KEY, notary)
 
 
 async def continues(validator: Validator, notary: Notary) -> None:
@@ -114,21 +113,14 @@ async def test_an_error_of_the_transport_stops_the_validator_and_is_raised():
 
 
 async def test_a_lack_of_file_descriptors_does_not_end_the_listener(monkeypatch, caplog):
-    accept, errors = tls.TlsTransport._accept, [OSError(errno.EMFILE, "Too many open files")]
+    accept, errors = socket.socket.accept, [OSError(errno.EMFILE, "Too many open files")]
 
-    class Exhausted:
-        def __init__(self, listener) -> None:
-            self._listener = listener
+    def exhausted(listener):
+        if errors:
+            raise errors.pop()
+        return accept(listener)
 
-        async def accept(self):
-            if errors:
-                raise errors.pop()
-            return await self._listener.accept()
-
-        def extra(self, attribute):
-            return self._listener.extra(attribute)
-
-    monkeypatch.setattr(tls.TlsTransport, "_accept", lambda self, listener: accept(self, Exhausted(listener)))
+    monkeypatch.setattr(socket.socket, "accept", exhausted)
     async with listening(notary := Notary(), MemoryStorage(), 0) as validator:
         await add(validator, notary, b"one")
         config = ValidatorConfig(GENESIS, MemoryStorage(), seeds=(str(validator.address),))

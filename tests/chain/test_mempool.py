@@ -307,7 +307,7 @@ class Archive:
 @pytest.mark.network
 async def test_a_node_joins_a_pruned_chain_with_the_settings_in_its_file(tmp_path):
     old, new = Archive(os.urandom((2 << 20) + 5)), Archive()
-    config = ValidatorConfig(GENESIS, tmp_path / "old", listen="127.0.0.1:0", leader_timeout_ms=100)
+    config = ValidatorConfig(GENESIS, tmp_path / "old", listen="127.0.0.1:0", public=True, leader_timeout_ms=100)
     async with Validator(config, KEY, old) as source:
         write_genesis(GENESIS, tmp_path / "genesis.toml")
         (tmp_path / "node.toml").write_text(

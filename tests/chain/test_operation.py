@@ -170,7 +170,9 @@ async def test_a_payload_may_have_sixteen_mebibytes(anyio_backend):
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_sixteen_mebibytes_cross_the_default_transport_and_a_real_disk(anyio_backend, tmp_path):
     genesis, notary = replace(GENESIS, max_payload_bytes=MAX_PAYLOAD_BYTES), AsyncNotary()
-    async with Validator(ValidatorConfig(genesis, tmp_path / "a", listen="127.0.0.1:0"), KEY, notary) as first:
+    async with Validator(
+        ValidatorConfig(genesis, tmp_path / "a", listen="127.0.0.1:0", public=True), KEY, notary
+    ) as first:
         await add(first, notary, bytes(MAX_PAYLOAD_BYTES))
         config = ValidatorConfig(genesis, tmp_path / "b", seeds=[first.address])
         async with Validator(config, SigningKey.generate(), AsyncNotary()) as second:

@@ -13,7 +13,7 @@ OPTIONAL = ("mempool", "pool", "intake", "offers", "gossip", "snapshot_files", "
 
 INFRASTRUCTURE = (
     *("keys/", "storage/", "runtime/", "event_loop.py", "forks.py"),
-    *("network/hosts.py", "network/memory.py", "network/socket_stream.py", "network/tls_stream.py"),
+    *("network/budget.py", "network/memory.py", "network/sockets.py", "network/tls_stream.py"),
 )
 """Disks, processes, key files and streams, which know nothing of the chain."""
 

@@ -24,7 +24,6 @@ from bftkit.bench.report.comparison import environment_differences
 from bftkit.bench.report.settings import labels_of
 from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import LeftOut, Run, Runs, read_result
-from bftkit.chain.network.hosts import host_key
 from bftkit.chain.storage.plain_file import replace_file
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.plugins import load_engine
@@ -265,7 +264,7 @@ def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") ->
             worker threads, whose measurements would interfere with each other.
     """
     environments = cluster.ask_workers(measurement.environment)
-    machines = {host_key(urlsplit(address).hostname or "") for address in environments}
+    machines = {urlsplit(address).hostname for address in environments}
     if cluster.jobs > len(machines):
         raise ConfigurationError(
             f"too many Dask worker threads: got {cluster.jobs} on {len(machines)} machines; start one worker per "

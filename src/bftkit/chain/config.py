@@ -11,9 +11,10 @@ from bftkit.chain.protocol.block import EngineChoice
 from bftkit.chain.protocol.context import StateSync
 from bftkit.chain.protocol.genesis import Genesis, check_ranges
 from bftkit.chain.storage.interface import Storage
+from bftkit.core.public_key import public_key_problem
 from bftkit.errors import ConfigurationError
 
-LIVE_SETTINGS = (("engine", "engine_options"),)
+LIVE_SETTINGS = (("engine", "engine_options"), ("allowed_peers",))
 """The settings that change without a restart. An edit of one applies the file's values for its whole group."""
 
 _RANGES = {"leader_timeout_ms": (20, 3_600_000), "clock_drift_ms": (1, 3_600_000)}
@@ -53,13 +54,23 @@ class ValidatorConfig:
     advertise: str | None = None
     """The "host:port" at which peers reach this node, if that is not `listen`."""
     seeds: Sequence[str] = ()
-    """The "host:port" of nodes from which the default transport learns of the others. One is enough."""
+    """The "host:port" of nodes from which the default transport learns of the others. One is enough.
+
+    The node exchanges blocks with whichever node of the chain answers there, even if it would not admit that key.
+    """
+    allowed_peers: Collection[bytes] = ()
+    """The public keys that the default transport admits besides the validators, such as those of your full nodes.
+
+    A change takes effect without a restart. In a file, the keys are hexadecimal.
+    """
+    public: bool = False
+    """Whether the default transport admits every key. Set it on a full node, never on a validator."""
     workers: int | Literal["auto"] = "auto"
     """The number of processes for signatures and stateless checks. "auto" starts none below four cores."""
     state_sync: StateSync | None = None
     """How a new node starts from a snapshot, or None to replay all blocks."""
     file: Path | None = field(default=None, compare=False)
-    """The file from which these values were read. A running validator follows edits of the engine in it."""
+    """The file from which these values were read. A validator follows edits of the engine and of `allowed_peers`."""
     _in_file: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
     """The keys and values that `file` had then. They show what has been edited since."""
 
@@ -76,6 +87,11 @@ class ValidatorConfig:
         for name in ("listen", "advertise"):
             if not isinstance(given[name], str | None):
                 raise ConfigurationError(f'{name} must be a string, such as "192.0.2.1:26656", not {given[name]!r}')
+        keys = given["allowed_peers"]
+        if not isinstance(keys, Collection) or any(type(key) is not bytes or public_key_problem(key) for key in keys):
+            raise ConfigurationError(f"allowed_peers must be a list of public keys of 32 bytes, not {keys!r:.200}")
+        if not isinstance(given["public"], bool):
+            raise ConfigurationError(f"public must be true or false, not {given['public']!r}")
         if self.engine is None and self.engine_options is not None:
             raise ConfigurationError("engine_options needs an engine")
         if not isinstance(given["state_sync"], StateSync | None):

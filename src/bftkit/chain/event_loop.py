@@ -16,6 +16,24 @@ asyncio_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_runn
 """Return the running asyncio event loop, or None if there is none."""
 
 
+class Signal:
+    """Wakes the tasks that are waiting. Without any, it costs nothing."""
+
+    def __init__(self) -> None:
+        self._event: anyio.Event | None = None
+
+    async def wait(self) -> None:
+        """Wait for the next `notify`."""
+        self._event = self._event or anyio.Event()
+        await self._event.wait()
+
+    def notify(self) -> None:
+        """Wake all waiting tasks."""
+        if self._event is not None:
+            self._event.set()
+            self._event = None
+
+
 def is_trio() -> bool:
     """Return whether the caller is running under trio."""
     # Do not import trio: it may not be installed.

@@ -32,7 +32,8 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
         genesis: The genesis, if it does not come from a file.
 
     Returns:
-        The configuration. A validator that runs with it follows edits of `engine` and `engine_options` in the file.
+        The configuration. A validator that runs with it follows edits of `engine`, `engine_options` and
+        `allowed_peers` in the file.
 
     Raises:
         ConfigurationError: A file cannot be read, or has an unknown key or an invalid value.
@@ -46,6 +47,9 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
             raise ConfigurationError(f"{wrong[0]} must be a string")
         if not isinstance(seeds, list) or not all(isinstance(seed, str) for seed in seeds):
             raise ConfigurationError('seeds must be a list of addresses, such as ["192.0.2.1:26656"]')
+        if not isinstance(keys := values.get("allowed_peers", []), list):
+            raise ConfigurationError("allowed_peers must be a list of public keys in hexadecimal")
+        values["allowed_peers"] = tuple(map(_from_hex, keys))
         if isinstance(table := values.get("state_sync"), dict):
             if sorted(table) != (names := sorted(each.name for each in fields(StateSync))):
                 raise ConfigurationError(f"[state_sync] must have exactly the keys {', '.join(names)}")

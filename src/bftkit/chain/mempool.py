@@ -10,14 +10,13 @@ from typing import Any, Generic, TypeVar
 
 from anyio.lowlevel import checkpoint
 
-from bftkit.chain.event_loop import callback_context, thread_safe_caller
+from bftkit.chain.event_loop import Signal, callback_context, thread_safe_caller
 from bftkit.chain.protocol.context import MempoolRules
 from bftkit.chain.protocol.events import Outcome, Removed, Submitted
 from bftkit.chain.protocol.genesis import check_ranges
 from bftkit.chain.protocol.ingress import JOB_ITEMS
 from bftkit.chain.protocol.mempool.intake import Intake, describe, run_check
 from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, Admission
-from bftkit.chain.runtime.driver import Signal
 from bftkit.chain.runtime.workers import Workers
 from bftkit.errors import ApplicationError, ConfigurationError, NotReady, TransactionRejected
 

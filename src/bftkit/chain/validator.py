@@ -10,14 +10,14 @@ from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import cache, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
 
 from bftkit.chain.config import LIVE_SETTINGS, ValidatorConfig
 from bftkit.chain.config_watcher import ConfigWatcher
-from bftkit.chain.event_loop import callback_context, finish_in_thread, thread_safe_caller
+from bftkit.chain.event_loop import Signal, callback_context, finish_in_thread, thread_safe_caller
 from bftkit.chain.mempool import Mempool, MempoolLink
 from bftkit.chain.network.outboxes import Outboxes
 from bftkit.chain.network.transport import Transport
@@ -32,14 +32,14 @@ from bftkit.chain.protocol.messages import MAX_BLOCKS
 from bftkit.chain.protocol.state_sync import lacks_state
 from bftkit.chain.protocol.status import ValidatorStatus, status_of, tolerated_crashes
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
-from bftkit.chain.runtime.driver import Caller, Driver, Notice, Signal, WorkerThread, clocks
+from bftkit.chain.runtime.driver import Caller, Driver, Notice, WorkerThread, clocks
 from bftkit.chain.runtime.work import work
 from bftkit.chain.runtime.workers import Workers, workers_for
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.core.engine import EngineSpec
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import BlockPruned, ConfigurationError, EngineError, KeyUnavailable, NotReady, single_error
+from bftkit.errors import BlockPruned, ConfigurationError, EngineError, KeyUnavailable, NoQuorum, NotReady, single_error
 from bftkit.log_lines import log_event
 from bftkit.platform import cores
 from bftkit.plugins import load_engine
@@ -115,8 +115,13 @@ def _check_arguments(
         raise ConfigurationError("the key's `sign` must be a plain method, not a coroutine function")
     if transport is not None and inspect.iscoroutinefunction(transport.peers):
         raise ConfigurationError("the transport's `peers` must be a plain method, not a coroutine function")
-    if transport is not None and (config.listen or config.advertise or config.seeds):
-        raise ConfigurationError("listen, advertise and seeds belong to the default transport, but another was given")
+    _check_transport(config, transport)
+
+
+def _check_transport(config: ValidatorConfig, transport: Transport | None) -> None:
+    names = [name for name in ("listen", "advertise", "seeds", "allowed_peers", "public") if getattr(config, name)]
+    if transport is not None and names:
+        raise ConfigurationError(f"{names[0]} belongs to the default transport, but another was given")
 
 
 def _check_clock(clock: object) -> None:
@@ -176,12 +181,13 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._application = application
         self._own_transport = transport
         self._watcher = ConfigWatcher(config.file, config, self._on_edit, self._log) if config.file else None
-        self._address: str | None = None
+        self._tls: TlsTransport | None = None
         self._is_running = self._has_stopped = False
         self._height = -1
         self._has_committed = Signal()
         self._barriers = 0
         self._fresh, self._has_passed = events.Fresh(0, 0), Signal()
+        self._unanswered = events.Unanswered(0, "")
         self._max_message_bytes = 0
         self._is_woken = self._was_syncing = False
         self._announced: tuple[ValidatorSet, EngineChoice, ValidatorSet | None] | None = None
@@ -199,6 +205,8 @@ class Validator(anyio.AsyncContextManagerMixin):
     def config(self) -> ValidatorConfig:
         """The configuration. Assign one with another `engine` or `engine_options` to ask for a hot swap.
 
+        Assign one with other `allowed_peers` to admit or disconnect those keys.
+
         Raises:
             ConfigurationError: Another setting differs, or the engine cannot run with the current validators.
         """
@@ -208,9 +216,12 @@ class Validator(anyio.AsyncContextManagerMixin):
     def config(self, config: ValidatorConfig) -> None:
         live = {name: getattr(self._config, name) for group in LIVE_SETTINGS for name in group}
         if replace(config, **live) != self._config:
-            raise ConfigurationError(f"only {' and '.join(live)} can change without a new Validator")
+            raise ConfigurationError(f"only {', '.join(live)} can change without a new Validator")
+        _check_transport(config, self._own_transport)
         self._check_engine(config)
         self._config = config
+        if self._tls is not None:
+            self._tls.set_allowed_peers(config.allowed_peers)
         if self._is_running:
             self._driver.submit(events.Configured(config.engine_choice))
 
@@ -220,7 +231,7 @@ class Validator(anyio.AsyncContextManagerMixin):
     @property
     def address(self) -> str | None:
         """The "host:port" at which peers reach the default transport, or None if it does not listen."""
-        return self._address
+        return self._tls.address if self._tls else None
 
     def _check_engine(self, config: ValidatorConfig) -> None:
         if (choice := config.engine_choice) is not None:
@@ -251,13 +262,15 @@ class Validator(anyio.AsyncContextManagerMixin):
         """Wait until the application has every block that any node had committed before this call.
 
         A read of the committed state after this call is therefore fresh (linearizable). The call takes one round trip
-        to a quorum of the validators, also on a full node, and adds no block. It waits while no quorum answers. From
-        its first barrier on, a full node with the default transport stays connected to all validators.
+        to a quorum of the validators, also on a full node, and adds no block. It waits while no quorum answers. A
+        full node needs validators with a quorum of the power to list its key in their `allowed_peers`.
 
         Returns:
             A height that the application has committed, and that no earlier commit on any node exceeds.
 
         Raises:
+            NoQuorum: This is a full node, and it has not been connected to a quorum for two seconds, or for a
+                leader timeout if that is longer.
             NotReady: The validator is not running, or stops meanwhile.
         """
         number = self._barriers = self._barriers + 1
@@ -266,6 +279,8 @@ class Validator(anyio.AsyncContextManagerMixin):
         while self._fresh.number < number:
             if not self._is_running:
                 raise NotReady("the validator is not running")
+            if self._unanswered.number >= number:
+                raise NoQuorum(self._unanswered.reason)
             await self._has_passed.wait()
         await self.wait_for_height(height := self._fresh.height)
         return height
@@ -521,6 +536,9 @@ class Validator(anyio.AsyncContextManagerMixin):
         elif isinstance(output, events.Fresh):
             self._fresh = output
             self._has_passed.notify()
+        elif isinstance(output, events.Unanswered):
+            self._unanswered = output
+            self._has_passed.notify()
         elif isinstance(output, events.Work):
             function = partial(work, self._link.intake.check if self._link else len, output.scope)
             self._workers.submit(output.shard, function, output.tasks, partial(self._on_worked, output.shard))
@@ -554,20 +572,21 @@ class Validator(anyio.AsyncContextManagerMixin):
         from bftkit.chain.network.tls import TlsTransport
 
         config = self._config
-        transport = TlsTransport(
+        self._tls = transport = TlsTransport(
             self._key,
             config.genesis.hash,
             listen=config.listen,
             advertise=config.advertise,
             seeds=config.seeds,
+            public=config.public,
             max_message_bytes=machine.max_message_bytes,
             storage=storage,
             directory=self._store.directory,
             report=self._report,
         )
         transport.set_validators(machine.state.validators.keys)
+        transport.set_allowed_peers(config.allowed_peers)
         async with transport:
-            self._address = transport.address
             yield transport
 
     def _context(self, verifier: SignatureVerifier) -> Context:
@@ -597,16 +616,13 @@ class Validator(anyio.AsyncContextManagerMixin):
 
     def _announce(self, machine: Machine) -> None:
         """Tell the transport and the log about new limits, validators and engines."""
-        tls = cast("TlsTransport", self._transport) if self._own_transport is None else None
         if machine.max_message_bytes > self._max_message_bytes:  # it never shrinks, because peers fetch old blocks
             self._max_message_bytes = machine.max_message_bytes
             self._outboxes.set_max_message_bytes(self._max_message_bytes)
-            if tls is not None:
-                tls.set_max_message_bytes(self._max_message_bytes)
+            if self._tls is not None:
+                self._tls.set_max_message_bytes(self._max_message_bytes)
         validators, engine, coming = machine.state.validators, machine.state.engine, machine.coming_validators
         before, self._announced = self._announced, (validators, engine, coming)
-        if tls is not None:
-            tls.set_needs_all_validators(is_needed=machine.syncing is not None or self._barriers > 0)
         if before == self._announced:
             return
         if set_validators := getattr(self._transport, "set_validators", None):
@@ -617,6 +633,9 @@ class Validator(anyio.AsyncContextManagerMixin):
             text = f"{count} validators run {engine} from height {height}; this node has power {power}"
             trust = "; a majority certifies, so the chain trusts its validators: one that lies can fork it"
             self._log(logging.INFO, "epoch", text + trust * validators.majority)
+            if power and self._config.public:
+                text = "this validator is public, so any stranger can load it; make a full node public instead"
+                self._log(logging.WARNING, "public-validator", text)
             if count > 1 and not tolerated_crashes(validators):
                 text = f"these {count} validators tolerate no crash: the chain halts while the heaviest one is down"
                 hint = "; use more validators, or Raft with majority_engines in the genesis" * (not validators.majority)

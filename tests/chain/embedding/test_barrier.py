@@ -115,7 +115,8 @@ async def test_a_full_node_with_the_default_transport_dials_enough_validators(tm
     async with AsyncExitStack() as stack:
         for number, key in enumerate(keys):
             listen = "127.0.0.1:0" if number < 7 else None
-            config = ValidatorConfig(genesis, tmp_path / str(number), listen=listen, seeds=seeds[:1], workers=0)
+            access = {"listen": listen, "seeds": seeds[:1], "allowed_peers": [keys[7].public_key]}
+            config = ValidatorConfig(genesis, tmp_path / str(number), workers=0, leader_timeout_ms=60_000, **access)
             node = await stack.enter_async_context(Validator(config, key, AsyncNotary()))
             seeds.append(node.address)
         with anyio.fail_after(120):

@@ -83,7 +83,8 @@ async def test_a_raised_and_lowered_limit_holds_on_the_default_transport(anyio_b
 
     def node(number: int, *seeds: Validator) -> Validator:
         addresses = [str(seed.address) for seed in seeds]
-        config = ValidatorConfig(genesis, tmp_path / str(number), listen="127.0.0.1:0", seeds=addresses)
+        access = {"listen": "127.0.0.1:0", "allowed_peers": [key.public_key for key in keys]}
+        config = ValidatorConfig(genesis, tmp_path / str(number), seeds=addresses, **access)
         return Validator(config, keys[number], notaries[number])
 
     async with AsyncExitStack() as stack:

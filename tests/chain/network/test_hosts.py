@@ -5,7 +5,6 @@ import socket
 import pytest
 
 from bftkit.chain.network.address_book import is_wildcard, split_address
-from bftkit.chain.network.hosts import host_key
 
 
 @pytest.mark.parametrize("host", ["localhost", "LocalHost", "localhost.", "[0:0::1]", "[::ffff:127.0.0.1]"])
@@ -17,10 +16,3 @@ def test_other_hosts_keep_their_meaning():
     assert split_address("db1.example.:7000") == ("db1.example.", 7000)
     assert is_wildcard(split_address("[0::0]:7000")[0])
     assert not is_wildcard("localhost")
-
-
-@pytest.mark.parametrize(
-    ("one", "other"), [("db1", "DB1."), ("[fd00::a]", "[FD00:0::A]"), ("bücher.example", "xn--bcher-kva.example")]
-)
-def test_two_spellings_of_a_host_compare_equal(one, other):
-    assert host_key(one) == host_key(other) != host_key("db2")

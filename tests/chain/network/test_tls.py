@@ -1,117 +1,139 @@
-"""The default transport, over real sockets, and the check that users run against their own transports."""
+"""The default transport, over real sockets: discovery, authentication, admission and limits."""
 
 import math
 import os
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
-from socket import create_connection
-from types import SimpleNamespace
+import socket
+import threading
+from contextlib import AsyncExitStack, ExitStack, suppress
+from hashlib import sha256
 
 import anyio
 import pytest
-from anyio.abc import SocketAttribute
 from msgspec.structs import replace
-from trio.testing import MockClock
 
-from bftkit import SigningKey
 from bftkit.chain import read_private_key
 from bftkit.chain.keys.files import write_private_key
-from bftkit.chain.network import address_book, connection, handshake, tls
-from bftkit.chain.network.address_book import RECORD, AddressBook, NodeRecord, split_address
-from bftkit.chain.network.connection import GOSSIP, HEADER, MESSAGE, WINDOW_BYTES
-from bftkit.chain.network.handshake import Hello, Identity, read_hello, send_hello
-from bftkit.chain.network.socket_stream import DirectStream
-from bftkit.chain.network.tls import TlsTransport
-from bftkit.chain.network.tls_stream import CONNECTION_ERRORS, TlsStream
+from bftkit.chain.network import budget, connection, handshake, tls
+from bftkit.chain.network.address_book import RECORD, split_address
+from bftkit.chain.network.budget import Budget
+from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, HEADER, MESSAGE, WANTED, TlsStream
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.errors import ConfigurationError, HandshakeRefused
-from bftkit.testing import check_transport
+from tests.chain.network.attacks import CLIENT_HELLO
+from tests.chain.network.peers import (
+    KEYS,
+    LIMIT,
+    PUBLIC,
+    Node,
+    at,
+    dial,
+    forwarder,
+    identity,
+    is_answered,
+    is_mesh,
+    join,
+    rest_of,
+    until,
+)
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
-NETWORK = b"n" * 32
-LIMIT = 18 << 20
-KEYS = [SigningKey(bytes([index]) * 32) for index in range(1, 9)]
-PUBLIC = [key.public_key for key in KEYS]
+
+def hurry(patch):
+    """Shorten the ticks and the delays, and let no peer look dead because of that."""
+    patch.setattr(tls, "TICK_S", 0.02)
+    patch.setattr(tls, "MAX_BACKOFF_S", 0.1)
+    patch.setattr(connection, "DEAD_AFTER_TICKS", math.inf)
 
 
-class Node(TlsTransport):
-    def __init__(self, index, *seeds, validators=4, network=NETWORK, listen="127.0.0.1:0", storage=None, **more):
-        self.reports = {}
-        super().__init__(
-            KEYS[index],
-            network,
-            listen=listen,
-            seeds=[seed.address for seed in seeds],
-            max_message_bytes=LIMIT,
-            storage=storage or MemoryStorage(),
-            directory="",
-            report=self.reports.__setitem__,
-            **more,
-        )
-        self.set_validators(PUBLIC[:validators])
+@pytest.fixture
+def stack():
+    with ExitStack() as opened:
+        yield opened
 
 
-async def until(condition):
-    with anyio.move_on_after(20):
-        while not condition():
-            await anyio.sleep(0.005)
-    assert condition()
-
-
-def is_mesh(nodes):
-    return all(set(node.peers()) >= set(PUBLIC[: len(nodes)]) - {PUBLIC[index]} for index, node in enumerate(nodes))
-
-
-def identity(index=None, serial=1, address=""):
-    return Identity(SigningKey.generate() if index is None else KEYS[index], NETWORK, address, serial)
-
-
-async def dial(stack, node):
-    socket = DirectStream(await anyio.connect_tcp(*split_address(node.address)))
-    stack.push_async_callback(socket.aclose)
-    return socket
-
-
-async def join(stack, node, who):
-    """Connect by hand, and return the stream."""
-    session = await who.connect(await dial(stack, node))
-    await until(lambda: who.record.key in node.peers())
-    return session.stream
-
-
-async def greet(stack, node):
-    """Return a TLS stream to a node, and the node's hello."""
-    stream = TlsStream(await dial(stack, node), identity().client_context, server_side=False)
-    await stream.handshake()
-    return stream, (await read_hello(stream))[0]
-
-
-async def is_closed(stream):
-    """Return False if the node sends a frame first, as it does within a tick to every peer."""
-    with suppress(*CONNECTION_ERRORS):
-        await stream.receive()
-        return False
-    return True
-
-
-def frame(data, kind=MESSAGE):
-    return HEADER.pack(kind, len(data)) + data
+def patched(stack):
+    return stack.enter_context(pytest.MonkeyPatch.context())
 
 
 # --- Discovery -------------------------------------------------------------------------------------------------------
 
 
 async def test_one_seed_gives_a_mesh_that_includes_a_validator_without_an_address():
-    async with Node(4) as s, Node(0, s) as a, Node(1, s) as b, Node(2, s) as c, Node(3, s, listen=None) as d:
-        await until(lambda: is_mesh([a, b, c, d]))
-        assert d.address is None
+    with ExitStack() as stack:
+        hurry(patched(stack))
+        async with Node(4) as s, Node(3, s, listen=None) as d, Node(0, s) as a, Node(1, s) as b, Node(2, s) as c:
+            await until(lambda: is_mesh([a, b, c, d]))
+            assert d.address is None
 
 
-@pytest.mark.parametrize("address", ["[::1%a..b]:1", "a..b:1", f"{'a' * 100}:1", "[1.2]:1", "nonsense"])
-async def test_an_advertised_address_cannot_stop_a_node(address):
-    async with Node(0) as node:
-        node._learn(identity(1, address=address).record)
-        await until(lambda: "peer-unreachable" in node.reports)
+@pytest.mark.parametrize("address", ["silent.test:1", "999.1.1.1:1", "[::1%a..b]:1", "a..b:1", "[1.2]:1", "nonsense"])
+async def test_a_peers_record_causes_no_lookup_and_cannot_stop_a_node(address):
+    with ExitStack() as stack:
+        names = []
+        patched(stack).setattr(socket, "getaddrinfo", lambda host, *_, **__: names.append(host) or [])
+        async with Node(0) as node:
+            node._learn(identity(1, address=address).record)
+            await until(lambda: node.reports or names)
+            assert (names, list(node.reports)) == ([], ["peer-unreachable"])
+
+
+async def test_a_silent_name_server_delays_no_other_seed_no_thread_and_no_stop():
+    released, asked, look_up = threading.Event(), [], socket.getaddrinfo
+
+    def silent(host, *arguments, **more):
+        if host.endswith(".silent.test"):
+            asked.append(host)
+            released.wait()
+            raise socket.gaierror("no answer")
+        return look_up(host, *arguments, **more)
+
+    with ExitStack() as stack:
+        stack.callback(released.set)
+        patched(stack).setattr(socket, "getaddrinfo", silent)
+        seeds = [at(f"v{n}.silent.test:1") for n in range(45)]
+        async with Node(0, listen="localhost:0") as a, Node(1, *seeds, a) as b:
+            await until(lambda: is_mesh([a, b]) and len(asked) == 45)
+            assert anyio.to_thread.current_default_thread_limiter().borrowed_tokens == 0
+            assert a.address.startswith("localhost:")
+            assert b._records[PUBLIC[0]].address.startswith("127.0.0.1:")
+
+
+async def test_a_node_whose_own_name_does_not_resolve_still_dials():
+    async with Node(0) as a, Node(1, a, advertise="a..b:1") as b:
+        await until(lambda: is_mesh([a, b]))
+        assert "no-address" in b.reports
+
+
+async def test_a_shared_seed_that_first_answers_with_the_node_itself_and_then_with_one_partner_gives_a_mesh():
+    async def choose(index):
+        await until(lambda: len(nodes) == 4)
+        counts[index] += 1
+        return nodes[index if counts[index] == 1 else index ^ 1 if counts[index] < 4 else 0]
+
+    nodes, counts = [], [0] * 4
+    async with AsyncExitStack() as stack:
+        hurry(patched(stack))
+        seeds = [await stack.enter_async_context(forwarder(lambda n=n: choose(n))) for n in range(4)]
+        for index, seed in enumerate(seeds):
+            nodes.append(await stack.enter_async_context(Node(index, seed)))
+        await until(lambda: is_mesh(nodes))
+
+
+async def test_a_seed_that_forwards_to_a_validator_does_not_keep_or_disturb_its_link():
+    async def choose():
+        dials.append(1)
+        return far
+
+    dials, (low, high) = [], sorted((0, 1), key=PUBLIC.__getitem__)
+    with ExitStack() as stack:
+        hurry(patched(stack))
+        async with Node(high) as far, forwarder(choose) as seed, Node(low, seed, listen=None) as node:
+            await until(lambda: any(each.session.is_direct for each in far._connections.values()))
+            assert (direct := node._connections[PUBLIC[high]]).stream.socket.getpeername() == split_address(far.address)
+            count = len(dials)
+            await until(lambda: len(dials) > count + 1)  # because two validators are missing
+            assert node._connections[PUBLIC[high]] is direct
 
 
 async def test_advertising_the_address_of_another_node_does_not_cut_its_connections():
@@ -120,27 +142,21 @@ async def test_advertising_the_address_of_another_node_does_not_cut_its_connecti
         await until(lambda: a.peers() and b.peers())
         established = b._connections[PUBLIC[0]]
         a._learn(identity(2, address=b.address).record)
-        await until(lambda: "other-key" in a.reports and not b._handshakes)
+        await until(lambda: a.reports)
+        assert list(b.reports) == ["other-key"]
         assert b._connections.get(PUBLIC[0]) is established
 
 
 @pytest.mark.parametrize("steps", range(4))
-async def test_a_connection_that_arrives_as_the_node_stops_raises_nothing_in_the_event_loop(steps):
+async def test_a_connection_that_arrives_as_the_node_stops_raises_nothing_in_the_event_loop(steps, stack):
+    knock = identity(1).knock()
     async with Node(0) as node:
         await anyio.wait_all_tasks_blocked()
-        client = create_connection(split_address(node.address))
+        clients = [dial(stack, node, data) for data in (b"", knock)]
         for _ in range(steps):
             await anyio.lowlevel.checkpoint()
-    client.close()
-
-
-async def test_a_validator_that_is_added_by_its_key_is_dialled(monkeypatch):
-    async with Node(0, validators=2) as a, Node(1, a, validators=2) as b, Node(2, a, validators=0) as new:
-        monkeypatch.setattr(new, "_targets", lambda now: [] if new.peers() or new._dialled else [a.address])
-        await until(lambda: len(a.peers()) == 2)
-        for node in (a, b):
-            node.set_validators(PUBLIC[:3])
-        await until(lambda: is_mesh([a, b, new]))
+    for client in clients:
+        await rest_of(client)
 
 
 async def test_a_restarted_node_needs_no_seed_and_its_new_address_spreads():
@@ -159,34 +175,51 @@ async def test_a_damaged_address_book_is_reported_and_ignored():
         assert "address-book" in node.reports
 
 
+async def test_a_node_keeps_only_the_newest_record_of_each_validator():
+    with ExitStack() as stack:
+        records = [identity(1, serial).record for serial in (1, 3, 2)]
+        async with Node(0, allowed=[7]) as node:
+            stream = await join(stack, node, identity(7))
+            stream.write(ADDRESS, *map(RECORD.encode, [*records, identity().record, identity(0, 1 << 52).record]))
+            stream.write(MESSAGE, b"")
+            await node.receive()
+            assert list(node._records.values()) == [records[1]]
+
+
 async def test_simultaneous_dials_leave_one_connection():
+    def is_settled():
+        ends = [each.stream.socket for node in (a, b) for each in node._connections.values()]
+        return len(ends) == 2 and not a._dialling | b._dialling and ends[0].getsockname() == ends[1].getpeername()
+
     async with Node(0) as a, Node(1) as b:
         a._learn(b._identity.record)
         b._learn(a._identity.record)
-        await until(lambda: is_mesh([a, b]) and len(a._dialled) + len(b._dialled) == 1)
+        await until(is_settled)
 
 
 async def test_a_restarted_peer_replaces_its_connection_but_an_earlier_run_does_not():
-    async with Node(0) as node, AsyncExitStack() as stack:
-        await join(stack, node, identity(1, serial=1))
-        await (await join(stack, node, identity(1, serial=3))).send(frame(b"new"))
-        assert await node.receive() == (PUBLIC[1], b"new")
-        assert await is_closed(await join(stack, node, identity(1, serial=2)))
+    with ExitStack() as stack:
+        async with Node(0) as node:
+            for serial in (1, 3):
+                (await join(stack, node, identity(1, serial))).write(MESSAGE, b"new")
+                assert await node.receive() == (PUBLIC[1], b"new")
+            await rest_of((await join(stack, node, identity(1, serial=2))).socket)
+            assert node._connections[PUBLIC[1]].session.record.serial == 3
 
 
-async def test_a_silent_peer_is_disconnected(monkeypatch):
-    monkeypatch.setattr(tls, "TICK_S", 0.001)
-    async with Node(0) as node, AsyncExitStack() as stack:
-        await identity(1).connect(await dial(stack, node))
-        await until(lambda: PUBLIC[1] in node._book.records and not node.peers())
+async def test_a_silent_peer_is_disconnected(stack):
+    patched(stack).setattr(tls, "TICK_S", 0.001)
+    async with Node(0) as node:
+        await rest_of((await join(stack, node, identity(1))).socket)
+        await until(lambda: PUBLIC[1] in node._records and not node.peers())
 
 
 async def test_unusable_addresses_are_refused():
     for listen, problem in (("0.0.0.0:7000", "advertise"), ("[::]:7000", "advertise"), ("7000", "host:port")):
         with pytest.raises(ConfigurationError, match=problem):
             Node(0, listen=listen)
-    async with Node(0, advertise="example.org:7000") as advertised, Node(0) as node:
-        assert advertised.address == "example.org:7000"
+    async with Node(0, advertise="192.0.2.1:7000") as advertised, Node(0) as node:
+        assert advertised.address == "192.0.2.1:7000"
         with pytest.raises(ConfigurationError, match="cannot listen"):
             async with Node(1, listen=node.address):
                 pass
@@ -195,254 +228,241 @@ async def test_unusable_addresses_are_refused():
 # --- Authentication --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("code", ["other-network", "own-key"])
-async def test_both_sides_report_a_mismatch(code):
-    async with Node(0) as a, Node(0, a) if code == "own-key" else Node(1, a, network=b"o" * 32) as b:
-        await until(lambda: a.reports and b.reports)
-        assert (list(a.reports), list(b.reports), a.peers(), b.peers()) == ([code], [code], [], [])
+@pytest.mark.parametrize(
+    ("index", "more", "codes"),
+    [
+        (1, {"network": b"o" * 32}, ("other-network", "not-admitted")),
+        (7, {}, ("unlisted-key", "not-admitted")),
+        (0, {}, ("own-key", "own-key")),
+    ],
+)
+async def test_both_sides_report_a_refusal(index, more, codes):
+    async with Node(0) as a, Node(index, a, **more) as b:
+        await until(lambda: (a.reports and b.reports) or a.peers())
+        assert (*a.reports, *b.reports, *a.peers(), *b.peers()) == codes
+        assert all(PUBLIC[7].hex() in text for text in (*a.reports.values(), *b.reports.values()) if index == 7)
 
 
-@pytest.mark.parametrize("attack", ["forged record", "copied record", "relay", "replay"])
+@pytest.mark.parametrize("attack", ["copied knock", "relay", "replay"])
 async def test_a_client_cannot_impersonate(attack):
     victim, attacker = identity(1), identity()
-    async with Node(0) as node, AsyncExitStack() as stack:
-        _, earlier = await greet(stack, node)
-        stream, hello = await greet(stack, node)
-        own = hello.record.certificate
-        signer, record, certificate, nonce = {
-            "forged record": (attacker, replace(attacker.record, key=PUBLIC[1]), own, hello.nonce),
-            "copied record": (attacker, victim.record, own, hello.nonce),
-            "relay": (victim, victim.record, attacker.record.certificate, hello.nonce),
-            "replay": (victim, victim.record, own, earlier.nonce),
-        }[attack]
-        proof = signer.node_key.sign(handshake.proof_statement(record, certificate, nonce))
-        await send_hello(stream, Hello(NETWORK, record, nonce, 1, proof))
-        assert await is_closed(stream)
-        assert "peer-refused" in node.reports
+    with ExitStack() as stack:
+        async with Node(0) as node:
+            earlier = await TlsStream(dial(stack, node), victim.client_context, Budget(1, 0), victim.knock()).receive()
+            stream = TlsStream(dial(stack, node), victim.client_context, Budget(1, 0), victim.knock())
+            nonce, own = await stream.receive(), sha256(stream.tls.getpeercert(True)).digest()
+            signer, certificate, nonce = {
+                "copied knock": (attacker, own, nonce),
+                "relay": (victim, attacker.record.certificate, nonce),
+                "replay": (victim, own, earlier),
+            }[attack]
+            stream.write(HANDSHAKE, signer.node_key.sign(handshake.proof_statement(victim.record, certificate, nonce)))
+            answer = None
+            with suppress(ConnectionError):
+                answer = await stream.receive()
+            assert (answer, list(node.reports)) == (None, ["peer-refused"])
+            assert b"bftkit" not in (stream.tls.getpeercert(True) or b"bftkit")
 
 
 async def test_a_server_cannot_impersonate():
-    async with Node(0) as node, AsyncExitStack() as stack:
-        node._identity.record = identity(1).record
-        with suppress(HandshakeRefused):
-            session = await identity(2).connect(await dial(stack, node))
-            assert session.record.key != PUBLIC[1]
+    with ExitStack() as stack:
+        async with Node(0) as node:
+            node._identity.record = forged = replace(node._identity.record, key=PUBLIC[1])
+            with suppress(HandshakeRefused):
+                assert (await identity(2).connect(dial(stack, node), Budget(1, 0), "")).record != forged
+            node._identity.record = copied = identity(1).record
+            patched(stack).setattr(handshake, "proof_statement", lambda *_: b"any")  # it accepts every client
+            with suppress(HandshakeRefused):
+                assert (await identity(2).connect(dial(stack, node), Budget(1, 0), "")).record != copied
 
 
 async def test_a_forged_record_closes_the_connection():
-    async with Node(0) as node, AsyncExitStack() as stack:
-        forged = replace(identity(1).record, address="127.0.0.1:1")
-        await (await join(stack, node, identity())).send(frame(RECORD.encode(forged), GOSSIP))
-        await until(lambda: node.reports or PUBLIC[1] in node._book.records)
-        assert list(node.reports) == ["peer-malformed"]
+    with ExitStack() as stack:
+        async with Node(0) as node:
+            forged = replace(identity(1).record, address="127.0.0.1:1")
+            (await join(stack, node, identity(2))).write(ADDRESS, RECORD.encode(forged))
+            await until(lambda: node.reports or PUBLIC[1] in node._records)
+            assert list(node.reports) == ["peer-malformed"]
 
 
-def test_the_book_keeps_the_newest_record_of_every_validator():
-    def record(key, serial):
-        return NodeRecord(key, serial, key, key, "")
+# --- Admission -------------------------------------------------------------------------------------------------------
 
-    book = AddressBook()
-    book.validators = frozenset(PUBLIC)
-    assert [book.add(record(PUBLIC[0], serial)) for serial in (1, 3, 2)] == [True, True, False]
-    for _ in range(address_book.MAX_OTHER_RECORDS + 10):
-        book.add(record(os.urandom(32), 1))
-    assert book.select(are_validators=True) == [record(PUBLIC[0], 3)]
-    assert len(book.records) == address_book.MAX_OTHER_RECORDS + 1
+
+@pytest.mark.parametrize("attack", ["hello", "unlisted key", "forged record", "copied record", "for another server"])
+async def test_a_closed_port_sends_a_stranger_no_byte(attack):
+    forger = identity()
+    if attack in ("forged record", "copied record"):
+        forger.record = replace(forger.record, key=PUBLIC[1]) if attack == "forged record" else identity(1).record
+    knock = {"hello": CLIENT_HELLO * 5, "for another server": identity(1).knock(PUBLIC[2])}.get(attack, forger.knock())
+    with ExitStack() as stack:
+        async with Node(0) as node:
+            assert not await is_answered(dial(stack, node, knock + CLIENT_HELLO))
+
+
+async def test_a_listed_key_is_admitted_until_it_is_removed():
+    with ExitStack() as stack:
+        hurry(patched(stack))
+        async with Node(0) as a, Node(7, a) as b:
+            await until(lambda: b.reports)
+            a.set_allowed_peers([PUBLIC[7]])
+            await until(lambda: a.peers() and b.peers())
+            a.set_allowed_peers([])
+            assert a.peers() == []
+            await until(lambda: not b.peers())
+
+
+async def test_a_former_validator_stays_connected_for_a_while():
+    with ExitStack() as stack:
+        hurry(patch := patched(stack))
+        patch.setattr(tls, "FORMER_TICKS", 3)
+        async with Node(0) as a, Node(3, a) as b:
+            await until(lambda: a.peers() and b.peers())
+            a.set_validators(PUBLIC[:3])
+            assert a.peers() == [PUBLIC[3]]
+            await until(lambda: not a.peers())
+
+
+async def test_a_node_that_knows_only_old_validators_reaches_the_new_ones_through_its_seed():
+    with ExitStack() as stack:
+        hurry(patched(stack))
+        async with Node(0) as a, Node(1, a) as b, Node(2, a, validators=0) as behind:
+            await until(lambda: PUBLIC[2] in a.peers() and "not-admitted" in b.reports)
+            assert behind.peers() == [PUBLIC[0]]
+            behind.set_validators(PUBLIC[:4])
+            await until(lambda: is_mesh([a, b, behind]))
+
+
+async def test_a_full_node_reaches_every_validator_that_lists_it():
+    async with AsyncExitStack() as stack:
+        hurry(patched(stack))
+        seed = await stack.enter_async_context(Node(6, validators=6, public=True))
+        for index in range(6):
+            await stack.enter_async_context(Node(index, seed, validators=6, allowed=[7] if index else []))
+        node = await stack.enter_async_context(Node(7, seed, validators=6, listen=None))
+        await until(lambda: set(node.peers()) == set(PUBLIC[1:7]))
 
 
 # --- Limits ----------------------------------------------------------------------------------------------------------
 
 
-async def test_strangers_displace_neither_a_validator_nor_an_established_full_node():
-    async with Node(0) as node, AsyncExitStack() as stack:
-        patch = stack.enter_context(pytest.MonkeyPatch.context())
-        patch.setattr(connection, "DEAD_AFTER_TICKS", math.inf)
-        patch.setattr(tls, "MAX_OTHERS", 4)
-        await join(stack, node, identity(7))
-        for _ in range(tls.MAX_OTHERS - 1):
-            await join(stack, node, identity())
-        await join(stack, node, identity(1))
-        for _ in range(3):
-            await join(stack, node, identity())
-        assert {PUBLIC[1], PUBLIC[7]} <= set(node.peers())
-        assert len(node.peers()) == tls.MAX_OTHERS + 1
+async def test_strangers_take_neither_the_place_of_a_listed_key_nor_many_file_descriptors():
+    with ExitStack() as stack:
+        patched(stack).setattr(tls, "open_file_limits", lambda: (32, 32))
+        patched(stack).setattr(connection, "DEAD_AFTER_TICKS", math.inf)
+        patched(stack).setattr(budget, "MIN_HANDSHAKE_S", math.inf)
+        async with Node(0, allowed=[6, 7], public=True) as node:
+            for who in (identity(6), *(identity() for _ in range(6))):
+                (await join(stack, node, who)).write(MESSAGE, b"")
+                await node.receive()
+            knocks = [identity().knock() for _ in range(6)]
+            stalled = [dial(stack, node, data) for data in (*knocks, *[b""] * 6, *[b"\1"] * 6)]
+            (await join(stack, node, identity(7))).write(MESSAGE, b"")
+            assert await node.receive() == (PUBLIC[7], b"")
+            assert {PUBLIC[6], PUBLIC[7]} < set(node.peers())
+            assert len(node.peers()) == 2 + 4
+            assert sum(map(is_open, stalled)) <= 4 + 4
 
 
-async def test_idle_sockets_do_not_keep_a_validator_out():
-    async with Node(0) as node, AsyncExitStack() as stack:
-        for _ in range(tls.MAX_HANDSHAKES + 5):
-            await dial(stack, node)
-        await join(stack, node, identity(1))
-        assert len(node._handshakes) <= tls.MAX_HANDSHAKES
+def is_open(client) -> bool:
+    try:
+        return bool(client.recv(1))
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
 
 
-@pytest.mark.parametrize("header", [(MESSAGE, LIMIT + 1), (GOSSIP, 1 << 20), (9, 0)])
+async def test_stalled_handshakes_give_way_to_a_new_stranger():
+    with ExitStack() as stack:
+        patched(stack).setattr(tls, "MAX_STRANGERS", 2)
+        patched(stack).setattr(budget, "MIN_HANDSHAKE_S", 0)
+        async with Node(0, public=True) as node:
+            first, _ = [dial(stack, node, identity().knock()) for _ in range(2)]
+            (await join(stack, node, identity(7))).write(MESSAGE, b"")
+            assert await node.receive() == (PUBLIC[7], b"")
+            assert await rest_of(first) == b""
+
+
+async def test_copies_of_a_knock_do_not_keep_its_key_out():
+    victim = identity(1)
+    with ExitStack() as stack:
+        patched(stack).setattr(tls, "MAX_STRANGERS", 2)
+        patched(stack).setattr(budget, "MIN_HANDSHAKE_S", math.inf)
+        async with Node(0) as node:
+            for knock in [victim.knock()] * 10:
+                dial(stack, node, knock)
+            (await join(stack, node, victim)).write(MESSAGE, b"")
+            assert await node.receive() == (PUBLIC[1], b"")
+
+
+async def test_a_listed_key_gets_in_while_the_strangers_have_no_time_left():
+    with ExitStack() as stack:
+        patched(stack).setattr(budget, "MAX_PAUSE_S", math.inf)
+        async with Node(0, allowed=[7], public=True) as node:
+            stranger = await join(stack, node, who := identity())
+            await until(node.peers)
+            node.charge_messages([PUBLIC[1], PUBLIC[7]], 1e6)
+            stranger.write(MESSAGE, b"first")
+            await until(lambda: node._connections[who.record.key].messages)
+            node.charge_messages([await sender_of(node)], 1e6)
+            stranger.write(MESSAGE, b"second")
+            (await join(stack, node, identity(7))).write(MESSAGE, b"")
+            assert await sender_of(node) == PUBLIC[7]
+            assert not node._connections[who.record.key].messages
+
+
+async def sender_of(node) -> bytes:
+    return (await node.receive())[0]
+
+
+async def test_a_handshake_has_a_bounded_length():
+    with ExitStack() as stack:
+        async with Node(0, public=True) as node:
+            endless = b"\x16\3\1\x40\0\1\1\0\0" + bytes(12_000)  # the start of a ClientHello of 64 KiB
+            await rest_of(dial(stack, node, identity().knock() + endless))
+            assert list(node.reports) == ["peer-malformed"]
+
+
+@pytest.mark.parametrize("header", [(MESSAGE, LIMIT + 1), (WANTED, 1 << 20), (9, 0)])
 async def test_an_oversized_or_unknown_frame_closes_the_connection(header):
-    async with Node(0) as node, AsyncExitStack() as stack:
-        await (await join(stack, node, identity(1))).send(HEADER.pack(*header))
-        await until(lambda: not node.peers())
-        assert "peer-malformed" in node.reports
+    with ExitStack() as stack:
+        async with Node(0) as node:
+            stream = await join(stack, node, identity(1))
+            stream.tls.write(HEADER.pack(*header))
+            stream.flush()
+            await rest_of(stream.socket)
+            assert "peer-malformed" in node.reports
 
 
-async def test_large_messages_of_strangers_wait_for_each_other_but_delay_no_validator():
-    data, received = os.urandom(WINDOW_BYTES + 1), []
-    async with Node(0) as node, AsyncExitStack() as stack, anyio.create_task_group() as tasks:
-        first, second, validator = [await join(stack, node, identity(index)) for index in (6, 7, 1)]
-        await first.send(frame(b"hello") + HEADER.pack(MESSAGE, LIMIT))
-        await node.receive()
-        tasks.start_soon(second.send, frame(b"hello") + frame(data))
-        await node.receive()
-        for _ in range(3):
-            tasks.start_soon(validator.send, frame(data))
-            received.append(await node.receive())
-        is_waiting = not node._connections[PUBLIC[7]].messages
-        await first.aclose()
-        received.append(await node.receive())
-    assert is_waiting
-    assert received == [(PUBLIC[index], data) for index in (1, 1, 1, 7)]
-
-
-async def test_a_node_dials_all_validators_only_while_it_syncs():
-    async with AsyncExitStack() as stack:
-        seed = await stack.enter_async_context(Node(0, validators=6))
-        for index in range(1, 7):
-            await stack.enter_async_context(Node(index, seed, validators=6))
-        await until(lambda: len(seed.peers()) == 6)
-        node = await stack.enter_async_context(Node(7, seed, validators=6, listen=None))
-        node.set_needs_all_validators(is_needed=True)
-        await until(lambda: len(node.peers()) == 7)
-        node.set_needs_all_validators(is_needed=False)
-        assert len(node.peers()) == 4 and PUBLIC[6] in node.peers()
-
-
-async def test_a_full_node_may_send_the_largest_message():
-    data = os.urandom(LIMIT)
-    async with Node(0) as a, Node(7, a, listen=None) as b, anyio.create_task_group() as tasks:
-        await until(lambda: b.peers())
-        for _ in range(2):
+async def test_a_stranger_may_send_a_large_message_to_a_public_node():
+    data = os.urandom(2 << 20)
+    async with Node(0, public=True) as a, Node(7, a, listen=None) as b, anyio.create_task_group() as tasks:
+        await until(b.peers)
+        for _ in range(4):
             tasks.start_soon(b.send, PUBLIC[0], data)
-        assert [await a.receive() == (PUBLIC[7], data) for _ in range(2)] == [True, True]
+        assert [await a.receive() == (PUBLIC[7], data) for _ in range(4)] == [True] * 4
 
 
-async def test_validators_take_turns_and_get_most_of_them():
-    async with Node(0) as node, AsyncExitStack() as stack:
-        for index in (7, 1, 2):
-            await (await join(stack, node, identity(index))).send(frame(b"") * 5_000)
-        await until(lambda: all(len(each.messages) > 100 for each in node._connections.values()))
-        assert all(len(each.messages) < 2_000 for each in node._connections.values())
-        senders = [(await node.receive())[0] for _ in range(90)]
-        assert [senders.count(PUBLIC[index]) for index in (7, 1, 2)] == [10, 40, 40]
+async def test_peers_take_turns_and_their_unread_messages_are_bounded():
+    with ExitStack() as stack:
+        async with Node(0, public=True) as node:
+            for index in (7, 1, 2):
+                (await join(stack, node, identity(index))).write(MESSAGE, *[b""] * 5_000)
+            await until(lambda: len(node._inbox.queue) == 3)
+            assert [len(node._connections[PUBLIC[index]].messages) for index in (7, 1, 2)] == [16, 256, 256]
+            senders = [await sender_of(node) for _ in range(30)]
+            assert [senders.count(PUBLIC[index]) for index in (7, 1, 2)] == [10, 10, 10]
 
 
-async def test_a_cancelled_send_closes_the_connection():
-    async with Node(0) as node, AsyncExitStack() as stack:
-        await join(stack, node, identity(7))
+async def test_a_cancelled_send_closes_the_connection(stack):
+    async with Node(0) as node:
+        await join(stack, node, identity(1))
+        await until(node.peers)
         with anyio.move_on_after(0.05):
             while True:
-                await node.send(PUBLIC[7], bytes(LIMIT))
-        await node.send(PUBLIC[7], bytes(LIMIT))  # on an open connection, this would wait forever
+                await node.send(PUBLIC[1], bytes(LIMIT))
+        await node.send(PUBLIC[1], bytes(LIMIT))  # on an open connection, this would wait forever
         await until(lambda: not node.peers())
 
 
 def test_a_key_file_can_be_read_by_its_name(tmp_path):
     write_private_key(tmp_path / "key", KEYS[0])
     assert read_private_key(str(tmp_path / "key")).public_key == PUBLIC[0]
-
-
-# --- The check for users' transports ---------------------------------------------------------------------------------
-
-
-async def test_the_default_transport_passes_the_check():
-    seeds = []
-
-    @asynccontextmanager
-    async def open_transport(key, keys):
-        place = {"storage": MemoryStorage(), "directory": "", "report": print}
-        async with TlsTransport(
-            key, NETWORK, listen="127.0.0.1:0", seeds=seeds[:1], max_message_bytes=LIMIT, **place
-        ) as new:
-            new.set_validators(keys)
-            seeds.append(new.address)
-            yield new
-
-    await check_transport(open_transport)
-
-
-class Flawed:
-    """A transport in memory, with at most one flaw."""
-
-    def __init__(self, key, nodes, flaw):
-        self.key, self.nodes, self.flaw, self.lock = key, nodes, flaw, anyio.Lock()
-        self.writer, self.reader = anyio.create_memory_object_stream(4)
-
-    def peers(self):
-        return [key for key in self.nodes if key != self.key or self.flaw == "lists itself"]
-
-    async def send(self, peer, data):
-        if peer not in self.nodes and self.flaw == "waits for a peer":
-            await anyio.sleep_forever()
-        async with self.lock if self.flaw == "one lock" else anyio.Lock():
-            sender = peer if self.flaw == "wrong sender" else self.key
-            await self.nodes[peer].writer.send((sender, data[: 1 << 20] if self.flaw == "truncates" else data))
-
-    async def receive(self):
-        return await self.reader.receive()
-
-
-@pytest.mark.parametrize(
-    ("flaw", "problem"),
-    [
-        (None, None),
-        ("lists itself", r"peers\(\) does not list exactly"),
-        ("wrong sender", "the sender's public key"),
-        ("truncates", "not sent to it as one message"),
-        ("one lock", "while another peer does not read: a message"),
-        ("waits for a peer", "send must drop"),
-        ("raises at a departure", "receive raised EndOfStream"),
-    ],
-)
-def test_the_check_names_the_flaw_of_a_transport(flaw, problem):
-    nodes = {}
-
-    @asynccontextmanager
-    async def open_transport(key, keys):
-        node = nodes[key.public_key] = Flawed(key.public_key, nodes, flaw)
-        with node.writer, node.reader:
-            yield node
-        del nodes[node.key]
-        for other in nodes.values() if flaw == "raises at a departure" else ():
-            other.writer.close()
-
-    with pytest.raises(AssertionError, match=problem) if flaw else nullcontext():
-        anyio.run(
-            check_transport, open_transport, backend="trio", backend_options={"clock": MockClock(autojump_threshold=0)}
-        )
-
-
-async def test_a_seed_that_forwards_to_a_validator_does_not_keep_its_link():
-    async def forward(near):
-        async def pipe(source, sink):
-            with suppress(*CONNECTION_ERRORS):
-                while True:
-                    await sink.send(await source.receive())
-            pipes.cancel_scope.cancel()
-
-        upstream = await anyio.connect_tcp(*split_address(far.address))
-        async with near, upstream, anyio.create_task_group() as pipes:
-            pipes.start_soon(pipe, near, upstream)
-            pipes.start_soon(pipe, upstream, near)
-
-    low, high = sorted((0, 1), key=PUBLIC.__getitem__)
-    listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
-    seed = SimpleNamespace(address=f"127.0.0.1:{listener.extra(SocketAttribute.local_port)}")
-    async with listener, Node(high) as far, anyio.create_task_group() as tasks:
-        tasks.start_soon(listener.serve, forward)
-        async with Node(low, seed, listen=None) as node:
-            await until(lambda: any(each.host == far.address for each in node._connections.values()))
-            direct = node._connections[PUBLIC[high]]
-            await until(lambda: seed.address not in node._dialled)
-            node._dialled.add(seed.address)
-            with anyio.fail_after(20):
-                await node._dial(seed.address, seed.address)
-            assert node._connections[PUBLIC[high]] is direct
-        tasks.cancel_scope.cancel()

@@ -2,8 +2,8 @@
 
 import pytest
 
-from bftkit.chain.protocol.barrier import MAX_ROUNDS
-from bftkit.chain.protocol.events import Barrier, Fresh
+from bftkit.chain.protocol.barrier import DIALLING_MS, MAX_ROUNDS
+from bftkit.chain.protocol.events import Barrier, Connected, Fresh, Unanswered
 from bftkit.chain.protocol.messages import Blocks, FetchHeight, SignedHeight, Vote
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import MAJORITY, OTHER, TICK, Lone
@@ -149,3 +149,20 @@ def test_a_barrier_waits_for_a_block_that_only_one_validator_knows_to_be_final(e
     assert not world.run(2_000, lambda: node.fresh.number == number)
     world.drops = None
     world.expect("the barrier", lambda: node.fresh == Fresh(number, 1), within_ms=5_000)
+
+
+@pytest.mark.parametrize("is_validator", [False, True])
+def test_only_a_full_node_that_stays_without_a_quorum_fails_its_barriers(is_validator):
+    lone = Lone((int(is_validator), 1, 1, 1, 1))
+    keys = lone.keys[1:5]
+    lone.step(Connected(tuple(keys[:2])))
+    lone.step(Barrier(1))
+    lone.wait(DIALLING_MS - TICK)
+    assert not lone.of_kind(Unanswered)
+    lone.wait(3 * TICK)
+    lone.step(Barrier(2))
+    assert [each.number for each in lone.of_kind(Unanswered)] == ([] if is_validator else [1, 2])
+    lone.step(Connected(tuple(keys)))
+    lone.step(Barrier(3))
+    lone.report_heights({1: 0, 2: 0, 3: 0, 4: 0})
+    assert lone.of_kind(Fresh)[-1] == Fresh(3, 0)

@@ -1,61 +1,97 @@
 """The security rules of the default transport, broken on purpose."""
 
-from tests.chain.network import test_tls as network
+from tests.chain.network import test_budget as budget, test_closed_port as chain, test_tls as network
+from tests.chain.protocol import test_barrier
 from tests.mutants.chain.rows import mutants_of
 
+_BARRIER = test_barrier.test_only_a_full_node_that_stays_without_a_quorum_fails_its_barriers
 _CLIENT = network.test_a_client_cannot_impersonate
-_MISMATCH = network.test_both_sides_report_a_mismatch
-_BOOK = network.test_the_book_keeps_the_newest_record_of_every_validator
+_CLOSED = network.test_a_closed_port_sends_a_stranger_no_byte
+_REFUSAL = network.test_both_sides_report_a_refusal
+_BOOK = network.test_a_node_keeps_only_the_newest_record_of_each_validator
+_PLACES = network.test_strangers_take_neither_the_place_of_a_listed_key_nor_many_file_descriptors
+_SEED = network.test_a_shared_seed_that_first_answers_with_the_node_itself_and_then_with_one_partner_gives_a_mesh
+_FORWARDER = network.test_a_seed_that_forwards_to_a_validator_does_not_keep_or_disturb_its_link
+_NO_TIME = network.test_a_listed_key_gets_in_while_the_strangers_have_no_time_left
 
 # fmt: off
-MUTANTS = mutants_of("transport", "bftkit.chain.network", {
-    "handshake": [
-        ("a seed's connection gives way to a direct one", "Identity.connect", "address in (None, hello.record.address)",
-         "True", network.test_a_seed_that_forwards_to_a_validator_does_not_keep_its_link),
-        ("a peer's record is verified", "Identity._check", "not hello.record.is_signed(self.network)", "False",
-         _CLIENT, "forged record"),
-        ("a client proves its node key", "Identity.accept", "not verify(hello.record.node_key, statement, hello.proof)",
-         "False", _CLIENT, "copied record"),
+MUTANTS = mutants_of("transport", "bftkit.chain", {
+    "network.handshake": [
+        ("a seed's connection gives way to a direct one", "Identity.connect", "address == record.address", "True",
+         _FORWARDER),
+        ("a peer's record is verified", "Identity._check_record", "not record.is_signed(self.network)", "False",
+         _CLOSED, "forged record"),
+        ("a knock is verified", "Identity.check", "if not verify(", "if False and verify(", _CLOSED, "copied record"),
+        ("a client proves its node key", "Identity.accept", "if not verify(", "if False and verify(",
+         _CLIENT, "copied knock"),
         ("a proof names the server's certificate", "proof_statement", "client, certificate,", "client,",
          _CLIENT, "relay"),
-        ("a proof names the server's nonce", "Identity.accept", "self.record.certificate, nonce)",
-         "self.record.certificate, hello.nonce)", _CLIENT, "replay"),
-        ("a server's record names its certificate", "Identity.connect", "hello.record.certificate != certificate",
+        ("a proof names the server's nonce", "proof_statement", "certificate, nonce)", "certificate)",
+         _CLIENT, "replay"),
+        ("a server's record names its certificate", "Identity.connect", "record.certificate != certificate",
          "False", network.test_a_server_cannot_impersonate),
-        ("only the expected server gets a proof", "Identity.connect", "if expected not in", "if None not in",
-         network.test_advertising_the_address_of_another_node_does_not_cut_its_connections),
-        ("another network is reported", "Identity._check", "hello.network != self.network", "False",
-         _MISMATCH, "other-network"),
+        ("a second node with the same key is reported", "Identity._check_twin", '"own-key"', '""',
+         _REFUSAL, 0, {}, ("own-key", "own-key")),
     ],
-    "address_book": [
-        ("the newest record wins", "AddressBook.is_new", "record.serial >", "record.serial !=", _BOOK),
-        ("a validator's record is never evicted", "AddressBook.add", "self.select(are_validators=False)",
-         "list(self.records.values())", _BOOK),
-    ],
-    "connection": [
-        ("a frame is bounded", "Connection._parse", "self._inbox.max_message_bytes if", "1 << 32 if",
+    "network.tls_stream": [
+        ("a frame is bounded", "TlsStream.next_frame", "(max_message_bytes if", "(1 << 32 if",
          network.test_an_oversized_or_unknown_frame_closes_the_connection, (0, network.LIMIT + 1)),
-        ("large messages of strangers share bounded memory", "Inbox.reserve", "[: self._slots]", "",
-         network.test_large_messages_of_strangers_wait_for_each_other_but_delay_no_validator),
-        ("unread messages are bounded", "Connection._parse", "self._unread_bytes < WINDOW_BYTES", "True",
-         network.test_validators_take_turns_and_get_most_of_them),
-        ("validators get most turns", "Inbox.add", "if connection.is_validator", "if False",
-         network.test_validators_take_turns_and_get_most_of_them),
+        ("a handshake is bounded", "TlsStream.advance", "self._handshake_bytes >= MAX_HANDSHAKE_BYTES", "False",
+         network.test_a_handshake_has_a_bounded_length),
     ],
-    "tls": [
-        ("a second node with the same key is reported", "TlsTransport._is_expected", '"own-key"', '""',
-         _MISMATCH, "own-key"),
-        ("gossip is verified", "TlsTransport._on_gossip", "not record.is_signed(self._network)", "False",
+    "network.budget": [
+        ("handshakes are bounded", "Budget.take_place", "len(self.handshakes) >= self.places", "False", _PLACES),
+        ("a stalled handshake loses its place", "Budget.take_place", "perf_counter() <", "0 <",
+         network.test_stalled_handshakes_give_way_to_a_new_stranger),
+        ("reading is charged", "Budget.__exit__", "self._clock() - self._began", "0",
+         budget.test_key_updates_take_only_a_share, [1]),
+    ],
+    "network.listener": [
+        ("silent sockets are bounded", "accept_knocks", "len(waiting) > strangers.places", "False", _PLACES),
+        ("accepting takes only a share", "accept_knocks", "spent / (strangers.share / 2) - spent", "0",
+         budget.test_forged_knocks_take_only_a_share_and_a_validator_behind_them_gets_in),
+    ],
+    "network.connection": [
+        ("unread messages are bounded", "Connection._read", "self.unread_bytes < window", "True",
+         network.test_peers_take_turns_and_their_unread_messages_are_bounded),
+        ("reading stops without credit", "Connection.run", "stream.budget.has_credit() and ", "", _NO_TIME),
+    ],
+    "network.tls": [
+        ("a port is closed by default", "TlsTransport._on_knock", "not self._is_public", "False",
+         _CLOSED, "unlisted key"),
+        ("an admitted key has its own budget", "TlsTransport._on_knock", "[self._budgets[key], self._strangers]",
+         "[self._strangers]", _PLACES),
+        ("a copied knock takes no place of its key", "TlsTransport._on_knock", "self._knocks.get(key, (0, 0))",
+         "(0, 0)", network.test_copies_of_a_knock_do_not_keep_its_key_out),
+        ("a removed key is disconnected", "TlsTransport._review", "if self._is_public else 0", "",
+         network.test_a_listed_key_is_admitted_until_it_is_removed),
+        ("a former validator is admitted for a while", "TlsTransport._review", "self._former, [", "[",
+         network.test_a_former_validator_stays_connected_for_a_while),
+        ("a node talks to whoever answers at its seeds", "TlsTransport._review",
+         " | dialled.intersection(self._seeds.values())", "",
+         network.test_a_node_that_knows_only_old_validators_reaches_the_new_ones_through_its_seed),
+        ("a seed is dialled again while validators are missing", "TlsTransport._targets", "(lacks_validators and",
+         "(False and", _SEED),
+        ("a peer's record causes no lookup", "TlsTransport._dial", "if expected else", "if False else",
+         network.test_a_peers_record_causes_no_lookup_and_cannot_stop_a_node, "silent.test:1"),
+        ("the newest record wins", "TlsTransport._is_new", "record.serial >", "record.serial !=", _BOOK),
+        ("gossip is verified", "TlsTransport._on_control", "not record.is_signed(self._network)", "False",
          network.test_a_forged_record_closes_the_connection),
-        ("an earlier run displaces no connection", "TlsTransport._run",
-         "self._rank(rival.session) > self._rank(connection.session)", "False",
+        ("an earlier run displaces no connection", "TlsTransport._rank", "session.record.serial,", "0,",
          network.test_a_restarted_peer_replaces_its_connection_but_an_earlier_run_does_not),
-        ("a node that syncs dials full nodes", "TlsTransport._targets", "(len(validators), OUTBOUND_OTHERS)",
-         "(len(validators), 0)", network.test_a_node_dials_all_validators_only_while_it_syncs),
-        ("handshakes are bounded", "TlsTransport._accept", "len(self._handshakes) >= MAX_HANDSHAKES", "False",
-         network.test_idle_sockets_do_not_keep_a_validator_out),
-        ("a stranger evicts no validator", "TlsTransport._evict_others", " if not each.is_validator", "",
-         network.test_strangers_displace_neither_a_validator_nor_an_established_full_node),
+        ("strangers pay for their messages", "TlsTransport.charge_messages", "if self._is_public", "if False",
+         chain.test_the_turns_for_a_strangers_messages_are_charged_to_the_strangers),
+    ],
+    "protocol.barrier": [
+        ("a full node has time to dial before a barrier fails", "Barriers.obstacle", "self._isolated_ms <=", "0 >",
+         _BARRIER, False),
+        ("a barrier fails on a full node without a quorum", "Barriers.tick", "if is_isolated", "if False",
+         _BARRIER, False),
+        ("a validator's barrier waits for a quorum", "Barriers.obstacle", " or key in validators", "", _BARRIER, True),
+    ],
+    "protocol.status": [
+        ("a validator reports no stranger's claim", "_what_is_missing", "or not is_validator", "or True",
+         chain.test_a_strangers_claims_do_not_show_in_a_validators_status),
     ],
 })
 # fmt: on

@@ -35,6 +35,9 @@ engine = "{engine}"
 
 listen = "127.0.0.1:{ports[0]}"
 seeds = {seeds}
+# The node admits the validators, and these public keys in hexadecimal. An edit needs no restart.
+allowed_peers = []
+# Set `public = true` on a full node to admit every key. Never set it on a validator.
 leader_timeout_ms = 2000
 
 [application]

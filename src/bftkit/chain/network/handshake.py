@@ -1,12 +1,14 @@
 """Authenticate both ends of a TLS 1.3 connection by their long-term keys, without a certificate authority.
 
-Python's `ssl` cannot accept an unknown client certificate, so only the server presents one. Inside the channel:
+Python's `ssl` cannot accept an unknown client certificate, so only the server presents one. The certificate has a
+temporary key and no name.
 
-1. The server sends its record and a nonce. The record names the certificate, whose key TLS has just proved.
-2. The client sends its record, and its node key's signature of that certificate and that nonce.
-
-A relay must present a certificate of its own, for which the client's signature is useless at any other server. A
-replayed signature has the wrong nonce.
+1. Ahead of TLS, the client sends a *knock*: its record, and a signed counter. The server can check the knock without
+   sending a byte or doing any work for TLS. A knock can be copied, so it only earns a handshake.
+2. Inside the channel, the server sends a nonce. The client signs that nonce and the server's certificate. A relay must
+   present a certificate of its own, for which the signature is useless at any other server.
+3. Only now does the server send its record. The record names the certificate, whose key TLS has proved.
+4. The client confirms that it wants the connection. It may find that it already has one to this server.
 """
 
 import os
@@ -15,6 +17,7 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
 from platform import python_version
+from socket import socket
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
@@ -23,37 +26,37 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 from msgspec.structs import replace
 
-from bftkit.chain.network.address_book import NodeRecord
-from bftkit.chain.network.tls_stream import ByteStream, TlsStream
+from bftkit.chain.network.address_book import RECORD, NodeRecord
+from bftkit.chain.network.budget import Budget
+from bftkit.chain.network.tls_stream import HANDSHAKE, TlsStream
 from bftkit.chain.protocol.encoding import encode
-from bftkit.core.bounds import Digest, Number, Signature, WireStruct
+from bftkit.core.bounds import Number, Signature, WireStruct
 from bftkit.core.codec import Codec
+from bftkit.core.ids import SIGNATURE_BYTES
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage
+from bftkit.errors import ConfigurationError, HandshakeRefused
 from bftkit.signatures import SigningKey, verify
 
-MAX_HELLO_BYTES: Final = 1_024
-"""Maximum size of an encoded `Hello`."""
+HANDSHAKE_TIMEOUT_S: Final = 10.0
+"""Time limit for the knock, and then for the handshake, in seconds."""
 
-_LENGTH_BYTES: Final = 2
+KNOCK_BYTES: Final = 512
+"""Size of a knock on the wire: two bytes for its length, its encoding, and padding."""
 
 
-class Hello(WireStruct, frozen=True):
-    """The first message of each side."""
+class Knock(WireStruct, frozen=True):
+    """The first bytes of a client."""
 
-    network: Digest
     record: NodeRecord
-    nonce: Digest
-    """The server's random challenge, which the client repeats."""
-    attempt: Number = 0
-    """Counts the client's connections, so that both sides agree on which of two is the later one."""
-    proof: Signature = b""
-    """The client's signature of `proof_statement`."""
-    is_direct: bool = True
-    """Whether the client has dialled the address that the server has signed. Any other may be a forwarder."""
+    attempt: Number
+    """Counts the client's dials in this run, so that the server recognizes a copy."""
+    is_addressed: bool
+    """Whether the signature covers the server's key. A client does not know who will answer at a seed."""
+    signature: Signature
+    """The signature of the client's node key."""
 
 
-HELLO: Final[Codec[Hello]] = Codec(Hello)
+KNOCK: Final[Codec[Knock]] = Codec(Knock)
 
 
 class Session(NamedTuple):
@@ -63,10 +66,8 @@ class Session(NamedTuple):
     record: NodeRecord
     """The peer's verified record."""
     is_outbound: bool
-    attempt: int
-    received: bytes
-    """What the peer has sent after its hello."""
-    is_direct: bool = True
+    is_direct: bool
+    """Whether the client has dialled the address that the server has signed. Any other may be a forwarder."""
 
 
 class Identity:
@@ -83,73 +84,84 @@ class Identity:
         self.record: NodeRecord = replace(record, signature=key.sign(record.statement(network)))
         self._attempts = 0
 
-    async def connect(self, socket: ByteStream, expected: bytes | None = None, address: str | None = None) -> Session:
-        """Perform the client's side of the handshake, with the node that has the expected key, or with any node.
+    def knock(self, server: bytes = b"") -> bytes:
+        """Return a new knock for the server with this key, or for any server."""
+        self._attempts += 1
+        signature = self.node_key.sign(encode("knock", self._attempts, server))
+        data = KNOCK.encode(Knock(self.record, self._attempts, bool(server), signature))
+        return (len(data).to_bytes(2) + data).ljust(KNOCK_BYTES, b"\0")
+
+    def check(self, knock: Knock) -> None:
+        """Raise `HandshakeRefused` unless a knock's key has made it for this network and this server."""
+        self._check_record(knock.record)
+        statement = encode("knock", knock.attempt, self.record.key if knock.is_addressed else b"")
+        if not verify(knock.record.node_key, statement, knock.signature):
+            raise HandshakeRefused("its knock is forged, or is meant for a node with another key", "other-key")
+
+    async def connect(self, client: socket, budget: Budget, address: str, expected: bytes = b"") -> Session:
+        """Perform the client's steps up to the confirmation, with the node that has the expected key, or with any.
 
         Raises:
             WireError: The server is not authentic, or belongs to another network.
         """
-        stream = TlsStream(socket, self.client_context, server_side=False)
-        await stream.handshake()
-        presented = stream.getpeercert(True)
-        certificate = sha256(presented if isinstance(presented, bytes) else b"").digest()
-        hello, received = await read_hello(stream)
-        # Any key may advertise another node's address. A proof would make that node drop its connection to this one.
-        if expected not in (None, found := hello.record.key):
-            raise HandshakeRefused(f"it has the key {found.hex()[:12]}, not the one of its record", "other-key")
-        self._attempts = attempt = self._attempts + 1
-        proof = self.node_key.sign(proof_statement(self.record, certificate, hello.nonce))
-        # The reply precedes the checks, so that the server can report a mismatch too. It is valid for no other server.
-        is_direct = address in (None, hello.record.address)
-        await send_hello(stream, Hello(self.network, self.record, hello.nonce, attempt, proof, is_direct))
-        self._check(hello)
-        if hello.record.certificate != certificate:
+        with budget:
+            stream = TlsStream(client, self.client_context, budget, self.knock(expected))
+        nonce = await stream.receive()
+        with budget:
+            certificate = sha256(stream.tls.getpeercert(True) or b"").digest()
+            proof = self.node_key.sign(proof_statement(self.record, certificate, nonce))
+            stream.write(HANDSHAKE, proof + address.encode())
+        data = await stream.receive()
+        with budget:
+            self._check_record(record := RECORD.decode(data))
+        if record.certificate != certificate:
             raise HandshakeRefused("its key has not certified its TLS certificate")
-        return Session(stream, hello.record, True, attempt, received, is_direct)
+        if expected not in (b"", record.key):
+            raise HandshakeRefused(f"it has the key {record.key.hex()[:12]}, not the one of its record", "other-key")
+        self._check_twin(record)
+        return Session(stream, record, True, address == record.address)
 
-    async def accept(self, socket: ByteStream) -> Session:
-        """Perform the server's side of the handshake.
+    async def accept(self, client: socket, budget: Budget, record: NodeRecord) -> Session:
+        """Perform the server's steps, with a client whose knock has contained this record.
 
         Raises:
             WireError: The client is not authentic, or belongs to another network.
         """
-        stream, nonce = TlsStream(socket, self.server_context, server_side=True), os.urandom(32)
-        await stream.handshake()
-        await send_hello(stream, Hello(self.network, self.record, nonce))
-        hello, received = await read_hello(stream)
-        self._check(hello)
-        statement = proof_statement(hello.record, self.record.certificate, nonce)
-        if not verify(hello.record.node_key, statement, hello.proof):
-            raise HandshakeRefused("it has not proved its key for this connection")
-        return Session(stream, hello.record, False, hello.attempt, received, hello.is_direct)
+        await budget.wait()
+        with budget:
+            self._check_record(record)
+            stream, nonce = TlsStream(client, self.server_context, budget), os.urandom(32)
+        while stream.tls.version() is None:
+            await stream.advance()
+        stream.write(HANDSHAKE, nonce)
+        data = await stream.receive()
+        with budget:
+            proof, address = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
+            if not verify(record.node_key, proof_statement(record, self.record.certificate, nonce), proof):
+                raise HandshakeRefused("it has not proved its key for this connection")
+            stream.write(HANDSHAKE, RECORD.encode(self.record))
+        self._check_twin(record)
+        await stream.receive()
+        return Session(stream, record, False, address == self.record.address.encode())
 
-    def _check(self, hello: Hello) -> None:
-        if hello.network != self.network:
-            theirs, ours = hello.network.hex()[:12], self.network.hex()[:12]
-            raise HandshakeRefused(f"its genesis has the hash {theirs}, but this node's has {ours}", "other-network")
-        if not hello.record.is_signed(self.network):
-            raise HandshakeRefused("its record has an invalid signature")
+    def _check_record(self, record: NodeRecord) -> None:
+        if not record.is_signed(self.network):
+            reason = f"it has another genesis than {self.network.hex()[:12]}, or a forged record"
+            raise HandshakeRefused(reason, "other-network")
+
+    def _check_twin(self, record: NodeRecord) -> None:
+        if record.key == self.record.key and record != self.record:
+            raise HandshakeRefused("it has this node's key; never run two nodes with one key", "own-key")
+
+
+def read_knock(data: bytes) -> Knock:
+    """Decode a knock, or raise `MalformedMessage`."""
+    return KNOCK.decode(data[2 : 2 + int.from_bytes(data[:2])])
 
 
 def proof_statement(client: NodeRecord, certificate: bytes, nonce: bytes) -> bytes:
     """Return what a client's node key signs, given the digest of the server's certificate and the server's nonce."""
     return encode("handshake", client, certificate, nonce)
-
-
-async def send_hello(stream: TlsStream, hello: Hello) -> None:
-    """Send a hello after its length."""
-    data = HELLO.encode(hello)
-    await stream.send(len(data).to_bytes(_LENGTH_BYTES) + data)
-
-
-async def read_hello(stream: TlsStream) -> tuple[Hello, bytes]:
-    """Return the peer's hello, and the bytes that have arrived after it."""
-    data = b""
-    while len(data) < (end := _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])):
-        if end > MAX_HELLO_BYTES:
-            raise MalformedMessage("the hello is too long")
-        data += await stream.receive(MAX_HELLO_BYTES)
-    return HELLO.decode(data[_LENGTH_BYTES:end]), data[end:]
 
 
 def _context(protocol: int) -> ssl.SSLContext:
@@ -171,7 +183,7 @@ def _context(protocol: int) -> ssl.SSLContext:
 def _install_certificate(context: ssl.SSLContext, node_key: SigningKey) -> bytes:
     """Give a context a self-signed certificate, and return the certificate's digest."""
     key = Ed25519PrivateKey.from_private_bytes(node_key.seed())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "bftkit")])
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "-")])
     start, end = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
     certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, start, end).sign(key, None)
     # `ssl` loads a key only from a file, so the key is encrypted with a password that stays in memory.

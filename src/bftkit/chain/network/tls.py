@@ -1,82 +1,91 @@
-"""The default transport: whom a node dials, which connections it keeps, and what it gossips."""
+"""The default transport: whom a node admits, whom it dials, and which connections it keeps.
+
+A node admits the validators and the keys that its operator lists, and talks to whoever answers at its seeds. Each of
+these *known* peers has a budget of its own. Any other peer is a *stranger*, as is every socket until it has shown a
+key. All strangers share one budget, and only a public node completes a handshake with one.
+"""
 
 import random
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from ipaddress import ip_address
+from socket import socket
 from typing import Final, Self
 
 import anyio
-from anyio.abc import SocketAttribute, SocketListener, SocketStream
-from anyio.lowlevel import checkpoint
+from anyio import CancelScope
 
 from bftkit.chain.event_loop import finish_in_thread
 from bftkit.chain.forks import close_in_children, forget
-from bftkit.chain.network.address_book import (
-    RECORD,
-    AddressBook,
-    NodeRecord,
-    is_wildcard,
-    read_records,
-    split_address,
-    write_records,
-)
-from bftkit.chain.network.connection import MESSAGE, Connection, Inbox
-from bftkit.chain.network.handshake import Identity, Session
-from bftkit.chain.network.socket_stream import DirectStream
-from bftkit.chain.network.tls_stream import CONNECTION_ERRORS
-from bftkit.chain.storage.atomic_write import join
+from bftkit.chain.network.address_book import BOOK, RECORD, NodeRecord, is_wildcard, read_records, split_address
+from bftkit.chain.network.budget import Budget
+from bftkit.chain.network.connection import WINDOW_BYTES, Connection, Inbox
+from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, Identity, Session, read_knock
+from bftkit.chain.network.listener import accept_knocks
+from bftkit.chain.network.sockets import connect, join_address, open_listener, resolve
+from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, MAX_CONTROL_BYTES, MESSAGE, WANTED
+from bftkit.chain.storage.atomic_write import join, replace_file
 from bftkit.chain.storage.interface import Storage
+from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, StorageError, WireError
+from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, StorageError, WireError, single_error
+from bftkit.platform import open_file_limits
 
 BOOK_FILE: Final = "addresses"
-"""Name of the file with the address book."""
+"""Name of the file with the records of the validators."""
 
-MAX_HANDSHAKES: Final = 128
-"""Maximum number of inbound handshakes in progress."""
+SHARE: Final = 0.25
+"""The fraction of the event loop's time for all strangers together, and the most for reading from one known peer."""
 
-MAX_OTHERS: Final = 64
-"""Maximum number of connected peers that are not validators."""
+MAX_STRANGERS: Final = 128
+"""Maximum number of strangers' sockets in each of three stages: before the knock, in the handshake, and connected.
 
-OUTBOUND_VALIDATORS: Final = 3
-"""Number of validators that a full node dials. Keys without power cost nothing, so they never take these places."""
+Each stage also gets at most an eighth of the process's limit on open files.
+"""
 
-OUTBOUND_OTHERS: Final = 2
-"""Number of other full nodes that a full node dials."""
+HANDSHAKES_PER_KEY: Final = 2
+"""Number of inbound handshakes that an admitted key has for itself."""
 
 TICK_S: Final = 1.0
 """Interval of heartbeats, in seconds."""
 
-HANDSHAKE_TIMEOUT_S: Final = 10.0
-"""Time limit for opening a socket, and then for the handshake, in seconds."""
+FORMER_TICKS: Final = 20
+"""Number of ticks for which a former validator stays admitted, so that it gets the block that has removed it."""
+
+RESOLVE_TIMEOUT_S: Final = 5.0
+"""How long the start waits for the IP address of the advertised host, in seconds."""
 
 MIN_BACKOFF_S: Final = 0.05
-MAX_BACKOFF_S: Final = 5.0
-
-_HANDSHAKE_BYTES: Final = 1 << 20  # the last read of a handshake may include the peer's first messages
-_PAUSE_S: Final = 0.002  # after work that a stranger can cause, to bound its share of the CPU
-_REPAIR_TICKS: Final = 5
-_SAVE_INTERVAL_S: Final = 2.0
-_SAMPLED_OTHERS: Final = 8
+MAX_BACKOFF_S: Final = 4.0
 
 _Target = bytes | str
-"""What a node dials: a key in its address book, or the address of a seed."""
+"""What a node dials: the key of a validator, or the address of a seed."""
+
+
+@contextmanager
+def _owned(owned: socket) -> Iterator[None]:
+    """Close a socket at the end of the block, and meanwhile in every forked child."""
+    file = close_in_children(owned.fileno())
+    try:
+        yield
+    finally:
+        owned.close()
+        forget(file)
 
 
 class TlsTransport(anyio.AsyncContextManagerMixin):
-    """A `Transport` over TLS 1.3 that finds its peers through seeds, and runs inside ``async with``.
+    """A `Transport` over TLS 1.3 that finds the validators through seeds, and runs inside ``async with``.
 
     Args:
         key: The node's long-term key. It signs once, in a worker thread, when the transport starts.
         network: The hash of the genesis. Peers with another hash are refused.
         listen: The "host:port" to listen on, in which port 0 selects a free port. With None, the node only dials.
         advertise: The "host:port" that other nodes dial. The default is the address that the node listens on.
-        seeds: The addresses of some nodes. One that is reachable is enough.
+        seeds: The addresses of some nodes. One that admits this node is enough.
+        public: Whether the node admits every key.
         max_message_bytes: The size of the largest message that this node receives.
-        storage: The storage for the address book.
+        storage: The storage for the records of the validators.
         directory: An existing directory in the storage.
         report: Is called with a code and a sentence for each problem. It must limit the rate of its log lines.
 
@@ -92,6 +101,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         listen: str | None,
         advertise: str | None = None,
         seeds: Sequence[str] = (),
+        public: bool = False,
         max_message_bytes: int,
         storage: Storage,
         directory: str,
@@ -108,338 +118,311 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self.address: str | None = advertise or None
         """The advertised address, or None if the node does not listen. It is known once the transport has started."""
         self._key, self._network, self._listen, self._report = key, network, listen, report
-        self._storage, self._path = storage, join(directory, BOOK_FILE)
+        self._storage, self._path, self._is_public = storage, join(directory, BOOK_FILE), public
         self._seeds: dict[str, bytes | None] = dict.fromkeys(seeds)
-        """The key that has last answered at each seed."""
-        self._book = AddressBook()
-        self._is_saved = False
-        self._news: set[bytes] = set()
-        """The validators whose records all peers have yet to be sent."""
+        """The key of the other node that has last answered at each seed."""
+        self._validators = self._allowed = self._admitted = frozenset[bytes]()
+        self._former: dict[bytes, int] = {}
+        """The tick until which each former validator is admitted."""
+        self._records: dict[bytes, NodeRecord] = {}
+        """The newest record of each other validator."""
+        self._strangers = Budget(SHARE, min(MAX_STRANGERS, open_file_limits()[0] // 8))
+        self._budgets: dict[bytes, Budget] = {}
+        """The budget of each known key, which outlasts its connections."""
+        self._knocks: dict[bytes, tuple[int, int]] = {}
+        """The run and the attempt in the newest knock of each admitted key."""
         self._inbox = Inbox(max_message_bytes)
         self._connections: dict[bytes, Connection] = {}
         """At most one connection for each key, oldest first."""
-        self._handshakes: dict[anyio.CancelScope, str] = {}
-        """The remote host of each inbound handshake, oldest first."""
-        self._dialled: set[_Target] = set()
-        """The targets that have a task, from the dial until the end of the connection."""
+        self._dialling: set[_Target] = set()
         self._backoff: dict[_Target, tuple[float, float]] = {}
         """When a target may be dialled again, and its last delay."""
-        self._changed = anyio.Event()
-        self._gossip_turn = anyio.Lock()
-        self._needs_all_validators = False
+        self._changed, self._ticks = anyio.Event(), 0
 
     def set_max_message_bytes(self, size: int) -> None:
         """Change the size of the largest message that this node receives."""
         self._inbox.max_message_bytes = size
 
-    def set_needs_all_validators(self, *, is_needed: bool) -> None:
-        """Let a full node dial all validators: to outweigh a liar's snapshot, or to get a quorum's answers."""
-        if self._needs_all_validators and not is_needed and self._key.public_key not in self._book.validators:
-            dialled = [key for key, each in self._connections.items() if each.session.is_outbound and each.is_validator]
-            for key in random.sample(dialled, max(0, len(dialled) - OUTBOUND_VALIDATORS)):
-                self._connections.pop(key).close()  # a validator has few places for full nodes
-        self._needs_all_validators = is_needed
-        self._changed.set()
-
     def set_validators(self, keys: Sequence[bytes]) -> None:
-        """Name the nodes that form the mesh and take precedence. It may be called before the transport starts.
+        """Name the nodes that this node admits and dials. It may be called before the transport starts.
 
         Args:
             keys: The public keys of the current validators and of the next epoch's.
         """
-        validators = frozenset(keys)
-        if validators == self._book.validators:
-            return
-        self._news |= validators - self._book.validators
-        self._book.validators = validators
-        for connection in self._connections.values():
-            connection.is_validator = connection.key in validators
-        for connection in self._connections.values():
-            if connection.is_validator:
-                self._inbox.release(connection)
-                self._learn(connection.session.record)  # strangers may have displaced it while the key had no power
-        self._evict_others(MAX_OTHERS)
-        self._changed.set()
+        before, self._validators = self._validators, frozenset(keys)
+        self._former |= dict.fromkeys(before - self._validators, self._ticks + FORMER_TICKS)
+        if self._key.public_key in self._validators - before:
+            self._backoff.clear()  # the validators that have refused this node now admit it
+        self._review()
+
+    def set_allowed_peers(self, keys: Iterable[bytes]) -> None:
+        """Name the other keys that this node admits, and disconnect those that it no longer admits."""
+        self._allowed = frozenset(keys)
+        self._review()
 
     def peers(self) -> list[bytes]:
-        """List the connected peers.
-
-        Returns:
-            Their public keys.
-        """
+        """List the public keys of the connected peers."""
         return list(self._connections)
 
     async def send(self, peer: bytes, data: bytes, /) -> None:
-        """Send one message, or drop it if the peer is not connected. Cancellation closes the peer's connection.
-
-        Args:
-            peer: The receiver's public key.
-            data: The message. Only the receiver's limit applies, because an old block may exceed this node's.
-        """
+        """Send one message, or drop it if the peer is not connected. Cancellation closes the peer's connection."""
         if (connection := self._connections.get(peer)) is not None:
-            await connection.send(MESSAGE, data)
+            await connection.send(data)
 
     def try_send(self, peer: bytes, data: bytes, /) -> bool:
         """Send or drop a short message without waiting, or return False if `send` is needed."""
         connection = self._connections.get(peer)
-        return connection is None or connection.try_send(data)
+        return connection is None or (len(data) <= WINDOW_BYTES and connection.try_send(MESSAGE, data))
 
     async def receive(self) -> tuple[bytes, bytes]:
-        """Wait for the next message. Peers take turns, and validators get most turns.
-
-        Returns:
-            The sender's authenticated public key, and the message.
-        """
+        """Wait for the next message, and return it after its sender's authenticated key. Peers take turns."""
         return await self._inbox.receive()
+
+    def charge_messages(self, senders: Sequence[bytes], seconds: float) -> None:
+        """Charge the strangers for their part of the time that it took to process one message of each sender."""
+        if self._is_public and (count := sum(key not in self._budgets for key in senders)):
+            self._strangers.spend(seconds * count / len(senders))
 
     # --- Lifetime ----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def __asynccontextmanager__(self) -> AsyncIterator[Self]:
-        async with AsyncExitStack() as stack:
-            listeners = await self._open_listeners(self._listen, stack) if self._listen else []
+        with ExitStack() as stack, single_error():
+            listener, address = await self._open(self._listen, stack) if self._listen else (None, "")
             serial = await self._load()
-            create = partial(Identity, self._key, self._network, self.address or "", serial)
-            self._identity = await finish_in_thread(create)
-            stack.push_async_callback(self._save)
-            try:
-                async with anyio.create_task_group() as self._tasks:
-                    for listener in listeners:
-                        self._tasks.start_soon(self._accept, listener)
-                    self._tasks.start_soon(self._maintain)
-                    self._tasks.start_soon(self._keep_saved)
-                    yield self
-                    self._tasks.cancel_scope.cancel()
-            except BaseExceptionGroup as group:
-                first, *others = group.exceptions
-                if others:
-                    raise
-                raise first from first.__cause__
+            self._identity = await finish_in_thread(Identity, self._key, self._network, address, serial)
+            async with anyio.create_task_group() as self._tasks:
+                if listener is not None:
+                    self._tasks.start_soon(accept_knocks, listener, self._strangers, self._on_knock, self._report)
+                self._tasks.start_soon(self._maintain)
+                self._tasks.start_soon(self._keep_saved)
+                yield self
+                self._tasks.cancel_scope.cancel()
 
-    async def _open_listeners(self, address: str, stack: AsyncExitStack) -> list[SocketListener]:
-        host, port = split_address(address)
+    async def _open(self, listen: str, stack: ExitStack) -> tuple[socket, str]:
+        """Return the listener, and the IP address and port for this node's record."""
         try:
-            opened = await anyio.create_tcp_listener(local_host=None if host == "*" else host, local_port=port)
+            listener = await open_listener(*split_address(listen))
         except (OSError, UnicodeError) as error:
-            raise ConfigurationError(f"cannot listen on {address}: {error}") from error
-        listeners = [listener for listener in opened.listeners if isinstance(listener, SocketListener)]
-        for listener in listeners:
-            stack.callback(forget, close_in_children(listener.extra(SocketAttribute.raw_socket).fileno()))
-            stack.push_async_callback(anyio.aclose_forcefully, listener)
-        self.address = self.address or f"{address.rpartition(':')[0]}:{listeners[0].extra(SocketAttribute.local_port)}"
-        return listeners
+            raise ConfigurationError(f"cannot listen on {listen}: {error}") from error
+        stack.enter_context(_owned(listener))
+        host, port = split_address(self.address) if self.address else listener.getsockname()[:2]
+        self.address = self.address or f"{listen.rpartition(':')[0]}:{port}"
+        try:
+            with anyio.fail_after(RESOLVE_TIMEOUT_S):
+                return listener, join_address((await resolve(host))[0], port)
+        except (OSError, UnicodeError) as error:
+            self._report("no-address", f"cannot resolve {host}, so this run advertises no address: {error!r}")
+            return listener, ""
 
     async def _load(self) -> int:
-        """Fill the address book from its file, and return the serial for this run's record."""
+        """Read the stored records, and return the serial for this run's record."""
         try:
             records = await finish_in_thread(read_records, self._storage, self._path, self._network)
         except (MalformedMessage, StorageError) as error:
             self._report("address-book", f"ignoring the address book {self._path}: {error}")
             records = []
-        self._book.records = {record.key: record for record in records}
-        previous = self._book.records.pop(self._key.public_key, None)
+        self._records = {record.key: record for record in records}
+        previous = self._records.pop(self._key.public_key, None)
+        self._review()
         return max(time.time_ns() // 1_000, previous.serial + 1 if previous else 0)
 
     async def _keep_saved(self) -> None:
+        saved = b""
         while True:
-            await self._save()
-            await anyio.sleep(_SAVE_INTERVAL_S)
-
-    async def _save(self) -> None:
-        if self._is_saved:
-            return
-        self._is_saved, book = True, self._book
-        records = [*book.select(are_validators=False), *book.select(are_validators=True), self._identity.record]
-        try:
-            await finish_in_thread(write_records, self._storage, self._path, records)
-        except StorageError as error:
-            self._is_saved = False
-            self._report("address-book", f"cannot save the address book: {error}")
+            try:
+                await anyio.sleep(TICK_S)
+            finally:  # also when the transport stops
+                if (data := BOOK.encode([*self._records.values(), self._identity.record])) != saved:
+                    try:
+                        await finish_in_thread(replace_file, self._storage, self._path, [data])
+                        saved = data
+                    except StorageError as error:
+                        self._report("address-book", f"cannot save the address book: {error}")
 
     async def _maintain(self) -> None:
-        """Dial, gossip and count ticks."""
-        next_tick, ticks = anyio.current_time() + TICK_S, 0
-        announced: set[bytes] = set()  # in this tick, so that a validator cannot flood the network with its records
+        """Count ticks, and dial."""
+        next_tick = anyio.current_time() + TICK_S
         while True:
-            self._changed, now = anyio.Event(), anyio.current_time()
-            connections, records = list(self._connections.values()), self._book.records
-            if now >= next_tick:
-                next_tick, ticks, announced = now + TICK_S, ticks + 1, set()
-                for connection in connections:
+            if (now := anyio.current_time()) >= next_tick:
+                next_tick, self._ticks = now + TICK_S, self._ticks + 1
+                self._review()
+                if known := [each for each in self._connections.values() if not each.is_stranger]:
+                    self._ask_for_records(random.choice(known))
+                for connection in self._connections.values():
                     connection.tick()
-                if connections and ticks % _REPAIR_TICKS == 0:
-                    random.choice(connections).announce(self._book.sample(_SAMPLED_OTHERS))
-            due = (self._news - announced) & records.keys()
-            self._news, announced = self._news & announced, announced | due
-            for connection in connections:
-                connection.announce(records[key] for key in due)
-            self._backoff = {key: each for key, each in self._backoff.items() if key in records or key in self._seeds}
-            for target in list(self._targets(now)):
-                self._dialled.add(target)
-                self._tasks.start_soon(
-                    self._dial, target, target if isinstance(target, str) else records[target].address
-                )
+            self._changed = anyio.Event()
+            for target in self._targets():
+                due_at, last_s = self._backoff.get(target, (now, 0))
+                if target not in self._dialling and due_at <= now:
+                    self._dialling.add(target)
+                    last_s *= now < due_at + HANDSHAKE_TIMEOUT_S  # a connection that has lasted resets the delay
+                    delay_s = min(max(2 * last_s, MIN_BACKOFF_S), MAX_BACKOFF_S)
+                    address = target if isinstance(target, str) else self._records[target].address
+                    self._tasks.start_soon(self._dial, target, address, delay_s)
             wake_at = min([next_tick, *(at for at, _ in self._backoff.values() if at > now)])
             await anyio.sleep(MIN_BACKOFF_S / 2)
-            with anyio.CancelScope(deadline=wake_at):
+            with CancelScope(deadline=wake_at):
                 await self._changed.wait()
+
+    # --- Admission ---------------------------------------------------------------------------------------------------
+
+    def _review(self) -> None:
+        """Derive who is admitted and who is known, give each connection its budget, and close those without a place."""
+        self._former = {key: tick for key, tick in self._former.items() if tick > self._ticks}
+        self._admitted = self._validators.union(self._allowed, self._former, [self._key.public_key])
+        dialled = {key for key, connection in self._connections.items() if connection.session.is_outbound}
+        known = self._admitted | dialled.intersection(self._seeds.values())
+        # CPU time, because a known peer must not pay for other threads and processes.
+        self._budgets = {k: self._budgets.get(k) or Budget(SHARE, HANDSHAKES_PER_KEY, time.thread_time) for k in known}
+        # A leader sends its blocks to all n validators, so one of them needs at most 1/n of its time to read them.
+        for budget in self._budgets.values():
+            budget.share = min(SHARE, 1 / max(1, len(self._validators)))
+        self._knocks = {key: knock for key, knock in self._knocks.items() if key in self._admitted}
+        self._records = {key: record for key, record in self._records.items() if key in self._validators}
+        self._backoff = {key: each for key, each in self._backoff.items() if key in self._records or key in self._seeds}
+        for key, connection in self._connections.items():
+            connection.is_stranger, connection.stream.budget = key not in known, self._budgets.get(key, self._strangers)
+            self._learn(connection.session.record)
+        strangers = [key for key in reversed(self._connections) if key not in known]
+        for key in strangers[self._strangers.places if self._is_public else 0 :]:
+            self._connections.pop(key).close()
+        self._changed.set()
+
+    def _on_knock(self, client: socket, host: str, data: bytes) -> bool:
+        """Start a handshake and return True, or return False to have the socket closed without a reply."""
+        with self._reporting(host, is_needed=False), suppress(MalformedMessage):  # a port scanner is not worth a line
+            knock = read_knock(data)
+            key, budgets = knock.record.key, [self._strangers]
+            if key in self._admitted:
+                self._identity.check(knock)
+                # A copied knock cannot take the key's own places. It may also be a late one, so it is not refused.
+                if (number := (knock.record.serial, knock.attempt)) > self._knocks.get(key, (0, 0)):
+                    self._knocks[key], budgets = number, [self._budgets[key], self._strangers]
+            elif not self._is_public:
+                raise HandshakeRefused(f"it claims the key {key.hex()}, which is not in allowed_peers", "unlisted-key")
+            for budget in budgets:
+                if (place := budget.take_place()) is not None:
+                    self._tasks.start_soon(self._accept, client, host, knock.record, budget, place)
+                    return True
+        return False
+
+    async def _accept(self, client: socket, host: str, peer: NodeRecord, budget: Budget, place: CancelScope) -> None:
+        with self._reporting(host, is_needed=False), _owned(client), place:
+            try:
+                with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
+                    session = await self._identity.accept(client, budget, peer)
+            finally:
+                budget.handshakes.pop(place, None)
+            await self._run(session)
 
     # --- Dialling ----------------------------------------------------------------------------------------------------
 
-    def _targets(self, now: float) -> Iterator[_Target]:
-        """Choose what to dial. Both validators of a pair dial, because one of them may be unreachable."""
-
-        def is_due(target: _Target) -> bool:
-            return target not in self._dialled and self._backoff.get(target, (now, 0))[0] <= now
-
-        own, validators, connected = self._key.public_key, self._book.validators, self._connections
-        direct = {key for key, connection in connected.items() if connection.session.is_direct}
-        wanted = (len(validators), 0) if own in validators else (OUTBOUND_VALIDATORS, OUTBOUND_OTHERS)
-        wanted = (len(validators), OUTBOUND_OTHERS) if self._needs_all_validators else wanted
-        for are_validators, places in zip((True, False), wanted, strict=True):
-            taken = sum(isinstance(key, bytes) and (key in validators) == are_validators for key in self._dialled)
-            if taken < places:
-                records = self._book.select(are_validators=are_validators)
-                keys = [each.key for each in records if each.address and each.key not in direct and is_due(each.key)]
-                yield from random.sample(keys, min(places - taken, len(keys)))
-        # A seed that has answered is dialled again only while validators are missing, whose records it may have.
-        lacks_validators = len(validators & connected.keys()) < min(wanted[0], len(validators - {own}))
-        for seed, key in self._seeds.items():
-            if is_due(seed) and (key is None or (lacks_validators and key != own and key not in connected)):
+    def _targets(self) -> Iterator[_Target]:
+        """List what is worth dialling. Both validators of a pair dial, because one of them may be unreachable."""
+        own, connected = self._identity.record, self._connections
+        for key, record in self._records.items():
+            if record.address and not (key in connected and connected[key].session.is_direct):
+                yield key
+        # Behind a name or a load balancer, another node may answer each time, and may know the missing validators.
+        lacks_validators = own.key in self._validators and len(self._validators - connected.keys()) > 1
+        for seed, answer in self._seeds.items():
+            peer = connected.get(answer or b"")
+            if seed != own.address and (peer is None or (lacks_validators and seed != peer.session.record.address)):
                 yield seed
 
-    async def _dial(self, target: _Target, address: str) -> None:
-        started = anyio.current_time()
-        try:
-            with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
-                stream = await anyio.connect_tcp(*split_address(address))
-        except Exception as error:  # a peer has chosen the address, and resolvers raise all kinds of errors
-            if target in self._seeds or target in self._book.validators:
-                self._report("peer-unreachable", f"cannot connect to {address}: {str(error) or 'timed out'}")
-        else:
-            await self._serve(stream, address, anyio.CancelScope(), target)
-        now = anyio.current_time()
-        last_s = self._backoff.get(target, (now, 0))[1] if now - started < 2 * HANDSHAKE_TIMEOUT_S else 0
-        delay_s = min(max(2 * last_s, MIN_BACKOFF_S), MAX_BACKOFF_S)
-        self._backoff[target] = now + delay_s * random.uniform(0.5, 1), delay_s
-        self._dialled.remove(target)
-        self._changed.set()
+    async def _dial(self, target: _Target, address: str, delay_s: float) -> None:
+        own, expected = self._key.public_key, target if isinstance(target, bytes) else b""
+        # It is normal that a full node is refused by the validators that do not list it.
+        is_needed = not expected or own in self._validators or not self._connections
+        with self._reporting(address, is_needed=is_needed), ExitStack() as stack:
+            try:
+                host, port = split_address(address)
+                client, dialled = await connect([str(ip_address(host))] if expected else await resolve(host), port)
+                stack.enter_context(_owned(client))
+                with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
+                    session = await self._identity.connect(client, self._strangers, dialled, expected)
+            except (ValueError, ConfigurationError) as error:
+                raise OSError(f"the address is unusable: {error}") from error
+            finally:
+                self._backoff[target] = anyio.current_time() + delay_s * random.uniform(0.5, 1), delay_s
+                self._dialling.remove(target)
+                self._changed.set()
+            if session.record.key != own:  # all nodes may share their seeds
+                if isinstance(target, str):
+                    self._seeds[target] = session.record.key
+                await self._run(session)
 
     # --- Connections -------------------------------------------------------------------------------------------------
 
-    async def _accept(self, listener: SocketListener) -> None:
-        while True:
-            try:
-                # A waiting `accept` of asyncio raises in the event loop if it is cancelled as a connection arrives.
-                await anyio.wait_readable(listener.extra(SocketAttribute.raw_socket))
-                stream = await listener.accept()
-            except CONNECTION_ERRORS as error:
-                self._report("accept-failed", f"cannot accept a connection: {error}")
-                await anyio.sleep(MIN_BACKOFF_S)
-                continue
-            host = ""
-            with suppress(OSError, LookupError, TypeError, AttributeError):  # the client has already left
-                host = str(stream.extra(SocketAttribute.remote_address)[0])
-            if len(self._handshakes) >= MAX_HANDSHAKES:
-                # The oldest handshake of the busiest host ends, so a flood displaces its own connections.
-                counts = Counter(self._handshakes.values())
-                evicted = max(self._handshakes, key=lambda scope: counts[self._handshakes[scope]])
-                del self._handshakes[evicted]
-                evicted.cancel()
-            self._handshakes[scope := anyio.CancelScope()] = host
-            self._tasks.start_soon(self._serve, stream, host, scope, None)
-            await anyio.sleep(_PAUSE_S)
-
-    async def _serve(
-        self, stream: SocketStream, host: str, handshake: anyio.CancelScope, target: _Target | None
-    ) -> None:
-        """Authenticate a socket, which is inbound if it has no target, and run its connection to the end."""
-        socket: DirectStream | SocketStream = stream
+    @contextmanager
+    def _reporting(self, host: str, *, is_needed: bool) -> Iterator[None]:
+        """End the block at a fault of the peer. Report a lost connection only if this node needs the peer."""
         try:
-            socket = DirectStream(stream, _HANDSHAKE_BYTES)
-            handshake.deadline = anyio.current_time() + HANDSHAKE_TIMEOUT_S
-            with handshake:
-                if target is None:
-                    session = await self._identity.accept(socket)
-                else:
-                    session = await self._identity.connect(socket, target if isinstance(target, bytes) else None, host)
-            if handshake.cancelled_caught:
-                raise TimeoutError("timed out")
-            self._handshakes.pop(handshake, None)
-            if self._is_expected(session.record, target):
-                await self._run(Connection(session, host, self._inbox))
+            yield
         except HandshakeRefused as refusal:
             self._report(refusal.key or "peer-refused", f"refused the peer at {host}: {refusal.reason}")
         except WireError as error:
             self._report("peer-malformed", f"closed the connection to {host}: {error}")
-        except CONNECTION_ERRORS as error:
-            if target in self._seeds or target in self._book.validators:
-                self._report("peer-unreachable", f"the handshake with {host} has failed: {error!r}")
-        finally:
-            self._handshakes.pop(handshake, None)
-            with anyio.CancelScope(shield=True), suppress(*CONNECTION_ERRORS):
-                await socket.aclose()
+        except OSError as error:
+            if is_needed and isinstance(error, ConnectionResetError | BrokenPipeError):
+                hint = f"ask its operator to add {self._key.public_key.hex()} to allowed_peers"
+                self._report("not-admitted", f"{host} may not admit this key, or may have another genesis; {hint}")
+            elif is_needed:
+                self._report("peer-unreachable", f"cannot connect to {host}: {str(error) or 'timed out'}")
 
-    def _is_expected(self, record: NodeRecord, target: _Target | None) -> bool:
-        """Check who has answered. The result is False for this node itself, because all nodes may share their seeds."""
-        if record.key == self._key.public_key and record != self._identity.record:
-            raise HandshakeRefused("it has this node's key; never run two nodes with one key", "own-key")
-        if isinstance(target, str):
-            self._seeds[target] = record.key
-        return record.key != self._key.public_key
-
-    async def _run(self, connection: Connection) -> None:
-        key = connection.key
+    async def _run(self, session: Session) -> None:
+        """Run a connection to its end, unless the peer has a better one."""
+        connection, key = Connection(session, self._inbox, self._on_control), session.record.key
         if (rival := self._connections.get(key)) is not None:
-            if self._rank(rival.session) > self._rank(connection.session):
+            # Between equals, the client decides: it confirms a second connection only if it has lost the first.
+            if (self._rank(rival.session), session.is_outbound) > (self._rank(session), False):
                 return
             self._connections.pop(key).close()
-        connection.is_validator = key in self._book.validators
-        if not connection.is_validator:
-            self._evict_others(MAX_OTHERS - 1)
+        if session.is_outbound:
+            connection.try_send(HANDSHAKE, b"")
         self._connections[key] = connection
-        self._learn(connection.session.record)
-        connection.announce(self._book.sample(_SAMPLED_OTHERS))
         try:
-            await connection.run(self._on_gossip)
+            with session.stream.budget:
+                self._review()
+                self._ask_for_records(connection)
+            await connection.run()
         finally:
             connection.close()
             if self._connections.get(key) is connection:
                 del self._connections[key]
                 self._changed.set()
 
-    def _rank(self, session: Session) -> tuple[int, bool, bool, int]:
-        """Order a peer's connections as it does: by its run, a signed address, the lower key's dial, the later dial."""
+    def _rank(self, session: Session) -> tuple[int, bool, bool]:
+        """Order a peer's connections as the peer does: by its run, a signed address, and the lower key's dial."""
         is_lower = self._key.public_key < session.record.key
-        return session.record.serial, session.is_direct, session.is_outbound == is_lower, session.attempt
+        return session.record.serial, session.is_direct, session.is_outbound == is_lower
 
-    def _evict_others(self, keep: int) -> None:
-        """Close the newest inbound connections of the busiest hosts, so a flood spares established full nodes."""
-        others = [each for each in reversed(self._connections.values()) if not each.is_validator]
-        while len(others) > keep:
-            counts = Counter(each.host for each in others)
-            loads = [0 if each.session.is_outbound else counts[each.host] for each in others]
-            self._connections.pop(others.pop(loads.index(max(loads))).key).close()
+    # --- Records -----------------------------------------------------------------------------------------------------
 
-    # --- Gossip ------------------------------------------------------------------------------------------------------
+    def _ask_for_records(self, connection: Connection) -> None:
+        """Ask a peer where the validators listen to which this node is not connected."""
+        if keys := list(self._validators - self._connections.keys() - {self._key.public_key}):
+            wanted = b"".join(random.sample(keys, min(len(keys), MAX_CONTROL_BYTES // PUBLIC_KEY_BYTES)))
+            connection.try_send(WANTED, wanted)
 
-    async def _on_gossip(self, connection: Connection, data: bytes) -> None:
-        if data and self._book.is_new(record := RECORD.decode(data)):
+    def _on_control(self, connection: Connection, kind: int, data: bytes) -> None:
+        if kind == WANTED:
+            keys = {data[start : start + PUBLIC_KEY_BYTES] for start in range(0, len(data), PUBLIC_KEY_BYTES)}
+            if records := [RECORD.encode(self._records[key]) for key in keys if key in self._records]:
+                connection.try_send(ADDRESS, *records)
+        elif self._is_new(record := RECORD.decode(data)):
             if not record.is_signed(self._network):
                 raise MalformedMessage("it has sent a record with an invalid signature")
             self._learn(record)
-        if connection.is_validator:
-            await checkpoint()
-        else:
-            async with self._gossip_turn:
-                await anyio.sleep(_PAUSE_S)
+
+    def _is_new(self, record: NodeRecord) -> bool:
+        stored = self._records.get(record.key)
+        is_wanted = record.key in self._validators and record.key != self._key.public_key
+        return is_wanted and (stored is None or record.serial > stored.serial)
 
     def _learn(self, record: NodeRecord) -> None:
-        """Store a verified record. A validator's record is passed on at once, and others only in samples."""
-        if record.key != self._key.public_key and self._book.add(record):
-            self._is_saved = False
-            if record.key in self._backoff:  # a restarted node is dialled soon, but new records cause no storm of dials
-                self._backoff[record.key] = min(self._backoff[record.key], (anyio.current_time() + TICK_S / 4, 0))
-            if record.key in self._book.validators:
-                self._news.add(record.key)
+        """Store a verified record, if it is a validator's newest."""
+        if self._is_new(record):
+            self._records[record.key] = record
             self._changed.set()

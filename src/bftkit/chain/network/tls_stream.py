@@ -1,230 +1,115 @@
-"""A TLS stream whose `receive` method returns all available records at once.
+"""Frames in TLS on a non-blocking socket. A frame is its kind, its length and its payload."""
 
-anyio's own `TLSStream` returns one record (16 KiB) per `receive`, and does not send the alert that says why a handshake
-failed. The alert is sent here, so that the operator of the other side sees the reason.
-"""
-
+import socket
 import ssl
-import sys
-from collections.abc import Callable
+import struct
 from contextlib import suppress
-from typing import Final, NoReturn, Protocol
+from typing import Final
 
 import anyio
 
-RECEIVE_BYTES: Final = 256 * 1024
-"""Default maximum number of bytes per `receive` call."""
-_RECORD_BYTES: Final = 16 * 1024
-"""Maximum plaintext size of a TLS record (RFC 8446 §5.1), and therefore of one read."""
-_ALERT_TIMEOUT_S: Final = 0.5
-LINGER_S: Final = 0.2
-"""How long the other side has to read the final bytes before the connection is closed."""
-CONNECTION_ERRORS: Final = (
-    OSError,
-    anyio.EndOfStream,
-    anyio.BrokenResourceError,
-    anyio.ClosedResourceError,
-    anyio.BusyResourceError,
-)
-"""Exceptions that a stream raises when the connection is lost.
+from bftkit.chain.network.budget import Budget
+from bftkit.errors import FrameTooLarge, MalformedMessage
 
-`OSError` also covers `ssl.SSLError` and `TimeoutError`.
-"""
+HEADER: Final = struct.Struct(">BI")
+MESSAGE, HANDSHAKE, ADDRESS, WANTED = range(4)
+"""The kinds of frames. `ADDRESS` has a node record, and `WANTED` the keys whose records the sender asks for."""
 
+MAX_CONTROL_BYTES: Final = 2_048
+"""Maximum size of a payload that is not a message."""
 
-class ByteStream(Protocol):
-    """The stream methods that a connection needs."""
+SHORT_READ_BYTES: Final = 4_096
+"""Size of a read from a stranger. If it is full of KeyUpdate records, OpenSSL needs a few milliseconds for it."""
 
-    async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
-        """Wait for at least one byte and return the received data."""
-        ...
+MAX_HANDSHAKE_BYTES: Final = 8_192
+"""Number of bytes within which a peer must have authenticated itself."""
 
-    async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
-        """Pass raw socket bytes to `on_bytes` until cancelled.
-
-        This method raises the same errors as `receive`.
-
-        The callback must pass the bytes to `decrypt`, and must not raise.
-        """
-        ...
-
-    def stop_delivery(self) -> None:
-        """Stop reading in preparation for cancelling `deliver`.
-
-        The `on_bytes` callback may still be invoked once more.
-        """
-        ...
-
-    def decrypt(self, data: bytes, /) -> bytes:
-        """Decrypt bytes that were received through `deliver`.
-
-        The result starts with any plaintext left over from `receive`, and may be empty.
-        """
-        ...
-
-    def write(self, item: bytes) -> bool:
-        """Write as much as possible without blocking.
-
-        Returns:
-            True if everything was written, False if `send` must write the rest.
-        """
-        ...
-
-    async def send(self, item: bytes) -> None:
-        """Write any buffered data, followed by all of `item`."""
-        ...
-
-    async def aclose(self) -> None:
-        """Close the stream immediately."""
-        ...
-
-
-async def linger(stream: ByteStream) -> None:
-    """Wait briefly for the other side to close the connection after this side's final write.
-
-    Closing a socket with unread data resets the connection, and the reset may discard bytes that the other side has
-    not read yet.
-    """
-    with anyio.move_on_after(LINGER_S), suppress(*CONNECTION_ERRORS):
-        while True:
-            await stream.receive(RECEIVE_BYTES)
+_RECORD_BYTES: Final = 16_384  # RFC 8446 §5.1
 
 
 class TlsStream:
-    """One end of an established TLS connection.
+    """One end of a TLS connection. A method raises `OSError` if the connection is lost, or if the bytes are not TLS.
 
-    One task may receive while another sends.
+    Args:
+        client: The socket, which the caller closes.
+        context: The settings of a server or of a client.
+        budget: Pays for reading.
+        knock: What a client sends ahead of TLS.
     """
 
-    def __init__(self, stream: ByteStream, context: ssl.SSLContext, *, server_side: bool) -> None:
-        self._stream = stream
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
-        self._object = context.wrap_bio(self._incoming, self._outgoing, server_side)
-        self._sending = anyio.Lock(fast_acquire=True)
+    def __init__(self, client: socket.socket, context: ssl.SSLContext, budget: Budget, knock: bytes = b"") -> None:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket: socket.socket = client
+        self.budget: Budget = budget
+        self.unsent: bytearray = bytearray(knock)
+        """The encrypted bytes that the kernel has not taken yet."""
+        self._received = bytearray()
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._handshake_bytes = 0
+        self.tls: ssl.SSLObject = context.wrap_bio(self._incoming, self._outgoing, server_side=not knock)
+        with suppress(ssl.SSLWantReadError):
+            self.tls.do_handshake()  # `read` continues it
+        self.flush()
 
-    def getpeercert(self, binary_form: bool = False, /) -> object:
-        """Return the peer's certificate, as `ssl.SSLObject` does.
+    def write(self, kind: int, *payloads: bytes) -> None:
+        """Encrypt frames, and send as much as the kernel takes."""
+        self.tls.write(b"".join([HEADER.pack(kind, len(payload)) + payload for payload in payloads]))
+        self.flush()
 
-        The handshake must be complete.
-        """
-        return self._object.getpeercert(binary_form)
+    def flush(self) -> None:
+        """Send as much of `unsent` as the kernel takes."""
+        self.unsent += self._outgoing.read()
+        with suppress(BlockingIOError):
+            if self.unsent:
+                del self.unsent[: self.socket.send(self.unsent)]
 
-    async def handshake(self) -> None:
-        """Perform the TLS handshake.
-
-        Raises:
-            ssl.SSLError: one side refused the other's certificate or parameters, and has sent an alert.
-            anyio.EndOfStream, OSError, anyio.BrokenResourceError: the connection is lost.
-        """
-        while True:
-            try:
-                self._object.do_handshake()
-            except ssl.SSLWantReadError:
-                await self._fetch()
-                continue
-            except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
-                raise anyio.EndOfStream from None
-            except ssl.SSLError:
-                # Send the alert if possible. A failure to do so must not replace the reason that is raised.
-                if self._outgoing.pending:
-                    with anyio.move_on_after(_ALERT_TIMEOUT_S), suppress(*CONNECTION_ERRORS):
-                        await self._flush()
-                        await linger(self._stream)
-                raise
-            # The last message of this side's handshake is still in the buffer.
-            await self._flush()
-            return
-
-    async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
-        """Return the decrypted data that has arrived, at most `max_bytes` plus one record.
-
-        Raises:
-            anyio.EndOfStream: the other side has closed the connection.
-            ssl.SSLError: the bytes are not TLS, or carry an alert.
-            OSError, anyio.BrokenResourceError, anyio.ClosedResourceError: The connection is lost.
-        """
-        while not (data := self.decrypt(b"", max_bytes)):
-            if self._incoming.eof:
-                raise anyio.EndOfStream
-            await self._fetch()
-        return data
-
-    async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
-        """Pass encrypted bytes to `on_bytes` as they arrive."""
-        await self._stream.deliver(on_bytes)
-
-    def stop_delivery(self) -> None:
-        """Stop reading before cancelling `deliver`."""
-        self._stream.stop_delivery()
-
-    def decrypt(self, data: bytes, max_bytes: int = sys.maxsize, /) -> bytes:
-        """Feed in encrypted bytes and return the available plaintext, at most `max_bytes` plus one record.
-
-        Raises:
-            anyio.EndOfStream: the other side has ended TLS.
-            ssl.SSLError: the bytes are not TLS, or carry an alert.
-        """
-        read, incoming = self._object.read, self._incoming
-        if data:
-            incoming.write(data)
-        records: list[bytes] = []
-        size = 0
-        # Without input, another read would only raise `SSLWantReadError`, which is slow.
-        while incoming.pending and size < max_bytes:
-            try:
-                record = read(_RECORD_BYTES)
-            except ssl.SSLWantReadError:
-                break
-            except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
-                record = b""
-            if not record:
-                if records:
-                    break
-                raise anyio.EndOfStream
-            records.append(record)
-            size += len(record)
-        return b"".join(records)
-
-    def write(self, item: bytes) -> bool:
-        """Encrypt and write `item` without blocking.
-
-        Returns:
-            True if everything was written, False if `send` must write the rest.
-        """
-        self._object.write(item)
-        return self._stream.write(self._outgoing.read())
-
-    async def send(self, item: bytes) -> None:
-        """Encrypt and write all of `item`.
-
-        If this call is cancelled, the connection can no longer be written to.
-        """
-        if item:
-            self._object.write(item)
-        await self._flush()
-
-    async def aclose(self) -> None:
-        """Close the underlying stream.
-
-        No TLS close alert is sent, because frame lengths already reveal a truncated stream.
-        """
-        await self._stream.aclose()
-
-    async def _fetch(self) -> None:
-        """Send pending TLS messages, then wait for more bytes."""
-        # The other side may wait for these messages before it sends anything.
-        if self._outgoing.pending:
-            await self._flush()
+    def read(self, size: int) -> int:
+        """Receive and decrypt up to `size` bytes without waiting, and return their number."""
         try:
-            data = await self._stream.receive(RECEIVE_BYTES)
-        except anyio.EndOfStream:
-            self._incoming.write_eof()
-        else:
-            self._incoming.write(data)
+            data = self.socket.recv(size)
+        except BlockingIOError:
+            return 0
+        if not data:
+            raise ConnectionResetError("the peer has closed the connection")
+        self._incoming.write(data)
+        with suppress(ssl.SSLWantReadError):
+            while self._incoming.pending:  # without input, another read would only raise, which is slow
+                if not (record := self.tls.read(_RECORD_BYTES)):
+                    raise ConnectionResetError("the peer has ended TLS")
+                self._received += record
+        return len(data)
 
-    async def _flush(self) -> None:
-        # Records must leave in the order of encryption: their sequence numbers are implicit (RFC 8446 §5.3). Therefore
-        # the buffer is read under the lock, too.
-        async with self._sending:
-            await self._stream.send(self._outgoing.read())
+    def next_frame(self, max_message_bytes: int) -> tuple[int, bytes] | None:
+        """Remove the next complete frame from the decrypted bytes, and return its kind and its payload.
+
+        Raises:
+            WireError: The frame is too long, or of an unknown kind.
+        """
+        if len(received := self._received) < HEADER.size:
+            return None
+        kind, size = HEADER.unpack_from(received)
+        if kind > WANTED:
+            raise MalformedMessage(f"unknown frame kind {kind}")
+        if size > (max_message_bytes if kind == MESSAGE else MAX_CONTROL_BYTES):
+            raise FrameTooLarge(f"a frame of {size:,} bytes exceeds the limit")
+        if len(received) < (end := HEADER.size + size):
+            return None
+        payload = bytes(memoryview(received)[HEADER.size : end])
+        del received[:end]  # a bytearray only advances its start
+        return kind, payload
+
+    async def advance(self) -> None:
+        """Wait for more bytes of the handshake, and process them. Replies are so short that the kernel takes them."""
+        if self._handshake_bytes >= MAX_HANDSHAKE_BYTES:
+            raise FrameTooLarge("the handshake is too long")
+        await anyio.wait_readable(self.socket)
+        await self.budget.wait()
+        with self.budget:
+            self._handshake_bytes += self.read(SHORT_READ_BYTES)
+            self.flush()
+
+    async def receive(self) -> bytes:
+        """Wait for the payload of the handshake's next frame."""
+        while (frame := self.next_frame(0)) is None:
+            await self.advance()
+        return frame[1]

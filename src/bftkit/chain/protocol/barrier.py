@@ -5,6 +5,7 @@ below its own last block. Had the following block been final, a correct member o
 answer that is too high is not counted, and one that is too low is outvoted.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from bftkit.chain.protocol.context import Context
@@ -14,6 +15,12 @@ from bftkit.chain.protocol.validator_set import ValidatorSet
 
 MAX_ROUNDS = 4
 """Number of questions in flight. Further requests share the next one."""
+
+DIALLING_MS = 2_000
+"""How long a full node may be without connections to a quorum before its barriers fail, in milliseconds.
+
+It needs this time to dial. A longer leader timeout takes the place of this value.
+"""
 
 
 @dataclass(slots=True)
@@ -37,11 +44,33 @@ class Barriers:
         """The questions in flight by their nonces, oldest first."""
         self.passed: int = 0
         """The ticket up to which this node has every block that was final at the time of the request."""
+        self._isolated_ms = 0
+
+    def tick(self, validators: ValidatorSet, *, is_isolated: bool) -> None:
+        """Repeat the question, and count the time without a quorum in ticks, so that a pause does not count."""
+        self._isolated_ms = self._isolated_ms + self._context.tick_ms if is_isolated else 0
+        self.repeat(validators)
+
+    def obstacle(self, validators: ValidatorSet, connected: Collection[bytes]) -> str | None:
+        """Return why a full node cannot expect an answer, or None. A validator waits, because all others admit it."""
+        key = self._context.key
+        if self._isolated_ms <= max(DIALLING_MS, self._context.timeout_ms) or key in validators:
+            return None
+        if validators.is_quorum(reached := [peer for peer in validators.keys if peer in connected]):
+            return None
+        return (
+            f"a barrier needs a quorum, but this full node is connected to {len(reached)} of {len(validators.keys)} "
+            f"validators; the others are down, or do not have {key.hex()} in allowed_peers"
+        )
 
     def request(self) -> int:
         """Return a new ticket."""
         self._requested += 1
         return self._requested
+
+    def abandon(self) -> None:
+        """Stop asking for the requests so far."""
+        self.asked, self.rounds = self._requested, {}
 
     def on_answer(self, peer: bytes, answer: SignedHeight) -> None:
         """Note a validator's answer."""

@@ -121,6 +121,13 @@ class Fresh(msgspec.Struct, frozen=True):
     height: int
 
 
+class Unanswered(msgspec.Struct, frozen=True):
+    """The `Barrier` with this number has failed, as has every earlier one that was still waiting."""
+
+    number: int
+    reason: str
+
+
 class Write(msgspec.Struct, frozen=True):
     """Append a record to the write-ahead log."""
 
@@ -277,5 +284,5 @@ Call = Propose | Validate | Execute | Commit | Admit | Export | Restore
 Stored = Write | Store | StoreChanges | Prune | Shelve | KeepOffer | KeepChunk | KeepSuspects | Install
 """The outputs for the store."""
 
-Output = Stored | Send | Serve | Load | Call | Cancel | Work | Outcome | Fresh | Report | Halt
+Output = Stored | Send | Serve | Load | Call | Cancel | Work | Outcome | Fresh | Unanswered | Report | Halt
 """All outputs."""

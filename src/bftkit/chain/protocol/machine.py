@@ -290,6 +290,11 @@ class Machine:
     def _pass_barriers(self) -> bool:
         """Report the barriers that have passed, and return whether there were any."""
         state, barriers = self.state, self.barriers
+        if self._readers and (obstacle := barriers.obstacle(state.validators, self.peers.connected)):
+            self.context.outputs.append(events.Unanswered(self._readers[-1][1], obstacle))
+            self._readers.clear()
+            if not self.swaps.is_undated:
+                barriers.abandon()
         if not barriers.advance(state.height, state.validators, self.votes.signed_height):
             return False
         while self._readers and self._readers[0][0] <= barriers.passed:
@@ -322,7 +327,7 @@ class Machine:
             return
         if receivers is None and self._waiting_ticks > 1:
             self.votes.repeat()
-        self.barriers.repeat(state.validators)
+        self.barriers.tick(state.validators, is_isolated=self.peers.is_isolated)
         if self.intake is not None and self._gossip is not None:
             self._gossip.tick(self.peers.heard(), state.validators.indices, is_validator=proposals is not None)
             if self.intake.tick():

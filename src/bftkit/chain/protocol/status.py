@@ -136,14 +136,15 @@ def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
         return f"the application's {machine.call.__struct_config__.tag}", []
     if machine.syncing is not None:
         return machine.syncing.waiting_for()
-    ahead = peers.reaching(height)
+    is_validator = machine.context.key in state.validators  # it reports no claim of a key without power
+    ahead = [key for key in peers.reaching(height) if key in state.validators or not is_validator]
     if ahead and not any(peers.keeps(key, height) for key in ahead):
         return f"a peer that has not pruned block {height}", ahead
     if machine.engine_error is not None:
         return f"an engine that works: {machine.engine_error}", []
     if (failed_at := machine.context.key_failed_at) and machine.context.now < failed_at + machine.context.timeout_ms:
         return "a key that can sign", []
-    if machine.proposals is not None and not peers.hears_quorum():  # a full node hears only a few validators
+    if machine.proposals is not None and not peers.hears_quorum():  # a full node may hear no validator
         share = "half" if state.validators.majority else "two thirds"
         return f"validators with more than {share} of the power", peers.silent()
     if ahead := [key for key in ahead if key in state.validators]:

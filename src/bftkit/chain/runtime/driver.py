@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import anyio
 
-from bftkit.chain.event_loop import callback_context, thread_safe_caller
+from bftkit.chain.event_loop import Signal, callback_context, thread_safe_caller
 from bftkit.chain.network.outboxes import Outboxes, foreign_cancellation
 from bftkit.chain.network.transport import Transport
 from bftkit.chain.protocol import events
@@ -33,7 +33,7 @@ PEERS_INTERVAL_MS = 20
 STOP_TIMEOUT_S = 10.0
 """How long a stop waits for `execute`, `commit` or `restore` before it cancels the call."""
 
-Notice = events.Work | events.Outcome | events.Fresh | events.Report
+Notice = events.Work | events.Outcome | events.Fresh | events.Unanswered | events.Report
 """The outputs for workers, submitters, readers and operators."""
 
 Done = Callable[[Any, BaseException | None], None]
@@ -54,24 +54,6 @@ def _blamed(error: BaseException, name: str, arguments: tuple[Any, ...]) -> Base
     wrapped = ApplicationError(f"{name} raised {type(error).__name__}{where}: {error}{place}")
     wrapped.__cause__ = error
     return wrapped
-
-
-class Signal:
-    """Wakes the tasks that are waiting. Without any, it costs nothing."""
-
-    def __init__(self) -> None:
-        self._event: anyio.Event | None = None
-
-    async def wait(self) -> None:
-        """Wait for the next `notify`."""
-        self._event = self._event or anyio.Event()
-        await self._event.wait()
-
-    def notify(self) -> None:
-        """Wake all waiting tasks."""
-        if self._event is not None:
-            self._event.set()
-            self._event = None
 
 
 class WorkerThread:
@@ -281,6 +263,9 @@ class Driver:
         self._failure: BaseException | None = None
         self._alarm = self._peers_at = 0
         self._peers: tuple[bytes, ...] | None = None
+        self._charge: Callable[[list[bytes], float], None] | None = None
+        """Tells the default transport how long the messages of some senders have taken, in seconds."""
+        self._senders: list[bytes] = []
 
     def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
         """Queue an input for the next turn."""
@@ -290,7 +275,7 @@ class Driver:
 
     async def receive(self, transport: Transport) -> None:
         """Take messages from the transport until cancelled."""
-        ingress = self._ingress
+        ingress, self._charge = self._ingress, getattr(transport, "charge_messages", None)
         while True:
             with foreign_cancellation():
                 peer, data = await transport.receive()
@@ -316,7 +301,11 @@ class Driver:
             if peers != self._peers:
                 self._peers = peers
                 inputs.insert(0, events.Connected(peers))
+        senders, began = [each.peer for each in inputs if isinstance(each, events.Received)], time.perf_counter()
+        self._senders = senders or (self._senders if self._ingress.has_work else [])  # work may take several turns
         self._held = self._store.stage(self._ingress.turn(inputs, *now))
+        if self._charge is not None:
+            self._charge(self._senders, time.perf_counter() - began)
         if self._store.needs_flush:
             self._is_flushing = True
             self._disk.submit(self._store.flush, self._on_flushed)

@@ -26,6 +26,9 @@ from bftkit.testing.simulator.ledger import FinalizingLedger, Ledger
 from bftkit.testing.simulator.network import Network
 from bftkit.testing.violation import Violation
 
+BARRIER_RETRY_US = 500_000
+"""How long the reader of a full node waits after a barrier has failed."""
+
 COMPACTED_AFTER_BYTES = 16_384
 """A small limit on the log's growth, so that runs compact it often."""
 
@@ -209,7 +212,7 @@ class ChainNode:
         self.error, self.is_retired = error, True
         self.crash(CrashMode.KILL)
 
-    def _later(self, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
+    def _later(self, delay_us: int, function: Callable[..., object], *arguments: Any) -> None:
         self._environment.events.after(delay_us, self._guarded, self._life, function, *arguments)
 
     def _guarded(self, life: int, function: Callable[..., None], *arguments: Any) -> None:
@@ -349,6 +352,9 @@ class ChainNode:
                 final_height = self._barriers.pop(number)
                 if self.is_correct:
                     self._checks.fresh(final_height, output.height)
+        elif isinstance(output, events.Unanswered):  # the reader tries again
+            self._barriers = {number: height for number, height in self._barriers.items() if number > output.number}
+            self._later(BARRIER_RETRY_US, self.barrier)
         elif isinstance(output, events.Load):
             self.submit(store.load(output.first))
         elif isinstance(output, events.Serve):

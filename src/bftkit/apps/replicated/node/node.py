@@ -25,7 +25,15 @@ from bftkit.apps.replicated.node.state import FirstState, State
 from bftkit.apps.replicated.node.transaction import COMMAND_OVERHEAD_BYTES, Transaction, command_room
 from bftkit.chain import Transport, Validator, ValidatorConfig
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import ApplicationError, ConfigurationError, NotReady, StateDiverged, StorageError, single_error
+from bftkit.errors import (
+    ApplicationError,
+    ConfigurationError,
+    NoQuorum,
+    NotReady,
+    StateDiverged,
+    StorageError,
+    single_error,
+)
 
 TIMER_POLL_S = 0.05, 1.0
 """The shortest and the longest time between two comparisons of the next timer with the clock, in seconds."""
@@ -205,6 +213,8 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             try:
                 await self.validator.barrier()
                 return await self.validator.wait_for_height(self.validator.config.genesis.initial_height)
+            except NoQuorum:
+                raise
             except NotReady:
                 raise NotReady("the query has no answer: the node has stopped", is_final=True) from None
         raise NotReady(f"the query has no answer: no quorum has confirmed this node's state within {timeout:g} s")

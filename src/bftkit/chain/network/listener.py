@@ -1,0 +1,70 @@
+"""Accept sockets and read their knocks, without a task, TLS or any reply.
+
+This is the only work that a closed port does for a stranger. It is cheap, so that the kernel's backlog keeps moving
+during a flood, and a listed key reaches the front.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from socket import socket
+from time import perf_counter
+from typing import Final, NoReturn
+
+import anyio
+
+from bftkit.chain.network.budget import SLICE_S, SWITCH_S, Budget
+from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK_BYTES
+
+POLL_S: Final = 0.02
+"""Interval at which sockets with an incomplete knock are read again, in seconds."""
+
+
+async def accept_knocks(
+    listener: socket,
+    strangers: Budget,
+    on_knock: Callable[[socket, str, bytes], bool],
+    report: Callable[[str, str], None],
+) -> NoReturn:
+    """Pass each socket with its host and its knock to `on_knock`, and close the socket unless that returns True.
+
+    The work is charged to the strangers. It does not queue behind their other work, but takes at most half their share.
+    """
+    waiting: deque[tuple[socket, str, float, bytes]] = deque()
+
+    def read(client: socket, host: str, deadline: float, knock: bytes) -> None:
+        try:
+            knock += (data := client.recv(KNOCK_BYTES - len(knock)))
+            is_open = bool(data)
+        except OSError as error:
+            is_open = isinstance(error, BlockingIOError)
+        if len(knock) < KNOCK_BYTES and is_open and perf_counter() < deadline:
+            waiting.append((client, host, deadline, knock))
+        elif len(knock) < KNOCK_BYTES or not on_knock(client, host, knock):
+            client.close()
+
+    try:
+        while True:
+            with anyio.move_on_after(POLL_S if waiting else None):
+                await anyio.wait_readable(listener)
+            began = perf_counter()
+            for _ in range(len(waiting)):
+                read(*waiting.popleft())
+                if perf_counter() > began + SLICE_S:
+                    break
+            end = perf_counter() + SLICE_S
+            try:
+                while perf_counter() < end:
+                    client, address = listener.accept()
+                    client.setblocking(False)
+                    read(client, address[0], began + HANDSHAKE_TIMEOUT_S, b"")
+                    if len(waiting) > strangers.places:
+                        waiting.popleft()[0].close()
+            except (BlockingIOError, ConnectionError):
+                pass  # the backlog is empty, or a client has left it
+            except OSError as error:
+                report("accept-failed", f"cannot accept a connection: {error}")
+            strangers.spend(spent := perf_counter() - began + SWITCH_S)
+            await anyio.sleep(min(spent / (strangers.share / 2) - spent, 1))
+    finally:
+        for client, *_ in waiting:
+            client.close()

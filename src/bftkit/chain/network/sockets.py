@@ -1,0 +1,91 @@
+"""Non-blocking sockets on asyncio, uvloop and trio. The streams of anyio read ahead, and need a task for each read."""
+
+import errno
+import os
+import random
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from ipaddress import ip_address
+from typing import Final
+
+import anyio
+
+from bftkit.chain.event_loop import asyncio_loop, callback_context, is_trio
+
+BACKLOG: Final = 2_048
+"""Number of connections that the kernel queues for a listener."""
+
+CONNECT_TIMEOUTS_S: Final = (2.0, *[0.2] * 20)
+"""Time limits of successive attempts. A full backlog drops most of them, and the kernel would retry too rarely."""
+
+
+async def resolve(host: str) -> list[str]:
+    """Return a host's IP addresses, IPv4 first. A lookup has a thread of its own, so a slow one delays no other."""
+    with suppress(ValueError):
+        return [str(ip_address(host))]
+    look_up = partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
+    found = await anyio.to_thread.run_sync(look_up, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+    return sorted({str(each[4][0]) for each in found}, key=lambda ip: (":" in ip, ip))
+
+
+def join_address(host: str, port: int) -> str:
+    """Return "host:port", in which an IPv6 host has brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _family(ip: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in ip else socket.AF_INET
+
+
+async def open_listener(host: str, port: int) -> socket.socket:
+    """Listen on a host's first address, or on all interfaces if the host is "*"."""
+    is_dual = host == "*" and socket.has_dualstack_ipv6()
+    ip = "::" if is_dual else "" if host == "*" else (await resolve(host))[0]
+    listener = socket.create_server((ip, port), family=_family(ip), backlog=BACKLOG, dualstack_ipv6=is_dual)
+    listener.setblocking(False)
+    return listener
+
+
+async def connect(ips: list[str], port: int) -> tuple[socket.socket, str]:
+    """Connect to one of some IP addresses, and return the socket and that address. The list is consumed."""
+    for timeout_s in CONNECT_TIMEOUTS_S:
+        with anyio.move_on_after(timeout_s), ExitStack() as stack:
+            client = stack.enter_context(socket.socket(_family(ip := random.choice(ips))))
+            client.setblocking(False)
+            if (code := client.connect_ex((ip, port))) in (errno.EINPROGRESS, errno.EWOULDBLOCK):
+                await anyio.wait_writable(client)
+                code = client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if not code:
+                stack.pop_all()
+                return client, join_address(ip, port)
+            ips.remove(ip)
+            if not ips:
+                raise OSError(code, os.strerror(code))
+    raise TimeoutError("timed out")
+
+
+async def while_readable(client: socket.socket, read: Callable[[], bool]) -> None:
+    """Call `read`, which must not raise, whenever a socket is readable, until it returns False.
+
+    Where the event loop allows it, `read` runs as a callback, because a task switch costs more than a short message.
+    """
+    if not is_trio() and (loop := asyncio_loop()) is not None:
+        descriptor, done = client.fileno(), anyio.Event()
+
+        def on_readable() -> None:
+            if not read():
+                loop.remove_reader(descriptor)
+                done.set()
+
+        with suppress(NotImplementedError):  # the default event loop of Windows
+            loop.add_reader(descriptor, callback_context().run, on_readable)
+            try:
+                return await done.wait()
+            finally:
+                loop.remove_reader(descriptor)
+    while True:
+        await anyio.wait_readable(client)
+        if not read():
+            return None

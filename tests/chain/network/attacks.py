@@ -1,0 +1,177 @@
+"""Attacks on a node's port. Each takes the port, the hash of the genesis and a key, and runs until it is ended."""
+
+import hmac
+import os
+import socket
+import ssl
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from hashlib import sha256
+from itertools import count, islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from msgspec.structs import replace
+
+from bftkit import SigningKey
+from bftkit.chain.network.handshake import Identity, proof_statement
+from bftkit.chain.network.tls_stream import HANDSHAKE, HEADER, MESSAGE
+from bftkit.chain.protocol.messages import CODEC, FetchHeight, Status
+
+
+def vector(width: int, data: bytes) -> bytes:
+    return len(data).to_bytes(width) + data
+
+
+def client_hello(group: int, share: bytes) -> bytes:
+    name = group.to_bytes(2)
+    extensions = {43: vector(1, b"\3\4"), 10: vector(2, name), 13: vector(2, b"\x08\x07")}
+    extensions[51] = vector(2, name + vector(2, share))
+    body = b"\3\3" + bytes(33) + vector(2, b"\x13\1") + b"\1\0"
+    body += vector(2, b"".join(kind.to_bytes(2) + vector(2, data) for kind, data in extensions.items()))
+    return b"\x16\3\1" + vector(2, b"\1" + vector(3, body))
+
+
+CLIENT_HELLO = client_hello(0x1D, (9).to_bytes(32, "little"))
+EXPENSIVE_HELLO = client_hello(0x104, (4).to_bytes(1_024))  # ffdhe8192
+
+
+def frame(data: bytes, kind: int = MESSAGE) -> bytes:
+    return HEADER.pack(kind, len(data)) + data
+
+
+def join(port: int, who: Identity, source: str = "127.0.0.1") -> ssl.SSLSocket:
+    """Perform the client's handshake on a blocking socket."""
+    with ExitStack() as stack:
+        plain = stack.enter_context(socket.create_connection(("127.0.0.1", port), 10, (source, 0)))
+        plain.sendall(who.knock())
+        peer = stack.enter_context(who.client_context.wrap_socket(plain))
+        nonce, certificate = peer.recv(2_048)[HEADER.size :], sha256(peer.getpeercert(True) or b"").digest()
+        peer.sendall(frame(who.node_key.sign(proof_statement(who.record, certificate, nonce)), HANDSHAKE))
+        peer.recv(2_048)
+        peer.sendall(frame(b"", HANDSHAKE))
+        stack.pop_all()
+    return peer
+
+
+def key_update_records(secret: bytes, number: int) -> Iterator[bytes]:  # RFC 8446 §4.6.3 and §7
+    def expand(label: bytes, size: int) -> bytes:
+        return hmac.digest(secret, b"\0%c%ctls13 %b\0\1" % (size, len(label) + 6, label), "sha384")[:size]
+
+    while True:
+        nonce = (int.from_bytes(expand(b"iv", 12)) ^ number).to_bytes(12)
+        yield b"\x17\3\3\0\x16" + AESGCM(expand(b"key", 32)).encrypt(nonce, b"\x18\0\0\1\0\x16", b"\x17\3\3\0\x16")
+        secret, number = expand(b"traffic upd", 48), 0
+
+
+def join_for_key_updates(port: int, who: Identity) -> tuple[socket.socket, Iterator[bytes]]:
+    with TemporaryDirectory() as directory:
+        who.client_context.keylog_filename = (log := Path(directory, "keys"))  # type: ignore[assignment]
+        peer = join(port, who)
+        secret = [line.split()[2] for line in log.read_text().splitlines() if line.startswith("CLIENT_TRAFFIC")][-1]
+    return socket.socket(fileno=peer.detach()), key_update_records(bytes.fromhex(secret), 2)
+
+
+def stranger(network: bytes) -> Identity:
+    return Identity(SigningKey.generate(), network, "", 1)
+
+
+def flood(port: int, first_bytes: Callable[[int], bytes], kept: int = 900) -> None:
+    """Open connections as fast as possible, and close the oldest."""
+    clients = deque[socket.socket]()
+    for number in count():
+        clients.append(client := socket.socket())
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, (1).to_bytes(4, "little") + bytes(4))
+        client.setblocking(False)
+        client.connect_ex(("127.0.0.1", port))
+        with suppress(OSError):
+            client.send(first_bytes(number))
+        if len(clients) > kept:
+            clients.popleft().close()
+
+
+def hellos(port: int, network: bytes, key: SigningKey) -> None:
+    """Send ClientHellos, with and without a stranger's knock."""
+    knock = stranger(network).knock()
+    flood(port, lambda number: (EXPENSIVE_HELLO, knock + EXPENSIVE_HELLO, knock + CLIENT_HELLO)[number % 3])
+
+
+def forged_knocks(port: int, network: bytes, key: SigningKey) -> None:
+    """Claim an admitted key, so that the node has to verify a signature."""
+    forger = stranger(network)
+    forger.record = replace(forger.record, key=key.public_key)
+    knock = forger.knock()
+    flood(port, lambda number: knock)
+
+
+def silence(port: int, network: bytes, key: SigningKey) -> None:
+    """Open connections, and send nothing."""
+    flood(port, lambda number: b"")
+
+
+def stream(connect: Callable[[int], tuple[socket.socket, Callable[[], bytes]]], connections: int) -> None:
+    """Keep connections open, and send on each whatever the kernel takes."""
+    peers: dict[int, tuple[socket.socket, Callable[[], bytes], bytearray]] = {}
+    for number in count():
+        try:
+            if (index := number % connections) not in peers:
+                peers[index] = (*connect(index), bytearray())
+                peers[index][0].setblocking(False)
+            peer, more, unsent = peers[index]
+            with suppress(BlockingIOError, ssl.SSLWantReadError):
+                peer.recv(1 << 20)
+            with suppress(BlockingIOError, ssl.SSLWantWriteError):
+                unsent += b"" if unsent else more()
+                del unsent[: peer.send(unsent)]
+        except OSError:
+            if index in peers:
+                peers.pop(index)[0].close()
+        time.sleep(0.001)
+
+
+def key_updates(port: int, network: bytes, key: SigningKey, *, is_listed: bool = False) -> None:
+    """Send KeyUpdate records, which yield no message, as 32 strangers."""
+
+    def connect(index: int) -> tuple[socket.socket, Callable[[], bytes]]:
+        who = Identity(key, network, "", time.time_ns()) if is_listed else stranger(network)
+        peer, records = join_for_key_updates(port, who)
+        return peer, lambda: b"".join(islice(records, 2_000))
+
+    stream(connect, 1 if is_listed else 32)
+
+
+def listed_key_updates(port: int, network: bytes, key: SigningKey) -> None:
+    """Send KeyUpdate records with an admitted key."""
+    key_updates(port, network, key, is_listed=True)
+
+
+def listed_reconnects(port: int, network: bytes, key: SigningKey) -> None:
+    """Repeat the handshake with an admitted key."""
+    who = Identity(key, network, "", 1)
+    while True:
+        with suppress(OSError):
+            join(port, who).close()
+
+
+def squatters(port: int, network: bytes, key: SigningKey) -> None:
+    """Hold more connections than a node has places, from as many addresses, and reopen those that it closes."""
+    strangers = [stranger(network) for _ in range(150)]
+    stream(lambda n: (join(port, strangers[n], f"127.0.0.{n + 2}"), lambda: frame(b"")), len(strangers))
+
+
+def requests(port: int, network: bytes, key: SigningKey) -> None:
+    """Claim to be far ahead, and send requests."""
+    data = b"".join(frame(CODEC.encode(each)) for each in (Status(1 << 40, first_block=9), FetchHeight(os.urandom(32))))
+    stream(lambda index: (join(port, stranger(network)), lambda: data * 100), 32)
+
+
+ATTACKS = {
+    each.__name__: each
+    for each in (
+        *(hellos, forged_knocks, silence, key_updates),
+        *(squatters, requests, listed_key_updates, listed_reconnects),
+    )
+}

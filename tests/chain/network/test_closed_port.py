@@ -1,0 +1,130 @@
+"""Whom a `Validator` admits, and what a full node can do without the validators."""
+
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+
+import anyio
+import pytest
+
+from bftkit import Genesis, Validator, ValidatorConfig
+from bftkit.chain import read_config, write_genesis
+from bftkit.chain.network import tls
+from bftkit.chain.network.tls_stream import MESSAGE
+from bftkit.chain.protocol import barrier
+from bftkit.chain.protocol.messages import CODEC, FetchBlocks, Status
+from bftkit.chain.storage.memory import MemoryStorage
+from bftkit.errors import ConfigurationError, NoQuorum
+from tests.chain.network.attacks import CLIENT_HELLO, EXPENSIVE_HELLO
+from tests.chain.network.peers import KEYS, PUBLIC, dial, identity, is_answered, join, until
+from tests.chain.test_operation import add
+from tests.chain.test_validator import AsyncNotary
+
+pytestmark = [pytest.mark.anyio, pytest.mark.network]
+
+GENESIS = Genesis("closed", {PUBLIC[0]: 1})
+
+
+def node(index, *seeds, application=None, genesis=GENESIS, **more) -> Validator:
+    places = {"listen": "127.0.0.1:0", "seeds": [seed.address for seed in seeds], "leader_timeout_ms": 100}
+    config = ValidatorConfig(genesis, MemoryStorage(), workers=0, **places | more)
+    return Validator(config, KEYS[index], application or AsyncNotary())
+
+
+async def test_a_stranger_learns_nothing_even_with_the_genesis():
+    async with node(0, application=(notary := AsyncNotary())) as validator:
+        await add(validator, notary, b"a trade secret")
+        with ExitStack() as stack:
+            for knock in (EXPENSIVE_HELLO, identity(network=GENESIS.hash).knock()):
+                assert not await is_answered(dial(stack, validator, knock + CLIENT_HELLO))
+
+
+async def test_a_strangers_claims_do_not_show_in_a_validators_status():
+    with ExitStack() as stack:
+        async with node(0, public=True) as validator:
+            stream = await join(stack, validator, identity(network=GENESIS.hash))
+            stream.write(MESSAGE, *map(CODEC.encode, (FetchBlocks(1), Status(99, first_block=99))))
+            await until(lambda: validator.status().peers)
+            assert not validator.status().waiting_on
+            assert "pruned" not in validator.status().waiting_for
+
+
+async def test_the_turns_for_a_strangers_messages_are_charged_to_the_strangers():
+    def slow_status(peer, status):
+        time.sleep(0.05)
+        seen.append(time.perf_counter())
+
+    seen = []
+    with ExitStack() as stack:
+        async with node(0, public=True) as validator:
+            validator._machine._on_status = slow_status
+            stream = await join(stack, validator, identity(network=GENESIS.hash))
+            stream.write(MESSAGE, *[CODEC.encode(Status(0))] * 4)
+            await until(lambda: len(seen) == 4)
+            assert validator._tls._strangers._paid_at > seen[-1] + 0.1
+
+
+async def test_idle_strangers_do_not_lock_a_listed_full_node_out(caplog, monkeypatch):
+    monkeypatch.setattr(tls, "MAX_STRANGERS", 8)
+    with ExitStack() as stack:
+        async with node(0, application=(notary := AsyncNotary()), public=True, allowed_peers=[PUBLIC[7]]) as validator:
+
+            async def squat():
+                for _ in range(9):
+                    await join(stack, validator, identity(network=GENESIS.hash))
+
+            await squat()
+            async with node(7, validator) as full:
+                await full.wait_for_height(await add(validator, notary, b"one"))
+                place = validator._tls._connections[PUBLIC[7]]
+                await squat()
+                await full.wait_for_height(await add(validator, notary, b"two"))
+                assert validator._tls._connections[PUBLIC[7]] is place
+    assert "this validator is public" in caplog.text
+
+
+async def test_an_edit_of_the_file_admits_a_candidate_and_an_assignment_disconnects_it(tmp_path, caplog):
+    write_genesis(GENESIS, tmp_path / "genesis.toml")
+    (file := tmp_path / "node.toml").write_text(text := 'listen = "127.0.0.1:0"\nworkers = 0\n')
+    async with Validator(read_config(file), KEYS[0], notary := AsyncNotary()) as validator, node(7, validator) as new:
+        height = await add(validator, notary, b"one")
+        await until(lambda: f"add {PUBLIC[7].hex()} to allowed_peers" in caplog.text)
+        assert new.status().height == 0
+        file.write_text(f'{text}allowed_peers = ["{PUBLIC[7].hex()}"]\n')
+        assert await new.wait_for_height(height) is None
+        validator.config = replace(validator.config, allowed_peers=())
+        assert validator._tls.peers() == []
+
+
+async def test_a_full_node_behind_a_public_one_follows_but_its_barrier_says_why_it_fails():
+    with ExitStack() as stack:
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr(tls, "MAX_BACKOFF_S", 0.1)
+        patch.setattr(barrier, "DIALLING_MS", 0)
+        async with (
+            node(0, application=(notary := AsyncNotary()), allowed_peers=[PUBLIC[6]]) as validator,
+            node(6, validator, public=True) as sentry,
+            node(7, sentry, listen=None) as full,
+        ):
+            await full.wait_for_height(height := await add(validator, notary, b"one"))
+            for _ in range(2):
+                with pytest.raises(NoQuorum, match=f"0 of 1 validators.*{PUBLIC[7].hex()}"), anyio.fail_after(20):
+                    await full.barrier()
+            assert "barrier" not in full.status().waiting_for
+            validator.config = replace(validator.config, allowed_peers=PUBLIC[6:])
+            await until(lambda: PUBLIC[0] in full._machine.peers.connected)
+            assert await full.barrier() == height
+
+
+@pytest.mark.parametrize(
+    ("values", "problem"),
+    [
+        ({"allowed_peers": [PUBLIC[0].hex()]}, "allowed_peers must be a list of public keys"),
+        ({"allowed_peers": PUBLIC[0]}, "allowed_peers must be a list of public keys"),
+        ({"allowed_peers": [b"short"]}, "allowed_peers must be a list of public keys"),
+        ({"public": "false"}, "public must be true or false"),
+    ],
+)
+def test_invalid_settings_are_refused(values, problem):
+    with pytest.raises(ConfigurationError, match=problem):
+        ValidatorConfig(GENESIS, "data", **values)
