@@ -151,7 +151,8 @@ class Application(Protocol):
         The payload may be hostile. An exception is logged, and counts as a refusal.
 
         Args:
-            block: A block from any validator, including this one. Everything but its payload has been verified.
+            block: A block from any validator, including this one, which may never send it. Everything but its payload
+                has been verified.
             pending: The block's ancestors that are not executed yet, oldest first. At depth 1 there are none.
 
         Returns:
