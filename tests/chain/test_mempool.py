@@ -138,6 +138,15 @@ async def test_a_fault_of_split_for_one_transaction_costs_no_other(caplog):
     assert "split must return the transactions as bytes: ValueError" in caplog.text
 
 
+async def test_an_exception_of_propose_that_cannot_be_printed_costs_no_other_transaction(caplog):
+    plain, propose = Plain(), Plain().propose
+    plain.propose = lambda context: {0: 0}[1 << 20_000] if b"huge" in context.transactions else propose(context)
+    async with alone(plain, plain.mempool):
+        receipts = [await plain.mempool.submit(each) for each in (b"huge", b"one")]
+        assert await receipts[1].finalized() == 1
+    assert "propose raised KeyError at height 1" in caplog.text
+
+
 class Removing(Plain):
     """Removes what starts with "bad" in `propose`."""
 

@@ -255,6 +255,8 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          offers.test_the_recheck_after_a_block_is_bounded_and_reaches_all),
         ("a repeated omission makes no block", "Offers.on_payload", "all(each.lane.hold_ms for each in entries)", "0",
          offers.test_a_payload_that_never_has_its_transaction_makes_one_block_and_then_it_expires, offers.OMITTED),
+        ("many failures suspend the ranks", "Offers.make", "> MAX_CULPRITS", "< 0",
+         offers.test_a_stream_of_poisonous_transactions_that_outruns_the_search_starves_nothing),
         ("a failed offer is halved", "Offers.on_failure", "len(entries) // 2", "len(entries) - 1",
          offers.test_many_poisonous_transactions_cost_about_one_call_each),
     ],

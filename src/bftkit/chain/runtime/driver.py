@@ -51,7 +51,11 @@ def _blamed(error: BaseException, name: str, arguments: tuple[Any, ...]) -> Base
         return error
     where = f" at height {arguments[0].height}" if name in ("propose", "validate", "execute", "commit") else ""
     place = "".join(f" ({each.filename}:{each.lineno})" for each in traceback.extract_tb(error.__traceback__)[-1:])
-    wrapped = ApplicationError(f"{name} raised {type(error).__name__}{where}: {error}{place}")
+    try:
+        text = str(error)
+    except Exception:  # a hostile transaction may have supplied a number that is too long to print
+        text = "its text cannot be shown"
+    wrapped = ApplicationError(f"{name} raised {type(error).__name__}{where}: {text}{place}")
     wrapped.__cause__ = error
     return wrapped
 

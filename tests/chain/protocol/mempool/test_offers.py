@@ -241,6 +241,20 @@ def test_many_poisonous_transactions_cost_about_one_call_each():
     assert len(rig.of_kind(Propose)) < 260 and rig.finish()[0] == HONEST[0]
 
 
+def test_a_stream_of_poisonous_transactions_that_outruns_the_search_starves_nothing():
+    def slow(context):
+        rig.now += TICK // 50
+        return propose(context)
+
+    rig, numbers = Leader(empty_block_interval_ms=0, block_interval_ms=50), count()
+    propose, rig.ledger.propose = rig.ledger.propose, slow
+    for turn in range(20):
+        rig.submit(*(POISONOUS + b"%d" % next(numbers) for _ in range(80)), *HONEST * (turn == 0))
+        rig.wait(100)
+        rig.finish()
+    assert set(HONEST) <= set(rig.final)
+
+
 def test_a_long_search_does_not_hold_up_a_required_block():
     def slow(context):
         rig.now += TICK // 4

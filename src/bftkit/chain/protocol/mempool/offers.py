@@ -26,7 +26,10 @@ HOLD_TIMEOUTS = 16
 """The longest hold, in leader timeouts. After a failure that has cost a view, it is the shortest."""
 
 MAX_CULPRITS = 8
-"""Number of single failures between two blocks after which the search for the next one no longer starts anew."""
+"""Number of recent single failures beyond which halving does not pay, and a rank means nothing.
+
+Offers then grow from one transaction, in the order of waiting.
+"""
 
 _ALL = 1 << 30
 
@@ -53,12 +56,17 @@ class Offers:
         """The number of the best transactions in an offer, and the number of all after a failure."""
         self._taken_bytes: int | None = None
         """What `propose` has taken of the last offer, unless that was everything."""
-        self._culprits = 0, 0
-        """A version of the state, and the number of single failures in it."""
+        self._failures = 0, 0
+        """The number of recent single failures, and the version of the state at the last."""
         self._trying = 0
         """The number of untried transactions in the next offer, or 0 for an ordinary one."""
         self._exhausted_at: tuple[int, int] | None = None
         """The pool's arrivals and openings when nothing was taken of all that it had."""
+
+    @property
+    def _culprits(self) -> int:
+        """The number of single failures, which each block halves."""
+        return self._failures[0] >> self._pool.version - self._failures[1]
 
     def make(self, pending: set[bytes]) -> Offer:
         """Return the next offer, without the transactions whose hashes are `pending`."""
@@ -71,6 +79,8 @@ class Offers:
         if not entries:
             entries = _first(pool.untried, room, 1, pending)
             return Offer(entries, is_partial=bool(entries))
+        if self._culprits > MAX_CULPRITS:
+            entries = _first(pool.turns, room, len(entries), pending) or entries
         offer = Offer(entries, len(entries), is_full, is_full or has_more)
         if shares and offer.is_partial:
             entries += _first(pool.turns, room - _length(entries), MIN_WINDOW, pending | {e.hash for e in entries})
@@ -129,18 +139,21 @@ class Offers:
 
     def on_failure(self, offer: Offer, problem: str, *, is_costly: bool) -> None:
         """Offer less. If each attempt costs a view, halving is too slow: start from one, and suspect the first."""
-        entries, version = offer.entries, self._pool.version
-        if not entries:
+        if not (entries := offer.entries):
             return
         self._limit, self._trying = 1 if is_costly else max(1, len(entries) // 2), int(not offer.best)
         if (is_costly or len(entries) == 1) and entries[0].data:
+            self._failures = self._culprits + 1, self._pool.version
             self._hold(entries[0].lane, problem, is_costly=is_costly)
-            self._culprits = version, 1 + self._culprits[1] * (self._culprits[0] == version)
-            if self._culprits[1] <= MAX_CULPRITS and not is_costly:
+            if self._culprits <= MAX_CULPRITS and not is_costly:
                 self._limit = _ALL
 
     def _hold(self, lane: Lane, problem: str = "", *, is_costly: bool = False) -> None:
-        hold_ms, bound_ms = max(2 * lane.hold_ms, self._context.tick_ms), HOLD_TIMEOUTS * self._context.timeout_ms
+        ticks = self._culprits if problem else 1  # or the first ones would return before the last are found
+        hold_ms, bound_ms = (
+            max(2 * lane.hold_ms, ticks * self._context.tick_ms),
+            HOLD_TIMEOUTS * self._context.timeout_ms,
+        )
         self._pool.hold(lane, self._context.now, (max if is_costly else min)(hold_ms, bound_ms), problem)
 
 
