@@ -109,6 +109,8 @@ class Application(Protocol):
 
     Each method may be a coroutine function, which runs in the validator's event loop. Plain methods run in one
     thread of their own. An exception stops the validator with `ApplicationError`, except in `propose` and `validate`.
+
+    A stop of the validator lets a running `execute` or `commit` finish, and gives a coroutine ten seconds for that.
     """
 
     def tip(self) -> int | Awaitable[int]:
@@ -148,7 +150,8 @@ class Application(Protocol):
         again later, or another leader proposes a new one. A block that a third of the power has accepted may become
         final although this application has refused it, or has never seen it.
 
-        The payload may be hostile. An exception is logged, and counts as a refusal.
+        The payload may be hostile. An exception is logged, and counts as a refusal. So does a coroutine that has not
+        returned after twice the leader timeout, which is cancelled.
 
         Args:
             block: A block from any validator, including this one, which may never send it. Everything but its payload
