@@ -51,7 +51,7 @@ const parametersHash = (p) => hash(
 function blockHash(h) {
   const fields = hash(
     "header", string(h.chain_id), integer(h.height), integer(h.time_ms),
-    ...[h.proposer, h.parent_hash, h.payload_hash, h.consensus_hash].map((each) => bytes(each)),
+    ...[h.proposer, h.parent_hash, h.piece_hashes, h.consensus_hash].map((each) => bytes(each)),
     integer(h.epoch), bytes(h.validators_hash), engine(h.engine), string(h.engine_version), boolean(h.ends_term),
   );
   return hash("block", integer(h.height), bytes(h.parent_hash), bytes(fields));

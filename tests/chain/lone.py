@@ -352,7 +352,7 @@ class Lone:
 
     def serve(self, block: Block, certificate: Certificate | None = None) -> None:
         """Claim to be ahead, and answer the request for blocks."""
-        self.machine.peers._retry_at = 0
+        self.machine.fetcher.forget(self.keys)
         self.hear(1, Status(block.height + 50))
         self.hear(1, Blocks((FinalBlock(block, certificate or self.certificate(block)),)))
 

@@ -17,8 +17,7 @@ from bftkit.chain.protocol.context import MempoolRules
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.mempool.intake import run_check
 from bftkit.chain.protocol.mempool.pool import Admission, _sequence_problem
-from bftkit.chain.protocol.messages import CODEC, Blocks, EngineMessage, FetchBlocks, Status, Transactions, has_type
-from bftkit.chain.protocol.peers import SERVING_TIMEOUTS
+from bftkit.chain.protocol.messages import CODEC, EngineMessage, FetchBlocks, Missing, Status, Transactions, has_type
 from bftkit.chain.protocol.state import MAX_DEPARTED, ChainState
 from bftkit.errors import ApplicationError
 from bftkit.testing.engine_specs import spec_of
@@ -126,7 +125,7 @@ def test_an_outage_does_not_lengthen_the_next_one():
         world.submit(name, 1, 2, 3)
         world.run(lost_ms)
         world.drops = None
-        world.expect("catch-up", lambda: world.nodes[0].height == world.checks.height, 2 * SERVING_TIMEOUTS * 1_000)
+        world.expect("catch-up", lambda: world.nodes[0].height == world.checks.height, 2_000)
 
 
 def test_a_level_validator_stops_asking_a_stranger_that_it_has_asked_before():
@@ -136,10 +135,9 @@ def test_a_level_validator_stops_asking_a_stranger_that_it_has_asked_before():
     for _ in range(5):
         lone.grow(1)
         lone.hear(1, Status(lone.state.height))
-        lone.hear(1, Blocks(()))
         lone.wait(50)
         lone.hear(4, Status(10**9))
-        lone.hear(4, Blocks(()))
+        lone.hear(4, Missing(FetchBlocks(lone.state.height + 1)))
         lone.wait(400)  # longer than twice its reply time
     sent = (each for each in lone.outputs if isinstance(each, events.Send) and lone.keys[4] in (each.peers or ()))
     assert sum(has_type(each.data, FetchBlocks) for each in sent) == 1

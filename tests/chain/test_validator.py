@@ -10,8 +10,9 @@ import pytest
 
 from bftkit import ApplicationError, ConfigurationError, NotReady, SigningKey, StateDiverged, StorageError
 from bftkit.chain import Executed, Genesis, Validator, ValidatorConfig, verify_headers
-from bftkit.chain.network.outboxes import MAX_QUEUED_MESSAGES, SERVED_BYTES
-from bftkit.chain.protocol.messages import CODEC, FetchBlocks
+from bftkit.chain.network.outboxes import MAX_OUTBOXES, MAX_QUEUED_MESSAGES
+from bftkit.chain.protocol.events import Serve
+from bftkit.chain.protocol.messages import CODEC, MAX_REQUESTS, FetchBlocks
 from bftkit.chain.runtime.driver import MAX_TURN_MESSAGES
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.testing import LocalChain
@@ -231,7 +232,7 @@ async def test_a_configuration_that_cannot_work_is_refused_at_once():
             ({"engine": "rafd"}, "did you mean 'raft'"),
             ({"engine": "raft", "engine_options": {"heartbeat_ms": 0}}, "heartbeat_ms must be between"),
             ({"engine": "solo"}, "cannot run with these 2 validators"),
-            ({"leader_timeout_ms": 100}, "only engine and engine_options can change"),
+            ({"leader_timeout_ms": 100}, "only engine, engine_options, allowed_peers can change"),
         ):
             with pytest.raises(ConfigurationError, match=message):
                 validator.config = replace(validator.config, **changes)
@@ -260,7 +261,7 @@ class Flood:
         return (number + 1).to_bytes(32), CODEC.encode(FetchBlocks(1))
 
 
-async def test_strangers_get_a_bounded_number_of_replies_and_stop_nothing():
+async def test_peers_that_take_no_reply_have_few_requests_queued_and_stop_nothing():
     notary, flood = Notary(), Flood(300)
     notary.pool.append(b"payload")
     async with alone(notary, transport=flood, leader_timeout_ms=3_600_000) as validator:
@@ -270,8 +271,12 @@ async def test_strangers_get_a_bounded_number_of_replies_and_stop_nothing():
         notary.pool.append(b"later")
         validator.wake()
         await validator.wait_for_height(2)
-        waiting = validator._driver._outboxes._replies[False].statistics().tasks_waiting
-        assert waiting == 300 - SERVED_BYTES // GENESIS.max_payload_bytes
+        outboxes = validator._driver._outboxes
+        for number in range(1, 2 * MAX_OUTBOXES):
+            outboxes.serve(Serve((1).to_bytes(32), FetchBlocks(number), is_validator=False))
+            outboxes.serve(Serve(number.to_bytes(32), FetchBlocks(1), is_validator=False))
+        assert len(outboxes._outboxes) == MAX_OUTBOXES
+        assert len(outboxes._outboxes[(1).to_bytes(32)].requests) == MAX_REQUESTS + 1
 
 
 async def test_the_transport_waits_while_a_turn_is_full():

@@ -6,7 +6,7 @@ import pytest
 
 from bftkit.chain import EngineChoice
 from bftkit.chain.protocol.events import Received
-from bftkit.chain.protocol.messages import Chunk, EngineMessage, EpochMessage, Message, Proposal
+from bftkit.chain.protocol.messages import EngineMessage, EpochMessage, Message, Piece, Proposal
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.testing.engine_specs import spec_of
 from bftkit.testing.faults.profile import Profile
@@ -57,7 +57,7 @@ def test_a_simulated_chain_survives(engine, seed):
         corpus.add(message)
         if isinstance(message, EngineMessage) and ordering is not None:
             corpus.add(ordering.codec.decode(message.data))
-        return isinstance(message, Chunk) and sender < ATTACKER and is_attacked
+        return isinstance(message, Piece) and sender < ATTACKER and is_attacked
 
     is_attacked = True  # meanwhile no correct node sends a chunk, so the newcomer stays in its state sync
     world.drops = overhear
@@ -69,7 +69,7 @@ def test_a_simulated_chain_survives(engine, seed):
     world.submit(b"a transaction", 0, STRANGER)
     world.expect_blocks(10)
     world.join(NEWCOMER)
-    world.expect("a chunk", lambda: bool(corpus._seen[Chunk]))
+    world.expect("a chunk", lambda: bool(corpus._seen[Piece]))
     world.expect("evidence", lambda: any(block.evidence for block in world.checks.blocks.values()))
     for move in draw(moves(routes_of(engine)), seed, 400):
         is_lie_to_raft = engine == "raft" and (move.kind in get_args(EpochMessage) or move.kind not in MESSAGES)

@@ -17,7 +17,7 @@ from struct import Struct as Layout
 from msgspec.structs import replace
 
 from bftkit.chain import Block, Certificate, Executed, ProposalContext
-from bftkit.chain.protocol.block import proposal_bytes
+from bftkit.chain.protocol.block import hash_pieces, proposal_bytes
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import CODEC, Certified, EngineMessage, Proposal, Vote, has_type
 
@@ -136,6 +136,6 @@ def equivocated(machine: Machine, peer: bytes, data: bytes) -> list[bytes]:
     if not isinstance(message, Proposal) or message.block.proposer != context.key or not message.block.payload:
         return [data]
     payload = message.block.payload[:-1] + b"\1"
-    header = replace(message.block.header, payload_hash=sha256(payload).digest())
+    header = replace(message.block.header, piece_hashes=hash_pieces(payload))
     signature = context.sign(proposal_bytes(context.genesis.hash, header.height, header.hash))
     return [CODEC.encode(Proposal(replace(message.block, header=header, payload=payload), signature))]

@@ -68,7 +68,7 @@ class ValidatorConfig:
     workers: int | Literal["auto"] = "auto"
     """The number of processes for signatures and stateless checks. "auto" starts none below four cores."""
     state_sync: StateSync | None = None
-    """How a new node starts from a snapshot, or None to replay all blocks."""
+    """How a node gets a snapshot. With None, a new node replays all blocks, and one that prunes uses the defaults."""
     file: Path | None = field(default=None, compare=False)
     """The file from which these values were read. A validator follows edits of the engine and of `allowed_peers`."""
     _in_file: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)

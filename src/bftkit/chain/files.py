@@ -51,9 +51,11 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
             raise ConfigurationError("allowed_peers must be a list of public keys in hexadecimal")
         values["allowed_peers"] = tuple(map(_from_hex, keys))
         if isinstance(table := values.get("state_sync"), dict):
-            if sorted(table) != (names := sorted(each.name for each in fields(StateSync))):
-                raise ConfigurationError(f"[state_sync] must have exactly the keys {', '.join(names)}")
-            values["state_sync"] = StateSync(**table | {"trusted_hash": _from_hex(table["trusted_hash"])})
+            if unknown := table.keys() - (names := [each.name for each in fields(StateSync)]):
+                raise ConfigurationError(f"[state_sync] has no key {min(unknown)}; its keys are {', '.join(names)}")
+            sources = table.get("sources", [])
+            table["sources"] = tuple(map(_from_hex, sources)) if isinstance(sources, list) else sources
+            values["state_sync"] = StateSync(**table | {"trusted_hash": _from_hex(table.get("trusted_hash", ""))})
         genesis = genesis or read_genesis(path.parent / values.get("genesis", "genesis.toml"))
         data_dir = path.parent / values.get("data_dir", "data")
         return ValidatorConfig(**values | {"genesis": genesis, "data_dir": data_dir, "seeds": tuple(seeds)}, **origin)

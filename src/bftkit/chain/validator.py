@@ -28,7 +28,7 @@ from bftkit.chain.protocol.consensus.engines import check_usable, options_of
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.machine import Machine
-from bftkit.chain.protocol.messages import MAX_BLOCKS
+from bftkit.chain.protocol.messages import MAX_BLOCKS, MAX_MESSAGE_BYTES
 from bftkit.chain.protocol.state_sync import lacks_state
 from bftkit.chain.protocol.status import ValidatorStatus, status_of, tolerated_crashes
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
@@ -188,7 +188,6 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._barriers = 0
         self._fresh, self._has_passed = events.Fresh(0, 0), Signal()
         self._unanswered = events.Unanswered(0, "")
-        self._max_message_bytes = 0
         self._is_woken = self._was_syncing = False
         self._announced: tuple[ValidatorSet, EngineChoice, ValidatorSet | None] | None = None
         self._reported: dict[str, float] = {}
@@ -501,7 +500,7 @@ class Validator(anyio.AsyncContextManagerMixin):
                 self._log(logging.WARNING, "unknown-engine", f"majority_engines names an unknown engine: {error}")
         if self._watcher is not None:
             await self._watcher.check()  # now, or the validator would first ask for an engine that the file has left
-        verifier, saved = SignatureVerifier(), await finish_in_thread(store.saved_download, config.state_sync)
+        verifier, saved = SignatureVerifier(), await finish_in_thread(store.saved_download)
         tip = None if lacks_state(config.state_sync, store.state, saved) else await caller.tip()
         self._machine = machine = Machine(
             self._context(verifier), store.state, store.live, tip, store.first_block, saved
@@ -512,8 +511,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         self, machine: Machine, verifier: SignatureVerifier, disk: WorkerThread, caller: Caller, tasks: TaskGroup
     ) -> None:
         store, config = self._store, self._config
-        limits = machine.max_message_bytes, config.leader_timeout_ms
-        self._outboxes = outboxes = Outboxes(self._transport, store, tasks, *limits, self._report)
+        self._outboxes = outboxes = Outboxes(self._transport, store, tasks, self._report)
         self._announce(machine)
         count = workers_for(cores()) if config.workers == "auto" else config.workers
         self._workers = Workers(count, partial(self._report, "worker-failed"))
@@ -579,7 +577,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             advertise=config.advertise,
             seeds=config.seeds,
             public=config.public,
-            max_message_bytes=machine.max_message_bytes,
+            max_message_bytes=MAX_MESSAGE_BYTES,
             storage=storage,
             directory=self._store.directory,
             report=self._report,
@@ -601,6 +599,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         context = Context(config.genesis, self.public_key, sign, verifier.verify, self._find_engine, *timing)
         context.mempool = None if self._mempool is None else MempoolLink.rules_of(self._mempool)
         context.state_sync, context.can_export = config.state_sync, hasattr(self._application, "export")
+        context.can_restore = hasattr(self._application, "restore")
         return context
 
     # --- Operators ---------------------------------------------------------------------------------------------------
@@ -615,12 +614,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             self._log(logging.WARNING, code, text)
 
     def _announce(self, machine: Machine) -> None:
-        """Tell the transport and the log about new limits, validators and engines."""
-        if machine.max_message_bytes > self._max_message_bytes:  # it never shrinks, because peers fetch old blocks
-            self._max_message_bytes = machine.max_message_bytes
-            self._outboxes.set_max_message_bytes(self._max_message_bytes)
-            if self._tls is not None:
-                self._tls.set_max_message_bytes(self._max_message_bytes)
+        """Tell the transport and the log about new validators and engines."""
         validators, engine, coming = machine.state.validators, machine.state.engine, machine.coming_validators
         before, self._announced = self._announced, (validators, engine, coming)
         if before == self._announced:

@@ -20,7 +20,7 @@ _FLOOD_BYTES = 256 << 10
 async def check_transport(
     open_transport: Callable[[SigningKey, Sequence[bytes]], AbstractAsyncContextManager[Transport]],
     *,
-    max_message_bytes: int = 3 << 20,
+    max_message_bytes: int = 2 << 20,
     timeout: float = 20.0,
 ) -> None:
     """Check that a transport keeps the promises of `Transport`, with four nodes in this event loop.
@@ -33,7 +33,7 @@ async def check_transport(
         open_transport: Takes one node's key and the public keys of all four nodes, and returns an async context manager
             that yields the node's transport. The nodes are opened one after another, and must then connect to each
             other, so the function typically remembers the addresses of the earlier nodes.
-        max_message_bytes: The size of the large message. A chain needs `Genesis.max_payload_bytes` plus 2 MiB.
+        max_message_bytes: The size of the large message. A chain needs 2 MiB.
         timeout: The time limit for each step, in seconds.
 
     Raises:

@@ -229,6 +229,6 @@ def test_the_page_specifies_the_block_bodies_and_the_other_signatures():
             data = spec.encode("proposal", chain, header["height"], raw(block["hash"]))
             assert spec.is_signed(raw(header["proposer"]), data, raw(proposal["signature"]))
         assert spec.hash_of("consensus", *last, evidence, requests).hex() == header["consensus_hash"]
-        assert sha256(raw(block["payload"])).hexdigest() == header["payload_hash"]
+        assert sha256(raw(block["payload"])).hexdigest() == header["piece_hashes"]
         votes = [[raw(key), raw(signature)] for key, signature in block["certificate"]["votes"]]
         last = spec.result_hash(block["certificate"]["result"]), votes

@@ -179,7 +179,7 @@ def test_the_hash_of_a_block_covers_every_field_of_the_header():
     changes = {
         **dict.fromkeys(("chain_id", "engine_version"), "other"),
         **dict.fromkeys(("height", "time_ms", "epoch"), 6),
-        **dict.fromkeys(("proposer", "parent_hash", "payload_hash", "consensus_hash", "validators_hash"), bytes(32)),
+        **dict.fromkeys(("proposer", "parent_hash", "piece_hashes", "consensus_hash", "validators_hash"), bytes(32)),
         "engine": EngineChoice("other"),
         "ends_term": True,
     }

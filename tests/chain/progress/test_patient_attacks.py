@@ -153,7 +153,7 @@ def test_a_collector_that_keeps_the_certificates_of_many_blocks_costs_one_wait()
     assert world.nodes[1].machine.ordering.ordered[0] == 16
     world.submit(b"transaction", *range(4))
     blocks = world.checks.blocks.values()
-    world.expect("the transaction", lambda: any(block.payload == b"transaction" for block in blocks), within_ms=3_000)
+    world.expect("the transaction", lambda: any(block.payload == b"transaction" for block in blocks), within_ms=4_000)
 
 
 @pytest.mark.full

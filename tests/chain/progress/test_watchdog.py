@@ -77,7 +77,7 @@ def test_a_primary_that_keeps_filling_the_window_with_void_references_is_replace
         position, stable = backups[0].machine.ordering.progress
         end = stable + liar.ordering._setup.window
         for at in range(position + 1, end + 3):
-            void = reference(replace(block.block.header, height=1, payload_hash=sha256(b"%d" % at).digest()))
+            void = reference(replace(block.block.header, height=1, piece_hashes=sha256(b"%d" % at).digest()))
             for number, node in enumerate(backups[:2] if at <= end else backups, 1):
                 ref = reference(block.block.header) if at == end + number else void
                 send_as(liar, node, PrePrepare(0, at, ref))

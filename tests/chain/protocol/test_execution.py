@@ -5,7 +5,7 @@ import pytest
 from bftkit import ApplicationError, StateDiverged
 from bftkit.chain import BlockParameters, EngineChoice, Executed, ValidatorSet
 from bftkit.chain.protocol.events import Commit, Execute, Validate
-from bftkit.chain.protocol.messages import MAX_BLOCKS, OVERHEAD_BYTES, Blocks, Proposal, Status, Vote
+from bftkit.chain.protocol.messages import MAX_BLOCKS, Blocks, Proposal, Status, Vote
 from bftkit.chain.protocol.status import status_of
 from tests.chain.lone import OTHER, TICK, TIMEOUT, Lone
 
@@ -135,10 +135,10 @@ def test_new_validators_certify_from_the_next_block_on():
 
 def test_the_payload_limit_changes_from_the_next_block_on():
     lone = Lone(max_payload_bytes=100)
-    lone.parameters = {1: BlockParameters(0, None, 2 * OVERHEAD_BYTES), 2: BlockParameters(0, None, 10)}
+    lone.parameters = {1: BlockParameters(0, None, 1 << 20), 2: BlockParameters(0, None, 10)}
     first = lone.block(bytes(100))
     assert lone.accepts(first)
-    early = lone.propose(lone.block(bytes(2 * OVERHEAD_BYTES), parent=first, last=lone.certificate(first), epoch=1))
+    early = lone.propose(lone.block(bytes(1 << 20), parent=first, last=lone.certificate(first), epoch=1))
     lone.decide(early)
     assert lone.has_voted_for(early)
     lone.cast(early, 1, 2)

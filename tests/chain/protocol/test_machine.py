@@ -9,7 +9,7 @@ from bftkit import StorageError
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import FinalBlock
 from bftkit.chain.protocol.machine import MAX_EARLY_MESSAGES
-from bftkit.chain.protocol.messages import OVERHEAD_BYTES, Blocks, EngineMessage, FetchBlocks, Status
+from bftkit.chain.protocol.messages import MAX_MESSAGE_BYTES, Blocks, EngineMessage, FetchBlocks, Status
 from bftkit.chain.protocol.peers import MAX_OTHER_PEERS
 from bftkit.chain.protocol.status import status_of
 from bftkit.core.ids import canonical
@@ -62,16 +62,19 @@ def test_strangers_that_claim_to_be_ahead_do_not_take_a_validators_place():
     assert lone.keys[1] in asked(lone)
 
 
-@pytest.mark.full
-def test_a_full_node_finds_its_only_source_in_a_table_full_of_strangers():
+@pytest.mark.parametrize(("is_oldest", "count", "timeouts"), [(True, 500, 3), (False, 20, 60)])
+def test_a_full_node_finds_its_only_source_among_strangers_and_then_stays_with_it(is_oldest, count, timeouts):
     lone = Lone()
-    strangers = [number.to_bytes(32) for number in range(MAX_OTHER_PEERS + 10)]
-    for _ in range(12):
-        for key in strangers:
+    keys = [number.to_bytes(32) for number in range(count)]
+    keys.insert(0 if is_oldest else count, lone.keys[4])
+    while lone.state.height < 5:
+        for key in keys:
             lone.machine.peers.on_status(key, Status(1_000))
-        lone.now += 2 * TIMEOUT
-        lone.hear(4, Status(5))
-    assert lone.keys[4] in asked(lone)
+        lone.now += TICK
+        lone.step(events.Tick())
+        while lone.state.height < 5 and lone.machine.fetcher.is_asked(lone.keys[4]):
+            lone.hear(4, Blocks((FinalBlock(block := lone.block(b""), lone.certificate(block)),)))
+        assert lone.now <= timeouts * TIMEOUT and lone.state.height in (0, 5)
 
 
 def test_a_peer_that_delivers_is_asked_again_at_once():
@@ -88,8 +91,9 @@ def test_a_peer_that_was_fast_once_cannot_hold_back_a_correct_one():
         lone.now += reply_ms
         lone.hear(peer, Blocks((FinalBlock(block := lone.block(b""), lone.certificate(block)),)))
     lone.hear(4, Blocks((FinalBlock(block := lone.block(b""), lone.certificate(block)),)))
-    lone.wait(50)
-    assert lone.machine.peers.is_asked(lone.keys[1])
+    lone.now += TICK
+    lone.hear(1, Status(1_000))
+    assert lone.keys[1] in asked(lone)
 
 
 def test_a_slow_reply_is_still_taken():
@@ -140,7 +144,7 @@ def test_a_peer_is_not_asked_for_a_block_that_it_has_pruned():
     lone = Lone()
     lone.hear(1, Status(100, first_block=2))
     assert not asked(lone)
-    assert status_of(lone.machine).waiting_for == "a peer that has not pruned block 1"
+    assert status_of(lone.machine).waiting_for == "a peer that has not pruned block 1, or state sync"
 
 
 # --- Bounds ---------------------------------------------------------------------------------------------------------
@@ -164,7 +168,7 @@ def test_early_messages_are_bounded_in_number_and_size_and_the_newest_stay():
         for epoch in range(1, count + 1):
             lone.hear(peer, EngineMessage(epoch, bytes(size)))
     kept = [[height for height, _, _ in each] for each in lone.machine.early.values()]
-    assert kept == [list(range(MAX_EARLY_MESSAGES + 1, 2 * MAX_EARLY_MESSAGES + 1)), [7, 8]]
+    assert kept == [list(range(MAX_EARLY_MESSAGES + 1, 2 * MAX_EARLY_MESSAGES + 1)), [6, 7, 8]]
 
 
 def test_strangers_are_bounded_and_forgotten():
@@ -177,8 +181,8 @@ def test_strangers_are_bounded_and_forgotten():
 
 
 def test_an_oversized_message_is_not_decoded():
-    lone = Lone(max_payload_bytes=1)
-    lone.propose(lone.block(bytes(OVERHEAD_BYTES)))
+    lone = Lone(max_payload_bytes=16 << 20)
+    lone.propose(lone.block(bytes(MAX_MESSAGE_BYTES)))
     assert not lone.machine.proposals.candidates
 
 

@@ -1,28 +1,26 @@
 """A new node starts from a snapshot, in a simulated chain whose nodes prune their blocks."""
 
-from collections import Counter
 from dataclasses import replace as changed
-from hashlib import sha256
 from io import BytesIO
 from itertools import count
+from random import Random
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from bftkit import ApplicationError, ConfigurationError
-from bftkit.chain.protocol.block import Certificate
-from bftkit.chain.protocol.events import Received
-from bftkit.chain.protocol.messages import CODEC, Blocks, Chunk, FetchChunk, FetchSnapshot, SnapshotOffer, Status
+from bftkit import ApplicationError
+from bftkit.chain import StateSync
+from bftkit.chain.protocol.block import PIECE_BYTES, Certificate
+from bftkit.chain.protocol.events import Shelve
+from bftkit.chain.protocol.messages import Blocks, Changes, FetchPiece, FetchSnapshot, Piece, SnapshotOffer, Status
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.status import status_of
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.chain.storage.snapshot_files import MAX_OPEN_SNAPSHOTS, Shelf
 from bftkit.errors import TrustExpired
-from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
-from bftkit.testing.simulator.ledger import SNAPSHOT_INTERVAL
+from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.worlds import EXACT
@@ -32,12 +30,12 @@ LIAR, NEW = 3, 4
 deferred_or_not = pytest.mark.parametrize("is_deferred", [False, True], ids=["direct", "deferred"])
 
 
-def pruned(powers=(2, 2, 2, 2, 0), *, is_deferred=False) -> ChainWorld:
+def pruned(powers=(2, 2, 2, 2, 0), *, is_deferred=False, has_small_limits=True) -> ChainWorld:
     """Return an idle chain of at least 14 blocks with a hot swap, whose nodes keep the last 8."""
     world = ChainWorld(powers, "pbft", EXACT, timeout_ms=200, block_interval_ms=50)
     world.changes = lambda height: (None, ("hotstuff", {}) if height == 2 else None)
     for node in world.nodes:
-        node.ledger.retained, node.is_deferred = 8, is_deferred
+        node.ledger.retained, node.is_deferred, node.has_small_limits = 8, is_deferred, has_small_limits
     world.nodes[NEW].is_retired = True
     world.set_busy(is_busy=True)
     world.start()
@@ -67,10 +65,33 @@ def only_the_liar_is_heard(world: ChainWorld, until_ms: int) -> None:
     )
 
 
+def join(world: ChainWorld, **settings) -> ChainNode:
+    node = world.join(NEW)
+    node.crash()
+    node.state_sync = changed(node.state_sync, **settings)
+    node.start()
+    return node
+
+
+def grow(world: ChainWorld, count: int) -> None:
+    world.set_busy(is_busy=True)
+    world.expect_blocks(count)
+    world.set_busy(is_busy=False)
+    world.run(500)
+
+
+def is_last_chunk(message) -> bool:
+    return isinstance(message, Piece) and message.data == b"end"
+
+
+def codes(node: ChainNode) -> list[str]:
+    return [report.code for report in node.reports]
+
+
 @deferred_or_not
 def test_a_new_node_downloads_from_several_peers_and_then_votes(is_deferred):
     world, sources = pruned(is_deferred=is_deferred), set()
-    world.drops = lambda sender, _, message: bool(isinstance(message, Chunk) and sources.add(sender))
+    world.drops = lambda sender, _, message: bool(isinstance(message, Piece) and sources.add(sender))
     node = world.join(NEW)
     expect_level(world, node, 1_000)
     assert len(sources) > 1 and status(node).first_block > 8 and status(node).snapshot_progress is None
@@ -87,21 +108,21 @@ def test_without_state_sync_it_waits_and_says_why():
     world.nodes[NEW].is_retired = False
     world.start()
     world.run(1_000)
-    assert status(world.nodes[NEW]).waiting_for == "a peer that has not pruned block 1"
+    assert status(world.nodes[NEW]).waiting_for == "a peer that has not pruned block 1, or state sync"
 
 
 @pytest.mark.parametrize("mode", [CrashMode.KILL, CrashMode.TORN])
 def test_a_download_is_resumed(mode):
     world, fetched = pruned(), set()
-    world.drops = lambda sender, receiver, message: isinstance(message, Chunk) and message.index == 5
+    world.drops = lambda sender, receiver, message: is_last_chunk(message)
     node = world.join(NEW)
     world.run(1_000)
     done, total = status(node).snapshot_progress
     assert 0 < done < total and "chunks of the snapshot" in status(node).waiting_for
     node.crash(mode, 1_000)
-    world.drops = lambda sender, _, message: bool(isinstance(message, FetchChunk) and fetched.add(message.index))
+    world.drops = lambda sender, _, message: bool(isinstance(message, Piece) and fetched.add(message.data))
     expect_level(world, node)
-    assert mode is CrashMode.TORN or fetched <= {5, 6}
+    assert mode is CrashMode.TORN or node.ledger.results[0].app_hash[:16] not in fetched
 
 
 def test_a_swap_and_a_change_of_stake_may_lie_between_the_trusted_header_and_the_snapshot():
@@ -132,18 +153,50 @@ def test_a_crash_at_any_write_loses_nothing(step):
     assert operations > 20
 
 
+@pytest.mark.parametrize("liar", [LIAR, 5], ids=["validator", "full node"])
+def test_a_snapshot_that_less_than_a_third_offers_is_not_downloaded(liar):
+    world = pruned((3, 3, 3, 4, 0, 0))
+    world.corrupt(liar).ledger.cheats, fetched = True, []
+    world.drops = lambda sender, _, message: (
+        fetched.append(message)
+        if isinstance(message, FetchPiece)
+        else isinstance(message, SnapshotOffer) and sender != liar
+    )
+    node = world.join(NEW)
+    world.run(3_000)
+    assert not fetched and "more than a third of the power offers" in status(node).waiting_for
+    world.drops = None
+    expect_level(world, node, 500)
+    assert "unusable-snapshot" not in codes(node)
+
+
+def test_a_node_that_hears_only_a_named_full_node_takes_its_snapshot():
+    world = pruned((2, 2, 2, 2, 0, 0))
+    world.drops = lambda sender, receiver, _: receiver == NEW and sender != 5
+    expect_level(world, join(world, sources=[world.keys[5]]), 1_500)
+
+
 @pytest.mark.parametrize("content", ["another state", "garbage"])
 @deferred_or_not
-def test_a_false_snapshot_only_delays(is_deferred, content):
+def test_a_false_snapshot_of_a_named_source_only_delays(is_deferred, content):
     world = pruned(is_deferred=is_deferred)
     liar = world.corrupt(LIAR).ledger
     liar.cheats = True
     if content == "garbage":
         liar.export = lambda highest: (12, BytesIO(b"garbage"))  # type: ignore[method-assign]
     only_the_liar_is_heard(world, 3_000)
-    node = world.join(NEW)
+    node = join(world, sources=[world.keys[LIAR]])
     expect_level(world, node, 4_000)
-    assert sum(report.code == "unusable-snapshot" for report in node.reports) == 1
+    assert codes(node).count("unusable-snapshot") == 1
+
+
+def test_a_named_source_cannot_send_more_than_it_has_offered():
+    world = pruned()
+    world.corrupt(LIAR, lambda _, __, each: [replace(each, size=20) if isinstance(each, SnapshotOffer) else each])
+    only_the_liar_is_heard(world, 9_000)
+    node = join(world, sources=[world.keys[LIAR]])
+    world.run(1_500)
+    assert "its chunks exceed its size" in status(node).waiting_for
 
 
 @pytest.mark.parametrize(
@@ -164,28 +217,19 @@ def test_a_snapshot_with_the_right_app_hash_must_have_the_rest_of_the_result_too
     assert [problem in report.text for report in node.reports if report.code == "unusable-snapshot"] == [True]
 
 
-def test_an_agreed_snapshot_replaces_that_of_a_slow_liar():
-    world = pruned()
-    world.corrupt(LIAR).ledger.export = lambda highest: (12, BytesIO(bytes(100_000)))  # type: ignore[method-assign]
-    only_the_liar_is_heard(world, 2_000)
-    expect_level(world, world.join(NEW), 3_000)
-
-
 @pytest.mark.parametrize("lie", ["changed", "long", "withheld"])
 def test_a_source_of_bad_chunks_only_delays(lie):
     def behaviour(machine, random, message):
-        if not isinstance(message, Chunk):
+        if not isinstance(message, Piece):
             return [message]
-        return (
-            [] if lie == "withheld" else [replace(message, data=message.data[::-1] if lie == "changed" else bytes(999))]
-        )
+        return [] if lie == "withheld" else [replace(message, data=b"!" if lie == "changed" else bytes(9_999))]
 
     world = pruned()
     world.corrupt(LIAR, behaviour)
-    only_the_liar_is_heard(world, 1_500)
+    world.drops = lambda sender, _, message: isinstance(message, SnapshotOffer) and sender in (1, 2)
     node = world.join(NEW)
-    expect_level(world, node, 2_500)
-    assert not any(report.code == "unusable-snapshot" for report in node.reports)
+    expect_level(world, node, 1_500)
+    assert "unusable-snapshot" not in codes(node)
 
 
 def resigned(machine, offer: SnapshotOffer, **fields) -> SnapshotOffer:
@@ -222,15 +266,14 @@ def without_signatures(certificate: Certificate) -> Certificate:
 
 
 FORGERIES: dict[str, Any] = {
-    "exceed max_bytes": lambda _, offer: replace(offer, size=1 << 21),
-    "wrong number of hashes": lambda _, offer: replace(offer, hashes=offer.hashes * 2),
+    "exceed max_bytes": lambda _, offer: replace(offer, size=1 << 40),
     "for another block": lambda _, offer: replace(
         offer, block=replace(offer.block, header=replace(offer.block.header, time_ms=1))
     ),
     "block does not match its header": lambda _, offer: replace(
         offer, block=replace(offer.block, last_certificate=offer.certificate)
     ),
-    "too few of the trusted": resigned,
+    "more than a third of the power offers": resigned,
     "another hash than trusted_hash": with_own_trust,
     "not the validators of header": with_own_validators,
     "state does not match": lambda _, offer: with_state(offer, lambda state: replace(state, swap_height=9)),
@@ -251,7 +294,7 @@ def test_a_forged_offer_is_not_downloaded(problem):
     world = pruned()
     world.corrupt(LIAR, behaviour)
     only_the_liar_is_heard(world, 1_500)
-    node = world.join(NEW)
+    node = join(world, sources=[world.keys[LIAR]])
     world.run(1_400)
     assert status(node).snapshot_progress == (0, 0) and problem in status(node).waiting_for
     expect_level(world, node)
@@ -266,282 +309,265 @@ def test_a_snapshot_below_the_trusted_header_is_refused_because_former_validator
     world.expect_blocks(8)
 
 
-def test_a_running_node_keeps_its_state_until_its_operator_names_a_newer_header():
-    world = pruned((2, 2, 2, 2, 1))
-    node = world.join(NEW)
-    expect_level(world, node)
-    node.crash()
-    world.set_busy(is_busy=True)
-    world.expect_blocks(12)
-    world.set_busy(is_busy=False)
+def test_a_named_source_cannot_date_a_forged_result_back_before_a_change():
+    def behaviour(machine, random, message):
+        return [resigned(machine, message) if isinstance(message, SnapshotOffer) else message]
+
+    world = pruned()
+    world.changes = lambda height: (world.stakes((3, 2, 2, 2, 0)), None)
+    grow(world, 1)
+    world.corrupt(LIAR, behaviour)
+    only_the_liar_is_heard(world, 9_000)
+    node = join(world, sources=[world.keys[LIAR]])
+    world.run(1_500)
+    assert status(node).snapshot_progress == (0, 0)
+
+
+@pytest.mark.parametrize("forgery", ["result", "header", "older"])
+def test_a_forged_change_of_the_validators_is_not_followed(forgery):
+    def behaviour(machine, random, message):
+        if not isinstance(message, Changes):
+            return [message]
+        first, (header, certificate) = list(world.nodes[LIAR]._store.validator_changes(0))[::2]
+        result = replace(certificate.result, next_validators=ValidatorSet.of({machine.context.key: 1}))
+        forged = {"result": (header, replace(certificate, result=result)), "header": (first[0], certificate)}
+        return [replace(message, changes=(forged.get(forgery, first),))]
+
+    world = pruned()
+    heights = []
+    for power in (3, 2, 4):  # the trusted validators are those that have certified the first change
+        world.changes = lambda height: (world.stakes((power, 2, 2, 2, 0)), None)  # noqa: B023
+        grow(world, 1)
+        heights.append(world.checks.height)
+    trusted = heights[1] + 1
+    world.corrupt(LIAR, behaviour)
+    world.drops = lambda sender, receiver, _: receiver == NEW and sender != LIAR
+    node = world.join(NEW, back=world.checks.height - trusted)
+    world.run(1_500)
+    assert node.machine.download._since == trusted
+
+
+# --- A node that has fallen behind the pruning ---
+
+
+def stranded(powers=(2, 2, 2, 2, 1), changes=None, **settings) -> tuple[ChainWorld, ChainNode]:
+    """Return an idle chain, and a node that has missed more blocks than the others keep. It is not running."""
+    world = pruned(powers, **settings)
+    expect_level(world, node := world.join(NEW))
+    grow(world, 4)
+    node.state_sync = None
+    node.crash(CrashMode.KILL)
+    world.changes = changes(world) if changes else world.changes
+    grow(world, 14)
+    world.environment.counters["state syncs"] = 0
+    return world, node
+
+
+@deferred_or_not
+def test_a_validator_whose_next_block_is_pruned_syncs_again_by_itself_and_votes(is_deferred):
+    world, node = stranded(is_deferred=is_deferred)
     node.start()
-    world.run(5_000)
-    assert "has not pruned" in status(node).waiting_for and world.environment.counters["state syncs"] == 1
-    expect_level(world, world.join(NEW))
+    expect_level(world, node, 2_500)
     world.set_busy(is_busy=True)
     world.expect("a vote", lambda: node.key in world.checks.blocks[world.checks.height].last_certificate.signers, 9_000)
 
 
-def without_agreement(export) -> ChainWorld:
-    """Let the newcomer hear one correct validator, and a heavier liar."""
-    world = pruned((3, 3, 3, 4, 0))
-    world.corrupt(LIAR).ledger.export = export  # type: ignore[method-assign]
-    world.drops = lambda sender, receiver, _: receiver == NEW and sender in (1, 2)
-    return world
-
-
-def test_a_liar_that_keeps_changing_its_offer_only_delays():
-    world = without_agreement(lambda highest: (12, BytesIO(bytes(99))))
-
-    def behaviour(machine, random, message):
-        if isinstance(message, SnapshotOffer):
-            offers.append(replace(message, hashes=message.hashes[:-32] + random.randbytes(32)))
-            return [] if len(offers) % 2 else offers[-1:]
-        return [offers[-1], message] if isinstance(message, Chunk) else [message]
-
-    offers: list[SnapshotOffer] = []
-    world.corrupt(LIAR, behaviour)
-    expect_level(world, world.join(NEW), 5_000)
-
-
-def test_a_genuine_snapshot_whose_blocks_are_pruned_gives_way_to_a_newer_one():
-    world = pruned((3, 3, 3, 4, 0))
-    liar, stale = world.corrupt(LIAR).ledger, world.nodes[0].ledger.export(12)
-    assert stale is not None
-    data = stale[1].read()
-    liar.export, liar.retained = lambda highest: (12, BytesIO(data)), None  # type: ignore[method-assign]
-    world.drops = lambda sender, receiver, message: receiver == NEW and (sender in (1, 2) or isinstance(message, Chunk))
-    node = world.join(NEW)
+def test_a_node_that_was_cut_off_between_execute_and_commit_syncs_again_without_a_restart():
+    world = pruned((2, 2, 2, 2, 1))
+    expect_level(world, node := world.join(NEW))
     world.set_busy(is_busy=True)
-    world.expect("pruning", lambda: status(world.nodes[0]).first_block > 13)
-    world.set_busy(is_busy=False)
-    world.expect("a failed download", lambda: sum(report.code == "snapshot-source" for report in node.reports) == 2)
-    world.drops = lambda sender, receiver, message: (
-        receiver == NEW and (sender in (1, 2) or (sender == LIAR and isinstance(message, Blocks)))
-    )
-    expect_level(world, node)
-
-
-def test_a_strangers_snapshot_is_ignored_if_the_validators_have_pruned_the_block_after_it():
-    world, stranger = pruned(), b"\7" * 32
-    source = world.nodes[0]
-    exported = source.ledger.export(12)
-    assert exported is not None
-    data = exported[1].read()
-    for _ in range(2):
-        say(source, stranger, FetchSnapshot(1))
-        world.run(1)
-    old = CODEC.decode(source._store.reply(FetchSnapshot(10)))
-    node = world.join(NEW, back=world.checks.height - 10)
+    world.expect("an executed block", lambda: node.machine.execution.result is not None and node.height > 16)
     world.drops = lambda sender, receiver, _: NEW in (sender, receiver)
+    world.expect("pruning", lambda: world.checks.height > node.height + 14)
+    world.drops = None
+    world.expect_blocks(1, 4_000)
+    world.expect_blocks(2)
+    assert world.environment.counters["state syncs"] == 2
+
+
+def test_it_follows_the_changes_although_all_validators_that_it_knew_have_left_and_keeps_them():
+    def changes(world):
+        sets = iter([(2, 2, 2, 2, 0, 9), (2, 0, 0, 0, 0, 9), (0, 0, 0, 0, 0, 9)])
+        return lambda height: (world.stakes(next(sets, (0, 0, 0, 0, 0, 9))), None)
+
+    world, node = stranded((2, 2, 2, 2, 0, 0), changes)
+    world.drops = lambda sender, receiver, _: receiver == NEW and sender != 5
+    node.start()
+    expect_level(world, node, 3_000)
+    assert len(list(node._store.validator_changes(0))) == 3
+
+
+def test_a_liar_that_keeps_the_blocks_and_sends_one_now_and_then_does_not_keep_the_node_behind():
+    requests = count()
+
+    def drips(machine, random, message):
+        return [Blocks(message.blocks[:1])] * (next(requests) % 2) if isinstance(message, Blocks) else [message]
+
+    def changes(world):
+        world.corrupt(LIAR, drips).ledger.retained = None
+        return world.changes
+
+    world, node = stranded(changes=changes)
     world.set_busy(is_busy=True)
-    world.expect("more blocks", lambda: world.checks.height >= 31, 20_000)
-    world.set_busy(is_busy=False)
-    world.drops = lambda _, __, message: isinstance(message, SnapshotOffer)  # the validators are slow to export
-    for _ in range(200):
-        say(node, stranger, Status(0), old)
-        if (download := node.machine.syncing) and stranger in download.requests:
-            index = download.requests[stranger][0]
-            say(node, stranger, Chunk(12, index, data[16 * index : 16 * index + 16]))
-        world.run(10)
-    assert "the validators have pruned the blocks" in str(status(node).waiting_for)
+    node.start()
+    world.expect_blocks(1, 4_000)
+
+
+def test_a_liar_that_claims_to_have_pruned_causes_no_search():
+    world, asked = pruned((2, 2, 2, 2, 0, 0)), []
+    world.corrupt(LIAR, lambda _, __, each: [replace(each, first_block=10**9) if isinstance(each, Status) else each])
+    world.drops = lambda _, __, message: isinstance(message, FetchSnapshot) and asked.append(message)
+    world.run(1_500)
+    grow(world, 30)
+    assert not asked
+
+
+def test_a_node_keeps_its_state_if_the_validators_that_offer_a_snapshot_still_have_its_next_block():
+    def changes(world):
+        for node in world.nodes[:LIAR]:
+            node.ledger.retained = None
+        return world.changes
+
+    world, node = stranded(changes=changes)
+    world.drops = lambda _, receiver, message: receiver == NEW and isinstance(message, Blocks)
+    node.start()
+    world.run(3_000)
+    assert node.machine.download is not None
     world.drops = None
     expect_level(world, node)
+    world.run(200)
+    assert not world.environment.counters["state syncs"] and node.machine.download is None
 
 
-def forged_offer(world: ChainWorld, node: ChainNode, height: int) -> SnapshotOffer:
-    """Return an offer of bytes that do not exist, made from public data."""
-    trusted, after = (world.nodes[0]._store._with_state(at) for at in (node.state_sync.trusted_height, height + 1))
-    assert trusted and after
-    proof = replace(after[0].block, payload=b""), after[0].certificate, msgpack.encode(after[1])
-    return SnapshotOffer((trusted[0].block.header, trusted[1].validators), *proof, 16, bytes(32))
-
-
-def say(node: ChainNode, key: bytes, *messages) -> None:
-    for message in messages:
-        node.submit(Received(key, CODEC.encode(message)))
-
-
-@pytest.mark.parametrize("source", [0, 5], ids=["validator", "full node"])
-def test_new_keys_cannot_keep_a_failed_snapshot_chosen(source):
-    world = pruned((2, 2, 2, 2, 0, 0))
-    node, late_ms = world.join(NEW), world.now_ms + 1_200
-    world.drops = lambda sender, receiver, message: (
-        receiver == NEW and (sender != source or (isinstance(message, SnapshotOffer) and world.now_ms < late_ms))
-    )
-    world.run(300)
-    for step in range(80):
-        for number in (step // 4, step // 4 + 1):
-            say(node, number.to_bytes(32), Status(0), forged_offer(world, node, 13))
-        world.run(50)
-    assert node.height == world.checks.height
-
-
-@pytest.mark.full
-def test_two_liars_cannot_pass_the_download_back_and_forth():
-    world = pruned((9, 9, 9, 9, 0, 1, 1))
-    for each in world.nodes:
-        each.ledger.retained = None
-    world.drops = lambda sender, receiver, _: receiver == NEW and sender != 0
-    node = world.join(NEW)
-    for step in range(200):
-        if step % 10 == 0 and step >= 30:
-            world.submit(b"%d" % step, 0, 1, 2, 3)
-        height, download = world.nodes[0]._store.durable_height, node.machine.syncing
-        for key in world.keys[5:] if download else ():
-            say(node, key, Status(height, first_block=10**9))
-            is_next = height - 1 > download.current.state.height if download.current else key == world.keys[5]
-            if is_next and (height - 1) % SNAPSHOT_INTERVAL:
-                say(node, key, forged_offer(world, node, height - 1))
-        world.run(50)
-    assert node.machine.syncing is None
-
-
-def downloading(powers):
-    """Return a download in a chain of 14 blocks, and an offer for each of two heights."""
-    world = pruned(powers)
-    node = world.join(NEW)
-    return world, node, node.machine.syncing, *(forged_offer(world, node, height) for height in (11, 12))
-
-
-def offer(node: ChainNode, key: bytes, snapshot: SnapshotOffer) -> None:
-    node.machine.syncing._asked.add(key)
-    node.machine.syncing.on_offer(key, snapshot)
-
-
-def test_a_stranger_cannot_keep_a_snapshot_chosen_that_the_validators_have_left():
-    world, node, download, old, new = downloading((2, 2, 2, 2, 0))
-    for key in (bytes([7]) * 32, *world.keys[:2]):
-        offer(node, key, old)
-    for key in world.keys[:2]:
-        download._suspend(key, "an outage")
-    for key in world.keys[2:4]:
-        offer(node, key, new)
-    assert download.current.state.height == 12
-
-
-def test_a_claim_of_pruning_ends_no_download():
-    world, node, download, old, new = downloading((9, 9, 9, 1, 0))
-    offer(node, world.keys[0], old)
-    node.machine.context.now += 1_000
-    download._advance()
-    assert download.current.state.height == 11
-    node.machine.peers.on_status(world.keys[LIAR], Status(20, first_block=10**9))
-    offer(node, world.keys[LIAR], new)
-    assert (download.current.state.height, download._suspended) == (11, {})
-
-
-def test_an_offer_that_crosses_the_choice_is_no_failure():
-    world, node, download, old, new = downloading((9, 9, 9, 1, 0))
-    offer(node, world.keys[0], old)
-    node.machine.context.now += 1_000
-    download._asked.add(world.keys[0])
-    download._advance()
-    download.on_offer(world.keys[0], new)
-    assert (download.offers[world.keys[0]].state.height, download._suspended) == (11, {})
-
-
-def test_a_validator_replaces_the_snapshot_of_strangers_at_once():
-    world, node, download, old, new = downloading((2, 2, 9, 9, 0))
-    offer(node, bytes([7]) * 32, old)
-    node.machine.context.now += 1_000
-    download._advance()
-    assert download.current.state.height == 11
-    offer(node, world.keys[0], new)
-    assert download.current.state.height == 12
-
-
-@pytest.mark.parametrize("powers", [(1, 1, 1, 1), (1, 9, 9, 9), (4, 3, 3, 3)], ids=str)
-def test_validators_share_a_bounded_number_of_requests_by_power(powers):
-    world, node, download, _, new = downloading((*powers, 0))
-    size, data = node.machine.context.chunk_bytes, bytes(node.machine.context.chunk_bytes)
-    large = replace(new, size=300 * size, hashes=sha256(data).digest() * 300)
-    asked: Counter[bytes] = Counter()
-    with patch("bftkit.chain.protocol.state_sync.MAX_REQUESTS", 1):
-        for key in world.keys[:NEW]:
-            offer(node, key, large)
-        while not download.is_complete:
-            ((key, (index, _)),) = download.requests.items()
-            asked[key] += 1
-            download.on_chunk(key, Chunk(download.current.state.height, index, data))
-    assert [asked[key] for key in world.keys[:NEW]] == [
-        pytest.approx(300 * each / sum(powers), abs=2) for each in powers
-    ]
-
-
-def test_a_heavy_liar_cannot_declare_every_snapshot_pruned():
-    def behaviour(machine, random, message):
-        if isinstance(message, Status):
-            return [replace(message, first_block=10**9)]
-        return [] if isinstance(message, SnapshotOffer) else [message]
-
-    world = pruned((1, 9, 9, 8, 0))
-    world.corrupt(LIAR, behaviour)
-    world.drops = lambda sender, receiver, _: receiver == NEW and sender in (1, 2)
-    expect_level(world, world.join(NEW))
-
-
-def test_a_resumed_snapshot_must_be_chosen_again():
-    world = pruned((9, 9, 9, 1, 0))
-    liar, stale = world.corrupt(LIAR).ledger, world.nodes[0].ledger.export(12)
-    assert stale is not None
-    data = stale[1].read()
-    liar.export, liar.retained = lambda highest: (12, BytesIO(data)), None
-    world.drops = lambda sender, receiver, message: isinstance(message, Chunk) and message.index == 5
-    node = world.join(NEW)
-    world.run(600)
-    node.crash(CrashMode.KILL)
-    world.set_busy(is_busy=True)
-    world.expect_blocks(14)
-    world.set_busy(is_busy=False)
-    only_the_liar_is_heard(world, 300)
+@pytest.mark.parametrize(
+    ("settings", "waiting_for"),
+    [(StateSync(automatic=False), "a peer that has not pruned"), (StateSync(trust_period_s=1), "the trust period")],
+    ids=["not automatic", "expired"],
+)
+def test_a_node_that_may_not_sync_by_itself_keeps_its_state_until_its_operator_names_a_header(settings, waiting_for):
+    world, node = stranded()
+    node.state_sync = settings
     node.start()
-    world.expect("a restored state", lambda: node.height > 0)
-    assert node.height > 20
-
-
-def test_void_state_is_never_used_without_state_sync():
-    world = pruned()
-    world.corrupt(LIAR).ledger.cheats = True
-    only_the_liar_is_heard(world, 9_000)
-    node = world.join(NEW)
-    world.expect("the false state", lambda: node.height > 0)
-    node.crash()
-    node.state_sync = None
-    with pytest.raises(ConfigurationError, match="state_sync is still needed"):
-        node.start()
-
-
-def test_a_slow_snapshot_gives_way_to_a_rival():
-    world, delivered = without_agreement(lambda highest: (12, BytesIO(bytes(100_000)))), [0]
-    unheard = world.drops
-
-    def drops(sender, receiver, message) -> bool:
-        if sender == LIAR and isinstance(message, Chunk):
-            if world.now_ms < delivered[0] + 1_000:
-                return True
-            delivered[0] = world.now_ms
-        return unheard is not None and unheard(sender, receiver, message)
-
-    world.drops = drops
-    expect_level(world, world.join(NEW), 10_000)
-
-
-def test_a_snapshot_that_ends_the_process_is_not_restored_again():
-    world = without_agreement(lambda highest: (12, BytesIO(b"bomb")))
-    ledger, deaths = world.nodes[NEW].ledger, []
-    restore = ledger.restore
-
-    def dying(height, file):
-        if file.read() == b"bomb":
-            deaths.append(height)
-            raise SimulatedCrash
-        file.seek(0)
-        return restore(height, file)
-
-    ledger.restore = dying  # type: ignore[method-assign]
+    world.run(3_000)
+    assert waiting_for in status(node).waiting_for and not world.environment.counters["state syncs"]
     expect_level(world, world.join(NEW))
-    assert len(deaths) == 1
+
+
+@pytest.mark.parametrize("settings", [None, StateSync()], ids=["default", "configured"])
+def test_a_node_that_has_kept_all_blocks_gives_them_up_only_if_its_operator_has_configured_state_sync(settings):
+    world = ChainWorld((2, 2, 2, 2, 0), "pbft", EXACT, timeout_ms=200, block_interval_ms=50)
+    node = world.nodes[NEW]
+    for each in world.nodes[:NEW]:
+        each.ledger.retained = 8
+    world.start()
+    grow(world, 4)
+    node.crash(CrashMode.KILL)
+    grow(world, 14)
+    node.state_sync = settings
+    node.start()
+    world.run(3_000)
+    assert world.environment.counters["state syncs"] == (settings is not None)
+
+
+def test_a_void_state_is_never_used_after_a_restart():
+    world, node = stranded()
+    world.corrupt(LIAR).ledger.cheats = True
+    only_the_liar_is_heard(world, 3_000)
+    node.state_sync = StateSync(sources=[world.keys[LIAR]])
+    node.start()
+    world.expect("the false state", lambda: "unusable-snapshot" in codes(node))
+    node.state_sync = None
+    node.crash(down_us=1_000)
+    expect_level(world, node)
+
+
+# --- Chunks that need not be fetched ---
+
+
+def use_state(world: ChainWorld, state_at, ends_of=None) -> list[int]:
+    """Let the snapshots contain further bytes, and return a list that receives the length of each fetched piece."""
+
+    def equip(ledger, export, restore):
+        def exported(highest):
+            if (found := export(highest)) is None:
+                return None
+            data = state_at(found[0])
+            return found[0], BytesIO(data + found[1].read()), *([ends_of(data)] if ends_of else ())
+
+        def restored(height, file):
+            assert file.read(len(state_at(height))) == state_at(height)
+            return restore(height, file)
+
+        ledger.export, ledger.restore = exported, restored
+
+    for node in world.nodes:
+        equip(node.ledger, node.ledger.export, node.ledger.restore)
+    fetched: list[int] = []
+    world.drops = lambda _, __, message: bool(isinstance(message, Piece) and fetched.append(len(message.data)))
+    return fetched
+
+
+@pytest.mark.parametrize(
+    "chunks", [pytest.param(100, marks=pytest.mark.full), pytest.param(763, marks=pytest.mark.slow)]
+)
+def test_a_node_that_is_one_snapshot_behind_fetches_little_more_than_the_changed_chunks(chunks):
+    world, node = stranded(has_small_limits=False)
+    old = b"".join((b"%d" % at).ljust(PIECE_BYTES) for at in range(chunks))
+    new, height = bytearray(old), node.height
+    new[:: 100 * PIECE_BYTES] = b"!" * len(new[:: 100 * PIECE_BYTES])
+    fetched = use_state(world, lambda at, new=bytes(new): old if at <= height else new)
+    node.start()
+    expect_level(world, node)
+    assert len(old) / 100 <= sum(fetched) <= 1.2 * len(old) / 100
+
+
+def test_an_insertion_changes_one_chunk_if_the_application_says_where_chunks_end():
+    world, node = stranded(has_small_limits=False)
+    rows, height = [Random(at).randbytes(1_000).hex().encode() + b"\n" for at in range(100)], node.height
+    fetched = use_state(
+        world,
+        lambda at: b"".join(rows if at <= height else [b"new\n", *rows]),
+        lambda data: [at + 1 for at, byte in enumerate(data) if byte == ord("\n")],
+    )
+    node.start()
+    expect_level(world, node)
+    assert sum(fetched) == 102 * 32 + len(b"new\n") + 99  # the manifest, the row and the ledger's own bytes
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_download_that_the_pruning_overtakes_continues_with_a_newer_snapshot_and_keeps_its_chunks(restarts):
+    world = pruned(has_small_limits=False)
+    fetched = use_state(world, lambda at: b"common".ljust(PIECE_BYTES))
+    count: Any = world.drops
+    world.drops = lambda _, __, each: (isinstance(each, Piece) and len(each.data) == 99) or count(_, __, each)
+    node = world.join(NEW)
+    world.run(1_000)
+    world.set_busy(is_busy=True)
+    world.expect("pruning", lambda: status(world.nodes[0]).first_block > 17)
+    world.set_busy(is_busy=False)
+    if restarts:
+        node.crash(CrashMode.KILL, 1_000)
+    world.run(1_000)
+    assert node.machine.download.current.state.height > 12
+    world.drops = count
+    expect_level(world, node)
+    assert fetched.count(PIECE_BYTES) == 1 and world.environment.counters["state syncs"] == 1
+
+
+def test_a_liar_that_withdraws_its_offers_does_not_switch_the_node_back_and_forth():
+    world = pruned()
+    world.nodes[1].ledger.export = lambda highest: (12, BytesIO(b"other bytes"))  # type: ignore[method-assign]
+    world.drops = lambda sender, _, message: (
+        isinstance(message, Piece) or (sender == 2 and isinstance(message, SnapshotOffer))
+    )
+    node = world.join(NEW)
+    world.run(1_000)
+    download = node.machine.download
+    chosen, liar = download.current, world.keys[LIAR]
+    download.on_failure(liar, FetchPiece(12, bytes(32)))
+    download._asked.add(liar)
+    download.on_offer(liar, download._offers[world.keys[1]].offer)
+    assert chosen is not None and download.current is chosen
 
 
 @pytest.mark.parametrize("fault", ["exception", "closed file", "bytes"])
@@ -561,9 +587,9 @@ def test_a_fault_of_export_stops_no_validator(fault):
 def test_exported_files_are_closed_although_nobody_is_served():
     shelf, files = Shelf(16), [BytesIO() for _ in range(20)]
     for height, file in enumerate(files, 1):
-        shelf.add(height, file)
+        shelf.add(Shelve(height, file))
         if height < 10:
-            shelf.heights()
+            shelf.snapshots()
     assert sum(not file.closed for file in files) == MAX_OPEN_SNAPSHOTS + 1
 
 

@@ -132,7 +132,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          "False", proposals.test_a_proposal_needs_its_proposers_signature),
         ("a proposer is a validator", "Proposals.add", "block.proposer not in state.validators", "False",
          proposals.test_a_proposal_needs_its_proposers_signature),
-        ("a proposal matches its header", "Proposals.add", "not block.matches_header()", "False",
+        ("a proposal matches its header", "Proposals.add", "not is_consistent(block)", "False",
          proposals.test_a_relay_cannot_change_a_payload),
         ("blocks that nothing needs are evicted", "Proposals.add", "self._evict()", "pass",
          proposals.test_of_the_blocks_that_nothing_needs_few_are_kept),
@@ -183,8 +183,6 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          proposals.test_a_validator_does_not_vouch_for_a_block_that_is_only_ordered),
         ("a term of 0 has no grace", "Proposals.is_term_over", "not term_ms or ", "", _TERM, 0, 0, False),
         ("a term has a grace", "Proposals.is_term_over", " + grace_ms", "", _TERM, TICK, TIMEOUT, True),
-        ("a block is fetched by power", "Proposals.repair", "state.validators.by_power(", "(lambda keys, _: keys)(",
-         proposals.test_a_missing_block_is_requested_from_the_leader_and_then_by_power),
     ],
     "protocol.consensus.proposer": [
         ("only the leader proposes", "Proposer.on_payload", "attempt.place[2] == self._context.key", "True",

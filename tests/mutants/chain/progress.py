@@ -118,12 +118,6 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("a turn is paid for", "ChainState._next_turn", "*_take_turn(priorities, validators, serial + 1)",
          "0, tuple(priorities)", watchdog.test_a_silent_validator_costs_the_same_in_every_rotation, "pbft"),
     ],
-    "peers": [
-        ("a false height does not use up the attempts to catch up", "Peers.fetch", "self.reaching(height + 1)",
-         "self.reaching(height + lead)",
-         blocks.test_a_strangers_false_height_does_not_keep_a_validator_from_fetching_the_one_block_that_it_lacks,
-         "pbft"),
-    ],
     "machine": [
         ("a large set asks for a missed decision", "Machine._tick", "self._ask_for_decisions(proposals)", "pass",
          votes.test_in_a_large_set_a_lost_vote_of_the_engine_costs_no_timeout),

@@ -73,6 +73,8 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
             application = AbciApplication(connections, settings.abci_version, document, store, halt_height)
             first = await _first_validators(application, store, config.state_sync)
             started, config = replace(document, validators=first), replace(config, genesis=document.for_chain(first))
+            # ABCI offers a snapshot only to an application without a state.
+            config = replace(config, state_sync=replace(config.state_sync or StateSync(), automatic=False))
             home.check_chain(started, config.genesis)
             exporter = Exporter(application, store, home.data_dir)
             calls = _WithSnapshots(application, exporter, Importer(application, store, first))
@@ -121,7 +123,7 @@ async def _first_validators(
     With state sync, the handshake is left to the validator. Only the validator knows whether it has finished restoring
     a snapshot, and until then the application's state may be a hostile peer's.
     """
-    if state_sync is None:
+    if not (state_sync and state_sync.trusted_height):
         await application.tip()
     if (first := store.first_validators() or application.genesis.validators) is None:
         raise ConfigurationError(

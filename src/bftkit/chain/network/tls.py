@@ -139,10 +139,6 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """When a target may be dialled again, and its last delay."""
         self._changed, self._ticks = anyio.Event(), 0
 
-    def set_max_message_bytes(self, size: int) -> None:
-        """Change the size of the largest message that this node receives."""
-        self._inbox.max_message_bytes = size
-
     def set_validators(self, keys: Sequence[bytes]) -> None:
         """Name the nodes that this node admits and dials. It may be called before the transport starts.
 

@@ -8,7 +8,7 @@ class Transport(Protocol):
     """Carries messages between nodes that are identified by their public keys.
 
     The transport must authenticate each peer's key, and must connect all validators with each other. It may lose,
-    repeat or reorder messages. A message has at most the chain's `max_payload_bytes` plus 2 MiB.
+    repeat or reorder messages. A message has at most 2 MiB.
 
     Two further methods are optional. The validator calls `set_validators(keys)` with the public keys of the current and
     the coming validators, at the start and after each change. It calls `try_send(peer, data)` before `send`, to save a
@@ -29,7 +29,7 @@ class Transport(Protocol):
         """Send one message, or drop it if the peer is not connected.
 
         The method may wait for a slow peer, which delays no other peer. An exception is logged, and counts as a lost
-        message. If a peer that is not a validator takes too long, the call is cancelled: then close the connection.
+        message.
 
         Args:
             peer: The receiver's public key.

@@ -191,22 +191,28 @@ class Application(Protocol):
         ...
 
 
+Export = tuple[int, BinaryIO] | tuple[int, BinaryIO, Sequence[int]]
+"""The height of a snapshot, its file, and optionally the ends of its chunks."""
+
+
 class Snapshots(Protocol):
     """Two optional methods of an application, for state sync. They are called like the other five."""
 
-    def export(self, highest: int, /) -> tuple[int, BinaryIO] | Awaitable[tuple[int, BinaryIO] | None] | None:
+    def export(self, highest: int, /) -> Export | Awaitable[Export | None] | None:
         """Open the newest snapshot that the application has written earlier.
 
         Any peer can cause this call, twice in each leader timeout, so it must be quick. An exception is logged. Write
-        snapshots at fixed heights and with the same bytes on every node, so that a new node can download one from
-        several peers.
+        snapshots at fixed heights and with the same bytes on every node, because a node takes a snapshot that more than
+        a third of the power offers. A node that is about to download a snapshot calls the method too, possibly before
+        `tip`, and fetches only the chunks that its own snapshot lacks.
 
         Args:
             highest: The highest height that is of use. The block after a snapshot must be final and not pruned.
 
         Returns:
             The snapshot's height and a seekable binary file, which the validator reads in a thread and later closes, or
-            None if there is no such snapshot.
+            None if there is no such snapshot. A chunk ends after every 256 KiB. An optional third item lists further
+            offsets at which chunks end, so that an insertion does not change all later chunks.
         """
         ...
 
@@ -215,6 +221,8 @@ class Snapshots(Protocol):
 
         The bytes may be hostile. After an exception or a result that is not the certified one, the method is called
         again with another snapshot. No other method is called until one is right, not even `tip` after a restart.
+        A node whose peers have pruned its next block calls the method while it runs: forget a block that was executed
+        but not committed.
 
         Args:
             height: The snapshot's height.

@@ -3,21 +3,24 @@
 import json
 from collections.abc import Mapping
 from functools import cached_property, lru_cache
-from hashlib import sha256
+from hashlib import sha256, sha512
 from itertools import pairwise
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from bftkit.chain.protocol.encoding import encode, hash_of, optional
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core.bounds import MAX_NAME, Digest, Name, Number, Positive, PublicKey, WireStruct
-from bftkit.core.ids import MAX_MEMBERS, SIGNATURE_BYTES
+from bftkit.core.ids import DIGEST_BYTES, MAX_MEMBERS, SIGNATURE_BYTES
 from bftkit.core.statement import VerifySignature
 
 MAX_PAYLOAD_BYTES = 16 << 20
 """Highest value of `max_payload_bytes`."""
+
+PIECE_BYTES = 256 << 10
+"""Length of each piece of a payload except the last, and the maximum length of a chunk of a snapshot."""
 
 MAX_INTERVAL_MS = 86_400_000
 """Highest value of an interval between blocks, and of a term."""
@@ -33,6 +36,9 @@ MAX_EVIDENCE = 16
 
 Signature = Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 """An Ed25519 signature."""
+
+_MAX_PIECES = MAX_PAYLOAD_BYTES // PIECE_BYTES
+_EMPTY_HASH = sha256().digest()
 
 
 def proposal_bytes(genesis_hash: bytes, height: int, block_hash: bytes) -> bytes:
@@ -250,8 +256,8 @@ class Header(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, d
     """The proposer's public key."""
     parent_hash: Digest
     """The parent's hash or, in the first block, the hash of the genesis."""
-    payload_hash: Digest
-    """The SHA-256 digest of the payload."""
+    piece_hashes: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=_MAX_PIECES * DIGEST_BYTES)]
+    """The SHA-256 digest of each 256 KiB of the payload, joined, so that each piece can be fetched on its own."""
     consensus_hash: Digest
     """The hash of the last certificate, the evidence and the swap requests."""
     epoch: Number
@@ -264,6 +270,12 @@ class Header(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, d
     """The version of that engine."""
     ends_term: bool
     """Whether this is the last block of its leader's term, and therefore of its epoch."""
+
+    @property
+    def payload_hash(self) -> bytes:
+        """32 bytes that identify the payload. For a payload of up to 256 KiB, they are its SHA-256 digest."""
+        hashes = self.piece_hashes  # another function hashes a list, which could otherwise pass for a short payload
+        return hashes if len(hashes) == DIGEST_BYTES else sha512(hashes).digest()[:DIGEST_BYTES]
 
     @cached_property
     def fields_hash(self) -> bytes:
@@ -320,14 +332,43 @@ class Block(WireStruct, frozen=True):
             Whether a certificate for the header also proves the payload, the votes and the evidence.
         """
         hashes = body_hashes(self.payload, self.last_certificate, self.evidence, self.swap_requests)
-        return hashes == (self.header.payload_hash, self.header.consensus_hash)
+        return hashes == (self.header.piece_hashes, self.header.consensus_hash)
 
 
 def body_hashes(
     payload: bytes, last: Certificate, evidence: tuple[Evidence, ...], requests: tuple[SwapRequest, ...]
 ) -> tuple[bytes, bytes]:
-    """Return the `payload_hash` and the `consensus_hash` of a block with these parts."""
-    return sha256(payload).digest(), hash_of("consensus", last.result.hash, last.votes, evidence, requests)
+    """Return the `piece_hashes` and the `consensus_hash` of a block with these parts."""
+    return hash_pieces(payload), hash_of("consensus", last.result.hash, last.votes, evidence, requests)
+
+
+def hash_pieces(payload: bytes) -> bytes:
+    """Return a payload's `piece_hashes`. An empty payload is one empty piece."""
+    view = memoryview(payload)
+    return b"".join([sha256(view[at : at + PIECE_BYTES]).digest() for at in range(0, len(view) or 1, PIECE_BYTES)])
+
+
+def split_hashes(hashes: bytes) -> list[bytes]:
+    """Split joined digests."""
+    return [hashes[at : at + DIGEST_BYTES] for at in range(0, len(hashes), DIGEST_BYTES)]
+
+
+def piece_offset(header: Header, digest: bytes) -> int | None:
+    """Return where the piece with a hash starts in a block's payload, or None if the payload has no such piece."""
+    hashes = split_hashes(header.piece_hashes)
+    return hashes.index(digest) * PIECE_BYTES if digest in hashes else None
+
+
+def is_detached(block: Block) -> bool:
+    """Return whether a block's payload has been left out, to be stored or sent apart from the rest."""
+    return not block.payload and block.header.piece_hashes != _EMPTY_HASH
+
+
+def is_consistent(block: Block) -> bool:
+    """Return whether a block matches its header, apart from a detached payload."""
+    if is_detached(block):
+        block = replace(block, header=replace(block.header, piece_hashes=_EMPTY_HASH))
+    return block.matches_header()
 
 
 class FinalBlock(WireStruct, frozen=True):

@@ -1,15 +1,15 @@
 """What all parts of the chain's state machine share: the settings, the key, the time and the outputs."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
 from bftkit.chain.protocol.events import Output, Report, Send
 from bftkit.chain.protocol.genesis import Genesis, check_ranges
-from bftkit.chain.protocol.messages import CHUNK_BYTES, CODEC, Message
+from bftkit.chain.protocol.messages import CODEC, INLINE_BYTES, Message
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core.engine import EngineSpec
-from bftkit.core.ids import DIGEST_BYTES
+from bftkit.core.ids import DIGEST_BYTES, PUBLIC_KEY_BYTES
 from bftkit.core.statement import VerifySignature
 from bftkit.errors import ConfigurationError, KeyUnavailable
 
@@ -22,33 +22,44 @@ CHECKPOINT_INTERVAL = 16
 TICKS_PER_TIMEOUT = 4
 """Number of statuses, and of repairs, in each leader timeout."""
 
-_RANGES = {"trusted_height": (1, 10**15), "trust_period_s": (1, 10**10), "max_bytes": (1, 32 << 30)}
+_RANGES = {"trusted_height": (0, 10**15), "trust_period_s": (1, 10**10), "max_bytes": (1, 256 << 30)}
 
 
 @dataclass(frozen=True)
 class StateSync:
-    """Lets a node that starts below a trusted header restore a snapshot, instead of replaying all blocks.
+    """Lets a node restore a snapshot from its peers, instead of replaying all blocks.
 
     Raises:
         ConfigurationError: A value is invalid.
     """
 
-    trusted_height: int
-    """The height of a recent block that the peers have not pruned. Only snapshots from this height on are used."""
-    trusted_hash: bytes
+    trusted_height: int = 0
+    """For a new node, the height of a recent block that the peers have not pruned. It starts from a later snapshot."""
+    trusted_hash: bytes = b""
     """The hash of that block, from a source that you trust."""
     _: KW_ONLY
-    trust_period_s: int
-    """How long after its time the block is trusted. It must be shorter than the time for which stake stays bonded."""
-    max_bytes: int
-    """The size of the largest snapshot that this node downloads, at most 32 GiB. Its disk must have room for one."""
+    trust_period_s: int = 7 * 86_400
+    """How long after a block's time its validators are trusted, in seconds. Stake must stay bonded for longer."""
+    max_bytes: int = 32 << 30
+    """The size of the largest snapshot that this node downloads, at most 256 GiB. Its disk must have room for one."""
+    sources: Sequence[bytes] = ()
+    """The public keys of peers whose snapshot is taken even if no more than a third of the power offers it."""
+    automatic: bool = True
+    """Whether a node whose peers have pruned its next block replaces its state and its blocks with a snapshot."""
 
     def __post_init__(self) -> None:
         check_ranges(self, _RANGES)
-        if type(self.trusted_hash) is not bytes or len(self.trusted_hash) != DIGEST_BYTES:
+        if type(self.trusted_hash) is not bytes or len(self.trusted_hash) != DIGEST_BYTES * bool(self.trusted_height):
             raise ConfigurationError(
-                f"trusted_hash must be {DIGEST_BYTES} bytes, as from bytes.fromhex, not {self.trusted_hash!r}"
+                f"trusted_height and trusted_hash belong together, and the hash must be {DIGEST_BYTES} bytes, "
+                f"as from bytes.fromhex, not {self.trusted_hash!r}"
             )
+        if type(self.sources) not in (list, tuple) or not all(
+            type(key) is bytes and len(key) == PUBLIC_KEY_BYTES for key in self.sources
+        ):
+            raise ConfigurationError(f"sources must be a list of public keys of 32 bytes, not {self.sources!r:.200}")
+        if type(self.automatic) is not bool:
+            raise ConfigurationError(f"automatic must be true or false, not {self.automatic!r}")
 
 
 @dataclass(frozen=True)
@@ -90,7 +101,8 @@ class Context:
     state_sync: StateSync | None = None
     can_export: bool = False
     """Whether the application exports snapshots."""
-    chunk_bytes: int = CHUNK_BYTES
+    can_restore: bool = False
+    inline_bytes: int = INLINE_BYTES
     """Only the simulator uses other values for this and the next two."""
     collect_above: int = COLLECT_ABOVE
     checkpoint_interval: int = CHECKPOINT_INTERVAL

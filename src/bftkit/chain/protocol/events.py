@@ -4,15 +4,17 @@ A driver first performs the `Write` and `Store` outputs of a turn, in order and 
 then does it perform the other outputs. The application has at most one call outstanding.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
 from bftkit.chain.protocol.application import ProposalContext
 from bftkit.chain.protocol.block import Block, Certificate, EngineChoice, FinalBlock, Header
-from bftkit.chain.protocol.messages import Fetch, SnapshotOffer
+from bftkit.chain.protocol.messages import Fetch, Piece
 from bftkit.chain.protocol.records import Record
 from bftkit.chain.protocol.state import ChainState
+from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.errors import ApplicationError, BftkitError
 
 
@@ -35,6 +37,14 @@ class Loaded(msgspec.Struct, frozen=True):
 
     state: ChainState
     blocks: tuple[FinalBlock, ...]
+
+
+class Gathered(msgspec.Struct, frozen=True):
+    """The answer to `Gather`: the hashes of the chunks that must be fetched."""
+
+    missing: tuple[bytes, ...]
+    problem: str = ""
+    """Why the application's own snapshot could not be read."""
 
 
 class Woken(msgspec.Struct, frozen=True):
@@ -70,7 +80,7 @@ class Tick(msgspec.Struct, frozen=True):
     """The machine's deadline has passed."""
 
 
-Input = Received | Answered | Loaded | Woken | Configured | Connected | Barrier | Removed | Tick
+Input = Received | Answered | Loaded | Gathered | Woken | Configured | Connected | Barrier | Removed | Tick
 """All inputs of the machine."""
 
 
@@ -161,25 +171,29 @@ class Shelve(msgspec.Struct, frozen=True):
 
     height: int
     file: Any
+    ends: Sequence[int] = ()
+    """The offsets at which the application wants chunks to end."""
 
 
-class KeepOffer(msgspec.Struct, frozen=True):
-    """Store the offer of the snapshot that is being downloaded, in place of any other and its chunks."""
+class KeepTrusted(msgspec.Struct, frozen=True):
+    """Store the trusted header with its validators until state sync has ended."""
 
-    offer: SnapshotOffer | None
-
-
-class KeepSuspects(msgspec.Struct, frozen=True):
-    """Store the sources of the snapshots that `restore` has been given. This is a barrier."""
-
-    keys: tuple[bytes, ...]
+    trusted: tuple[Header, ValidatorSet]
 
 
 class KeepChunk(msgspec.Struct, frozen=True):
-    """Store a chunk of that snapshot."""
+    """Store a chunk of the snapshot that is being downloaded."""
 
-    index: int
+    digest: bytes
     data: bytes
+
+
+class DropChunks(msgspec.Struct, frozen=True):
+    """Delete the downloaded chunks, because the node no longer needs a snapshot."""
+
+
+class MarkVoid(msgspec.Struct, frozen=True):
+    """Note that `restore` is about to replace the application's state. This is a barrier."""
 
 
 class Install(msgspec.Struct, frozen=True):
@@ -197,18 +211,26 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Serve(msgspec.Struct, frozen=True):
-    """Answer a peer's request from the disk."""
+    """Answer a peer's request, when the peer can take the reply."""
 
     peer: bytes
     request: Fetch
     is_validator: bool
     """Whether the peer is a validator, which other peers must not delay."""
+    piece: Piece | None = None
+    """The reply, if it need not be read from the disk."""
 
 
 class Load(msgspec.Struct, frozen=True):
     """Read the stored blocks from a height on, because the application lacks them."""
 
     first: int
+
+
+class Gather(msgspec.Struct, frozen=True):
+    """Make the stored chunks those of a manifest: delete all others, and copy those that an exported snapshot has."""
+
+    manifest: bytes
 
 
 class Propose(msgspec.Struct, frozen=True, tag="propose"):
@@ -281,8 +303,11 @@ class Halt(msgspec.Struct, frozen=True):
 Call = Propose | Validate | Execute | Commit | Admit | Export | Restore
 """The calls of the application. The tag of each is the method's name, and its fields are the arguments."""
 
-Stored = Write | Store | StoreChanges | Prune | Shelve | KeepOffer | KeepChunk | KeepSuspects | Install
+Downloaded = KeepTrusted | KeepChunk | DropChunks | MarkVoid | Install
+"""The outputs of state sync for the store."""
+
+Stored = Write | Store | StoreChanges | Prune | Shelve | Downloaded
 """The outputs for the store."""
 
-Output = Stored | Send | Serve | Load | Call | Cancel | Work | Outcome | Fresh | Unanswered | Report | Halt
+Output = Stored | Send | Serve | Load | Gather | Call | Cancel | Work | Outcome | Fresh | Unanswered | Report | Halt
 """All outputs."""

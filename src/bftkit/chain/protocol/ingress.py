@@ -20,7 +20,7 @@ from bftkit.chain.protocol.mempool.intake import run_check
 from bftkit.chain.protocol.mempool.pool import Entry
 from bftkit.chain.protocol.messages import (
     CODEC,
-    OVERHEAD_BYTES,
+    MAX_MESSAGE_BYTES,
     SMALL_BYTES,
     Blocks,
     Certified,
@@ -86,7 +86,7 @@ class Ingress:
     @property
     def most_bytes(self) -> int:
         """The size of the queued messages at which the transport must wait."""
-        return 2 * (self.machine.context.max_payload_bytes + OVERHEAD_BYTES)
+        return 3 * MAX_MESSAGE_BYTES
 
     @property
     def is_full(self) -> bool:
@@ -144,7 +144,7 @@ class Ingress:
         elif has_power or self._of_strangers.get(peer, 0) < MAX_QUEUED_PER_STRANGER:
             if not machine.would_decode(peer, event.data):
                 return
-            priority = BULK if not has_power else PROPOSALS if has_type(event.data, Proposal, Blocks) else CONTROL
+            priority = BULK if not has_power else PROPOSALS if has_type(event.data, Proposal) else CONTROL
             if self._pipeline.submit(peer, priority, (priority, event)):
                 self._count(priority, event, 1)
                 return
@@ -197,7 +197,7 @@ class Ingress:
         if shipped[event.peer] > _SHIPPED_PER_PEER:
             return None
         if has_type(event.data, Blocks):
-            return event if self.machine.peers.is_asked(event.peer) else None
+            return event if self.machine.fetcher.is_asked(event.peer) else None
         is_signed = priority != BULK and has_type(event.data, Vote, Certified, Proposal, EngineMessage)
         return event if is_signed and len(event.data) <= _SHIPPED_BYTES else None
 

@@ -24,11 +24,12 @@ Invariants, each with its check in `bftkit.testing.simulator.checks`:
 
 from collections import Counter, deque
 from collections.abc import Iterable
-from typing import cast
+from typing import Any, cast
 
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.barrier import Barriers
-from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, certificate_problem
+from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, is_detached
+from bftkit.chain.protocol.catch_up import CatchUp
 from bftkit.chain.protocol.consensus.engines import check_usable
 from bftkit.chain.protocol.consensus.ordering import Ordering
 from bftkit.chain.protocol.consensus.proposals import Proposals
@@ -36,37 +37,39 @@ from bftkit.chain.protocol.consensus.proposer import Proposer
 from bftkit.chain.protocol.consensus.votes import EvidencePool, Votes
 from bftkit.chain.protocol.consensus.watchdog import Watchdog
 from bftkit.chain.protocol.context import TICKS_PER_TIMEOUT, Context
-from bftkit.chain.protocol.events import Call, Input, Load, Output, Report
+from bftkit.chain.protocol.events import Call, Gather, Input, Load, Output, Report
 from bftkit.chain.protocol.execution import Execution
+from bftkit.chain.protocol.fetching import Fetcher
 from bftkit.chain.protocol.mempool.gossip import Gossip
 from bftkit.chain.protocol.mempool.intake import Intake
 from bftkit.chain.protocol.mempool.pool import Admission
 from bftkit.chain.protocol.messages import (
     BATCH_BYTES,
     CODEC,
-    MAX_BLOCKS,
+    MAX_MESSAGE_BYTES,
     MAX_TRANSACTIONS,
-    OVERHEAD_BYTES,
-    REPLY_BYTES,
     SMALL_BYTES,
     Accusation,
     Acknowledgement,
     Blocks,
     Certified,
-    Chunk,
+    Changes,
     EngineLog,
     EngineMessage,
     EpochMessage,
     Fetch,
-    FetchBlocks,
     FetchHeight,
+    FetchPiece,
     FetchProposal,
     FetchSnapshot,
     FetchVoucher,
     Granted,
     Message,
+    Missing,
+    Piece,
     Proposal,
     ProposalMessage,
+    Reply,
     SignedHeight,
     SnapshotOffer,
     Status,
@@ -77,7 +80,7 @@ from bftkit.chain.protocol.messages import (
 from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.records import LiveRecords
 from bftkit.chain.protocol.state import ChainState, block_problem, ends_epoch
-from bftkit.chain.protocol.state_sync import Download, Saved, lacks_state
+from bftkit.chain.protocol.state_sync import Download, Saved
 from bftkit.chain.protocol.swap import SwapRequests
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.errors import ApplicationError, BftkitError, EngineError, MalformedMessage, StorageError
@@ -126,15 +129,11 @@ class Machine:
         self.first_block: int = first_block
         self._saved = saved
         self.peers: Peers = Peers(context, state.validators)
-        self.syncing: Download | None = None
-        """The download, while the application has no usable state. The node then does nothing else."""
-        if context.state_sync is not None and lacks_state(context.state_sync, state, downloaded):
-            self.syncing, tip = (
-                Download(context, context.state_sync, self.peers, state, signed, downloaded),
-                state.height,
-            )
+        self.fetcher: Fetcher = Fetcher(context, self.peers)
+        self.catch_up: CatchUp = CatchUp(context, self.peers, self.fetcher, state, signed, downloaded)
+        tip = tip if self.syncing is None else state.height
         self.execution: Execution = Execution(context.genesis, tip, state, first_block)
-        self.call: Call | Load | None = None
+        self.call: Call | Load | Gather | None = None
         """The application's outstanding call."""
         self._called_at = context.now
         self.intake: Intake | None = Intake(context, context.mempool) if context.mempool else None
@@ -160,7 +159,7 @@ class Machine:
         """The last term whose collector has failed."""
         self._term = state.handoff.serial, context.now
         """The serial number of the term, and when it began here."""
-        self._ticked_height, self._ticked_position = state.height, (state.epoch, 0)
+        self._ticked_position = state.epoch, 0
         self._wants_export = False
         self.engine_error: EngineError | None = None
         """Why this validator has no engine. It goes on as a full node, so that the last blocks reach all nodes."""
@@ -172,6 +171,16 @@ class Machine:
     def ordering(self) -> Ordering | None:
         """The engine, or None on a full node."""
         return None if self.proposals is None else self.proposals.ordering
+
+    @property
+    def download(self) -> Download | None:
+        """The search for a snapshot, on a node that has no state or whose peers have pruned its next block."""
+        return self.catch_up.download
+
+    @property
+    def syncing(self) -> Download | None:
+        """That download, while the application has no usable state. The node then does nothing else."""
+        return download if (download := self.catch_up.download) and download.is_needed else None
 
     def step(self, event: Input, now: int, wall_ms: int) -> list[Output]:
         """Handle one input, given the monotonic and the wall clock in milliseconds, and return the outputs.
@@ -200,6 +209,9 @@ class Machine:
         elif isinstance(event, events.Loaded):
             self.call = None
             self.execution.on_loaded(event)
+        elif isinstance(event, events.Gathered) and self.download is not None:
+            self.call = None
+            self.download.on_gathered(event)
         elif isinstance(event, events.Woken):
             self.proposer.wake(is_news=True)
         elif isinstance(event, events.Removed) and self.intake is not None:
@@ -209,7 +221,8 @@ class Machine:
                 self._readers.pop()  # the new request stands for it
             self._readers.append((self.barriers.request(), event.number))
         elif isinstance(event, events.Connected):
-            self.context.send(self.peers.on_connected(event.peers), self._status())
+            self.fetcher.forget(new := self.peers.on_connected(event.peers))
+            self.context.send(new, self._status())
         elif isinstance(event, events.Configured):
             self.swaps.configure(event.engine)
             self.swaps.advance(self.state)
@@ -221,11 +234,11 @@ class Machine:
     def _settle(self) -> None:
         """Apply the rules until none applies. Each rule that waits for a time lowers the deadline."""
         context = self.context
+        if self.call is None and (call := self.catch_up.next_call(self.state.height)):
+            self._ask(call)
         if self.syncing is not None:
-            context.deadline = self._next_tick
-            if self.call is None and self.syncing.is_complete and self.syncing.current is not None:
-                self.syncing.hand_over()
-                self._ask(events.Restore(self.syncing.current.state.height))
+            context.deadline, self.proposals = self._next_tick, None
+            self.fetcher.fetch(self.syncing.wants())
             return
         while True:
             context.deadline = self._next_tick
@@ -233,11 +246,11 @@ class Machine:
                 continue
             if self._replays:
                 self._dispatch(*self._replays.popleft())
-            elif not (self._pass_barriers() or self._watch() or self._call_application()):
+            elif not (self._attach() or self._pass_barriers() or self._watch() or self._call_application()):
                 break
         self._time_call()
-        # A validator that is within the depth has probably only not received the last votes yet.
-        self._fetch(1 if self.proposals is None else context.genesis.depth + 1)
+        wants = self.catch_up.wants(self.state, self.execution.height, is_voting=self.proposals is not None)
+        self.fetcher.fetch(wants + self.proposals.wants(self.fetcher) if self.proposals else wants)
         if self._gossip is not None:
             self._gossip.send()
 
@@ -251,7 +264,8 @@ class Machine:
         if certificate is None:
             return False
         proposals.certified = certificate.block_hash
-        if (candidate := proposals.candidates.get(certificate.block_hash)) is None or len(self.execution.backlog) > 1:
+        candidate = proposals.candidates.get(certificate.block_hash)
+        if candidate is None or is_detached(candidate.block) or len(self.execution.backlog) > 1:
             return False
         if candidate.block.proposer == context.key and context.is_large(self.state.validators):
             context.send(self.state.validators.keys, Certified(certificate))
@@ -303,15 +317,25 @@ class Machine:
             self.context.send(state.validators.keys, self._status())
         return True
 
-    def _fetch(self, lead: int) -> None:
-        if self.execution.height + 1 >= self.state.height:
-            self.peers.fetch(self.state.height, lead)
+    def _attach(self) -> bool:
+        """Take the blocks that have become whole, and return whether there were any."""
+        if not (self.fetcher.pieces or self.catch_up.waiting):
+            return False
+        has_proposal = self.proposals is not None and self.proposals.attach(self.fetcher)
+        if blocks := self.catch_up.take(self.state.height):
+            state = self.state
+            for final in blocks:
+                state = state.after(final, self.context.genesis)
+            self._extend(blocks, state)
+        self.catch_up.keep_pieces(self.proposals, has_new_block=bool(blocks))
+        return has_proposal or bool(blocks)
 
     def _tick(self) -> None:
         """Send the status, and repair what was lost."""
         context, state, proposals = self.context, self.state, self.proposals
         self._next_tick = context.now + context.tick_ms
         self.peers.tick()
+        self.fetcher.tick()
         self.swaps.advance(state)
         if state.height >= self._awaited_height:
             self._awaited_height = max(self.votes.signed_height, proposals.ordering.ordered[0] if proposals else 0)
@@ -322,8 +346,8 @@ class Machine:
         is_stuck = self._waiting_ticks > TICKS_PER_TIMEOUT or self.watchdog.is_stalled
         receivers = None if is_stuck else self.peers.status_receivers()
         context.outputs.append(events.Send(receivers, CODEC.encode(self._status())))
+        self.catch_up.tick(state, self.execution.height, self.first_block)
         if self.syncing is not None:
-            self.syncing.tick()
             return
         if receivers is None and self._waiting_ticks > 1:
             self.votes.repeat()
@@ -346,9 +370,6 @@ class Machine:
             self.evidence.gossip()
             if proposals.ordering.leader and (requests := self.swaps.granted(state, ())):
                 context.send([proposals.ordering.leader], Granted(requests))
-        if state.height == self._ticked_height:
-            self._fetch(1)
-        self._ticked_height = state.height
 
     def _ask_for_decisions(self, proposals: Proposals) -> None:
         """Fetch a decision that this validator may have missed. In a large set, the next status may be far off."""
@@ -377,7 +398,9 @@ class Machine:
         except MalformedMessage as error:
             context.reject(peer, str(error))
         else:
-            if self.syncing is None or isinstance(message, Status | SnapshotOffer | Chunk):
+            if not isinstance(message, Reply | Proposal):
+                self.fetcher.on_heard(peer)
+            if self.syncing is None or isinstance(message, Status | SnapshotOffer | Reply):
                 self._dispatch(peer, len(data), message)
 
     def has_power(self, peer: bytes) -> bool:
@@ -387,26 +410,20 @@ class Machine:
     @property
     def coming_validators(self) -> ValidatorSet | None:
         """The new validators in the executed block's result or, during state sync, the trusted ones."""
-        if self.syncing is not None:
-            return self.syncing.validators
+        if self.download is not None:
+            return self.download.validators
         return None if self.execution.result is None else self.execution.result.next_validators
-
-    @property
-    def max_message_bytes(self) -> int:
-        """The length of the longest message that this node takes, in this epoch or in the one that is coming."""
-        coming = self.execution.result and self.execution.result.next_parameters
-        return OVERHEAD_BYTES + max(self.context.max_payload_bytes, coming.max_payload_bytes if coming else 0)
 
     def would_decode(self, peer: bytes, data: bytes) -> bool:
         """Return False for a long message that the peer may not send unasked."""
         if len(data) <= SMALL_BYTES:
             return True
-        if len(data) > self.max_message_bytes:
+        if len(data) > MAX_MESSAGE_BYTES:
             return False
-        if has_type(data, Blocks):
-            return self.peers.is_asked(peer)
-        if has_type(data, SnapshotOffer, Chunk):
-            return self.syncing is not None and self.syncing.is_asked(peer)
+        if has_type(data, Blocks, Piece, Changes):
+            return self.fetcher.is_asked(peer)
+        if has_type(data, SnapshotOffer):
+            return self.download is not None and self.download.is_asked(peer)
         if has_type(data, Transactions):
             return len(data) <= BATCH_BYTES + 8 * MAX_TRANSACTIONS
         if has_type(data, Vote) and peer in self.state.last_validators:
@@ -438,14 +455,12 @@ class Machine:
             self.context.send([peer], SignedHeight(message.nonce, self.votes.signed_height))
         elif isinstance(message, SignedHeight) and is_validator:
             self.barriers.on_answer(peer, message)
-        elif isinstance(message, SnapshotOffer) and self.syncing is not None:
-            self.syncing.on_offer(peer, message)
-        elif isinstance(message, Chunk) and self.syncing is not None:
-            self.syncing.on_chunk(peer, message)
+        elif isinstance(message, SnapshotOffer) and self.download is not None:
+            self.download.on_offer(peer, message)
         elif isinstance(message, Fetch):
             self._on_fetch(peer, message)
-        elif isinstance(message, Blocks) and self.peers.is_asked(peer):
-            self._on_blocks(peer, message.blocks)
+        elif isinstance(message, Reply):
+            self.catch_up.on_reply(peer, message, state, self.proposals)
         elif isinstance(message, Accusation) and is_validator:
             self.evidence.add(message.evidence)
         elif isinstance(message, Granted) and is_validator:
@@ -458,8 +473,9 @@ class Machine:
                 proposals.receive(peer, message)
                 if isinstance(message, FetchVoucher):
                     self.proposer.on_doubt(peer, message.block_hash)
-                if isinstance(message, FetchProposal) and message.block_hash not in proposals.candidates:
-                    self.context.send([peer], self._status())  # the block may be final here
+            if isinstance(message, FetchProposal) and not (proposals and message.block_hash in proposals.candidates):
+                self.context.send([peer], Missing(message))
+                self.context.send([peer], self._status())  # the block may be final here
             return
         if self.has_power(peer) and peer == message.block.proposer:  # a correct relay may not have judged the block
             self.votes.on_certificate(peer, message.block.last_certificate)
@@ -468,6 +484,10 @@ class Machine:
             self._keep_early(peer, size, message, needed)
         elif header.epoch == epoch and proposals is not None:
             proposals.add(peer, message)
+            if is_detached(message.block):
+                self.catch_up.keep_pieces(proposals, has_new_block=True)
+        if self.fetcher.is_asked(peer, request := FetchProposal(header.hash)):
+            self.fetcher.on_reply(peer, request, has_supplied=bool(proposals and header.hash in proposals.candidates))
 
     def _keep_early(self, peer: bytes, size: int, message: Message, height: int) -> None:
         """Keep a validator's message until a height is final here, as it is there.
@@ -478,7 +498,7 @@ class Machine:
             self.peers.on_height(peer, height)
             kept = self.early.setdefault(peer, [])
             kept.append((height, size, message))
-            while len(kept) > MAX_EARLY_MESSAGES or sum([size for _, size, _ in kept]) > self.max_message_bytes:
+            while len(kept) > MAX_EARLY_MESSAGES or sum([size for _, size, _ in kept]) > 2 * MAX_MESSAGE_BYTES:
                 del kept[0]
 
     def _on_gossip(self, peer: bytes, message: Transactions | Acknowledgement) -> None:
@@ -491,14 +511,14 @@ class Machine:
             self.context.send([peer], Acknowledgement(message.number))
 
     def _on_fetch(self, peer: bytes, request: Fetch) -> None:
-        context = self.context
-        if (
-            self.first_block <= request.first <= self.state.height
-            if isinstance(request, FetchBlocks)
-            else context.can_export
-        ):
-            context.outputs.append(events.Serve(peer, request, peer in self.state.validators))
-            self._wants_export |= isinstance(request, FetchSnapshot) and context.now >= self._next_export
+        context, is_validator, piece = self.context, peer in self.state.validators, None
+        if isinstance(request, FetchPiece) and is_validator and self.proposals is not None:
+            data = self.fetcher.pieces.get(request.digest) or self.proposals.piece(request)
+            piece = Piece(request, data) if data else None
+        self._wants_export |= (
+            isinstance(request, FetchSnapshot) and context.can_export and context.now >= self._next_export
+        )
+        context.outputs.append(events.Serve(peer, request, is_validator, piece))
 
     def _on_status(self, peer: bytes, status: Status) -> None:
         self.peers.on_status(peer, status)
@@ -506,33 +526,6 @@ class Machine:
             self.swaps.receive(peer, status.request)
             if status.epoch == self.state.epoch and self.ordering is not None:
                 self.ordering.on_status(peer, status)
-
-    def _on_blocks(self, peer: bytes, blocks: tuple[FinalBlock, ...]) -> None:
-        """Take the certified blocks that continue the chain."""
-        context, state, taken, problem = self.context, self.state, [], None
-        for final in blocks:
-            block, certificate = final.block, final.certificate
-            if block.height <= self.state.height:
-                continue
-            if (block.height, block.header.parent_hash) != (state.height + 1, state.certificate.block_hash):
-                problem = "it does not continue this chain, so the peer may have another genesis"
-            elif (certificate.height, certificate.block_hash) != (block.height, block.hash):
-                problem = "its certificate is for another block"
-            elif not block.matches_header():
-                problem = "it does not match its header"
-            else:
-                problem = certificate_problem(certificate, context.genesis.hash, state.validators, context.verify)
-            if problem is not None:
-                context.reject(peer, f"block {block.height} is not final: {problem}")
-                break
-            taken.append(final)
-            state = state.after(final, context.genesis)
-        is_full = len(taken) == MAX_BLOCKS or 2 * sum(len(final.block.payload) for final in taken) >= REPLY_BYTES
-        # A reply without a new block is correct only if the chain has grown since it was requested.
-        is_correct = problem is None and (bool(taken) or self.peers.was_overtaken(peer, self.state.height))
-        self.peers.on_reply(peer, is_correct=is_correct, is_full=is_full)
-        if taken:
-            self._extend(taken, state)
 
     # --- From one height to the next -------------------------------------------------------------------------------
 
@@ -593,7 +586,7 @@ class Machine:
 
     # --- The application -------------------------------------------------------------------------------------------
 
-    def _ask(self, call: Call | Load) -> None:
+    def _ask(self, call: Call | Load | Gather) -> None:
         self.call, self._called_at = call, self.context.now
         self.context.outputs.append(call)
 
@@ -620,7 +613,7 @@ class Machine:
             return False
         context, execution, intake = self.context, self.execution, self.intake
         proposals = None if execution.is_closing else self.proposals
-        call: Call | Load | None = execution.next_call(self.state.height)
+        call: Call | Load | Gather | None = execution.next_call(self.state.height)
         if call is None and proposals is not None:
             executed = execution.height + (execution.result is not None)
             if execution.result is None and (block := proposals.next_ordered()):
@@ -667,7 +660,7 @@ class Machine:
 
     def _on_answer(self, value: object, error: ApplicationError | None) -> None:
         call, self.call = self.call, None
-        if self.syncing is not None and (snapshot := self.syncing.current) is not None:
+        if isinstance(call, events.Restore) and self.syncing is not None and (snapshot := self.syncing.current):
             if self.syncing.on_restored(snapshot, value, error):
                 self._install(snapshot.state)
         elif isinstance(call, events.Export):
@@ -740,7 +733,10 @@ class Machine:
     def _install(self, state: ChainState) -> None:
         """Continue from a restored snapshot."""
         self.context.outputs.append(events.Install(state))
-        self.first_block, self.syncing = state.height + 1, None
+        if self.intake is not None:
+            self.intake.on_restored()
+        self.first_block = state.height + 1
+        self.catch_up.on_restored()
         self.execution = Execution(self.context.genesis, state.height, state, self.first_block)
         self._move_to(state)
         if self.proposals is None:
@@ -749,9 +745,9 @@ class Machine:
     def _on_exported(self, value: object, highest: int, error: ApplicationError | None) -> None:
         """Serve a snapshot. Any peer can cause the call, so a fault of it must not stop the node."""
         match value:
-            case (int(height), file) if height <= highest and hasattr(file, "seek"):
-                if not hasattr(file, "encoding") and not getattr(file, "closed", False):
-                    return self.context.outputs.append(events.Shelve(height, file))
+            case (int(height), file) | (int(height), file, [*_]) if height <= highest:
+                if hasattr(file, "seek") and not hasattr(file, "encoding") and not getattr(file, "closed", False):
+                    return self.context.outputs.append(events.Shelve(*cast("tuple[int, Any]", value)))
         if value is not None or error is not None:
             text = f"export must return None, or a height up to {highest} and an open binary file, not {value!r:.200}"
             self.context.outputs.append(Report("export-failed", str(error or text)))

@@ -6,6 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from bftkit.chain.protocol.block import (
+    PIECE_BYTES,
     Block,
     BlockResult,
     Certificate,
@@ -19,30 +20,35 @@ from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.bounds import Digest, Number, Payload, Positive, WireStruct
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.codec import Codec
-from bftkit.core.ids import MAX_MEMBERS
+from bftkit.core.ids import DIGEST_BYTES, MAX_MEMBERS
 from bftkit.core.log import Commit
 
 MAX_BLOCKS = 256
-"""Maximum number of blocks in one reply."""
+"""Maximum number of blocks or headers in one reply."""
 
 MAX_ENTRIES = 64
 """Maximum number of the engine's decisions in one reply."""
 
 REPLY_BYTES = 1 << 20
-"""Size that a reply exceeds only if it has a single block or decision."""
+"""Size that a reply of decisions, or one read of stored blocks, exceeds only if it has a single item."""
 
-OVERHEAD_BYTES = 2 << 20
-"""The most by which a message is longer than `max_payload_bytes`."""
+MAX_MESSAGE_BYTES = 2 << 20
+"""Maximum length of any message."""
 
+INLINE_BYTES = 1 << 20
+"""The longest payload that a proposal contains, which saves a round trip. A longer one is fetched in pieces."""
+
+MAX_REQUESTS = 32
+"""Maximum number of requests that a node has in flight, and that it queues for one peer."""
+
+MAX_MANIFEST_PIECES = 128
+"""Maximum number of pieces in a snapshot's manifest, which can then list about a million chunks."""
 
 MAX_TRANSACTIONS = 1_024
 """Maximum number of transactions in one batch."""
 
 BATCH_BYTES = 1 << 20
 """Maximum total length of the transactions in one batch."""
-
-CHUNK_BYTES = 1 << 20
-"""Length of each chunk of a snapshot, except for the last."""
 
 SMALL_BYTES = 4_096
 """The longest message that is decoded from a peer without power, unless this node has requested it."""
@@ -69,7 +75,7 @@ class Status(WireStruct, frozen=True, tag=1):
 
 
 class Proposal(WireStruct, frozen=True, tag=2):
-    """A block with its proposer's signature. Any validator may relay it."""
+    """A block with its proposer's signature. A long payload is detached. Any validator may relay the message."""
 
     block: Block
     signature: Signature
@@ -106,9 +112,9 @@ class FetchBlocks(WireStruct, frozen=True, tag=6):
 
 
 class Blocks(WireStruct, frozen=True, tag=7):
-    """Consecutive final blocks."""
+    """Consecutive final blocks. The payloads that do not fit into the size of a piece are detached."""
 
-    blocks: Annotated[tuple[FinalBlock, ...], Meta(max_length=MAX_BLOCKS)]
+    blocks: Annotated[tuple[FinalBlock, ...], Meta(min_length=1, max_length=MAX_BLOCKS)]
 
 
 class EngineMessage(WireStruct, frozen=True, tag=8):
@@ -176,23 +182,23 @@ class SnapshotOffer(WireStruct, frozen=True, tag=15):
     state: Annotated[bytes, Meta(max_length=1 << 18)]
     """The encoded consensus state at the snapshot's height."""
     size: Number
-    hashes: Payload
-    """The SHA-256 digest of each chunk."""
+    manifest: Annotated[bytes, Meta(max_length=MAX_MANIFEST_PIECES * DIGEST_BYTES)]
+    """The joined hashes of the manifest's pieces. The manifest is the joined hashes of the snapshot's chunks."""
 
 
-class FetchChunk(WireStruct, frozen=True, tag=16):
-    """A request for a part of the snapshot at a height."""
-
-    height: Number
-    index: Number
-
-
-class Chunk(WireStruct, frozen=True, tag=17):
-    """A part of a snapshot, which is empty if the sender no longer has it."""
+class FetchPiece(WireStruct, frozen=True, tag=16):
+    """A request for a piece of a payload, of a snapshot or of its manifest."""
 
     height: Number
-    index: Number
-    data: Payload
+    """The height of the block or the snapshot, by which the receiver finds the piece."""
+    digest: Digest
+
+
+class Piece(WireStruct, frozen=True, tag=17):
+    """The bytes with a requested hash."""
+
+    request: FetchPiece
+    data: Annotated[bytes, Meta(max_length=PIECE_BYTES)]
 
 
 class Certified(WireStruct, frozen=True, tag=18):
@@ -237,7 +243,33 @@ class Granted(WireStruct, frozen=True, tag=23):
     requests: Annotated[tuple[SwapRequest, ...], Meta(min_length=1, max_length=MAX_MEMBERS)]
 
 
-Fetch = FetchBlocks | FetchSnapshot | FetchChunk
+class FetchChanges(WireStruct, frozen=True, tag=24):
+    """A request for the final headers that change the validators, from a height on."""
+
+    first: Positive
+
+
+class Changes(WireStruct, frozen=True, tag=25):
+    """The answer to `FetchChanges`."""
+
+    first: Positive
+    changes: Annotated[tuple[tuple[Header, Certificate], ...], Meta(max_length=MAX_BLOCKS)]
+
+
+Request = FetchProposal | FetchBlocks | FetchPiece | FetchChanges
+"""The requests of `Fetcher`."""
+
+
+class Missing(WireStruct, frozen=True, tag=26):
+    """The sender does not have what was requested."""
+
+    request: Request
+
+
+Reply = Blocks | Piece | Changes | Missing
+"""The answers to those requests, besides a `Proposal`."""
+
+Fetch = FetchBlocks | FetchPiece | FetchChanges | FetchSnapshot
 """The requests that are answered from the disk."""
 
 EpochMessage = EngineMessage | CheckpointVote | FetchLog | EngineLog
@@ -247,7 +279,7 @@ ProposalMessage = Proposal | FetchProposal | FetchVoucher | Voucher
 """The messages about blocks that are not final."""
 
 Message = (Status | ProposalMessage | Vote | Certified | Accusation | EpochMessage | FetchHeight | SignedHeight) | (
-    Granted | Transactions | Acknowledgement | Fetch | Blocks | SnapshotOffer | Chunk
+    Granted | Transactions | Acknowledgement | Fetch | Reply | SnapshotOffer
 )
 """All messages."""
 

@@ -1,17 +1,11 @@
-"""What a node knows about its peers, and from which of them it fetches final blocks.
-
-A node asks the peer whose last reply was the fastest. Each other peer that has replied before is asked too when twice
-its own reply time has passed without progress, so a peer that turns slow costs little. While any peer claims to be
-ahead, the node also tries new ones at intervals, twice as many each time until a full reply arrives.
-"""
+"""What a node knows about its peers: which of them it hears, how far they are, and what their clocks say."""
 
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.encoding import hash_of
-from bftkit.chain.protocol.messages import FetchBlocks, Status
+from bftkit.chain.protocol.messages import Status
 from bftkit.chain.protocol.validator_set import ValidatorSet
 
 AWAY_AFTER_TICKS = 3
@@ -23,12 +17,6 @@ FORGOTTEN_AFTER_TICKS = 8
 MAX_OTHER_PEERS = 1_024
 """Maximum number of known peers that are not validators. A new one replaces the oldest."""
 
-RETRY_TIMEOUTS = 1
-"""Interval at which further peers are asked for final blocks, in leader timeouts."""
-
-SERVING_TIMEOUTS = 10
-"""How long a reply with blocks may take between nodes that are not both validators, in leader timeouts."""
-
 
 @dataclass(slots=True)
 class Peer:
@@ -39,10 +27,6 @@ class Peer:
     status: Status | None = None
     clock_offset_ms: int | None = None
     """The peer's wall clock in that status, minus this node's monotonic clock."""
-    asked_at: int | None = None
-    """When the peer was first asked for the blocks that it still owes."""
-    asked_after: int = 0
-    """This node's height then."""
 
 
 class Peers:
@@ -60,14 +44,8 @@ class Peers:
         """When this node has last stopped being isolated."""
         self._quorum_ticks = 0
         """The ticks for which they have been a quorum. A node that starts or returns finds its peers one by one."""
-        self._highest = 0
+        self.highest: int = 0
         """An upper bound on the heights that the peers claim."""
-        self._reply_ms: dict[bytes, int] = {}
-        """The time that each peer has taken for its last reply, if that was correct."""
-        self._wanted = -1, 0
-        """The height after which blocks were last requested, and when they were first requested."""
-        self._retry_at = 0
-        self._fan_out = 1
         self.set_validators(validators)
 
     def __len__(self) -> int:
@@ -87,32 +65,22 @@ class Peers:
         self._tick += 1
         self._quorum_ticks += bool(self.connected) and not self.is_isolated
         oldest = self._tick - FORGOTTEN_AFTER_TICKS
-        # A long reply delays the statuses behind it.
-        overdue = self._context.now - SERVING_TIMEOUTS * self._context.timeout_ms
-        for key, peer in list(self._peers.items()):
-            is_silent = peer.heard <= oldest and key not in self._validators
-            if is_silent and (peer.asked_at is None or peer.asked_at <= overdue):
-                self._forget(key)
-        self._highest = max((peer.status.height for peer in self._peers.values() if peer.status), default=0)
-
-    def _forget(self, key: bytes) -> None:
-        del self._peers[key]
-        self._reply_ms.pop(key, None)
+        self._peers = {key: each for key, each in self._peers.items() if each.heard > oldest or key in self._validators}
+        self.highest = max((peer.status.height for peer in self._peers.values() if peer.status), default=0)
 
     def on_status(self, key: bytes, status: Status) -> None:
         """Note a peer's status."""
         peers = self._peers
         if key not in peers and len(peers) >= MAX_OTHER_PEERS + len(self._validators.keys):
-            others = self.outside(self._validators)
-            self._forget(next((other for other in others if other not in self._reply_ms), others[0]))
+            del peers[self.outside(self._validators)[0]]
         peer = peers.setdefault(key, Peer(self._tick))
-        peer.status, peer.heard, self._highest = status, self._tick, max(self._highest, status.height)
+        peer.status, peer.heard, self.highest = status, self._tick, max(self.highest, status.height)
         peer.clock_offset_ms = status.time_ms - self._context.now if status.time_ms else None
 
     def on_height(self, key: bytes, height: int) -> None:
         """Note that another message shows a peer to have reached a height, so that catch-up need not await a status."""
         if (peer := self._peers.get(key)) and peer.status and peer.status.height < height:
-            peer.status, self._highest = replace(peer.status, height=height), max(self._highest, height)
+            peer.status, self.highest = replace(peer.status, height=height), max(self.highest, height)
 
     def on_connected(self, keys: tuple[bytes, ...]) -> list[bytes]:
         """Note the connected peers, and return the new ones."""
@@ -198,72 +166,10 @@ class Peers:
         status = self._peers[key].status
         return status is not None and status.first_block <= height
 
-    def fetch(self, height: int, lead: int) -> None:
-        """Request the blocks after a height, if a peer claims at least `lead` more."""
-        context, peers = self._context, self._peers
-        if self._highest <= height:
-            self._fan_out = 1
-        if self._highest < height + lead:
-            return
-        proven = [
-            key
-            for key in self._reply_ms
-            if peers[key].asked_at is None
-            and (status := peers[key].status)
-            and status.height >= height + lead
-            and self.keeps(key, height + 1)
-        ]
-        if any(key not in self._validators for key in proven) and self.is_latest(height):
-            proven = [key for key in proven if key in self._validators]
-        if self._wanted[0] != height:
-            chosen = sorted(proven, key=self._reply_ms.__getitem__)[:1]
-        else:
-            chosen = [key for key in proven if context.has_come(self._wanted[1] + 2 * self._reply_ms[key] + 1)]
-        if not chosen and context.has_come(self._retry_at):
-            # The attempt is open to all peers with a block, or one false claim could use up every attempt.
-            ahead = self.reaching(height + 1)
-            idle = [key for key in ahead if self.keeps(key, height + 1) and not self._is_replying(key)]
-            chosen = self._draw(idle, height + 1)
-        if chosen and self._wanted[0] != height:
-            self._wanted = height, context.now
-        for key in chosen:
-            if peers[key].asked_at is None:
-                peers[key].asked_at, peers[key].asked_after = context.now, height
-        context.send(chosen, FetchBlocks(height + 1))
-
-    def _is_replying(self, key: bytes) -> bool:
-        asked_at = self._peers[key].asked_at
-        return asked_at is not None and self._context.now < asked_at + 2 * self._reply_ms.get(key, 0)
-
-    def _draw(self, keys: list[bytes], height: int) -> list[bytes]:
-        """Choose the peers for another attempt. Keys without power cost nothing, so they take no validator's place."""
-        context, count = self._context, self._fan_out
-        if keys:
-            self._retry_at = context.now + RETRY_TIMEOUTS * context.timeout_ms
-            self._fan_out = min(2 * count, MAX_OTHER_PEERS)
-        validators = self._validators.by_power([key for key in keys if key in self._validators], context.now)
-        # A reply costs this node much, so strangers cannot offer one while the validators say that it is up to date.
-        is_level = self.is_latest(height - 1)
-        others = [] if is_level else [key for key in keys if key not in self._validators]
-        others.sort(key=lambda key: hash_of("peers", context.now, context.key, key))
-        return validators[:count] + others[: count - bool(validators)]
-
-    def is_asked(self, key: bytes) -> bool:
-        """Return whether a peer's blocks were requested. A late reply counts, because a block may be large."""
-        return key in self._peers and self._peers[key].asked_at is not None
-
-    def was_overtaken(self, key: bytes, height: int) -> bool:
-        """Return whether this node was below a height when it asked a peer."""
-        return self._peers[key].asked_after < height
-
-    def on_reply(self, key: bytes, *, is_correct: bool, is_full: bool) -> None:
-        """Note a requested reply. It is full if it has extended the chain by as much as a reply can."""
-        peer = self._peers[key]
-        # If requests were lost, this is the length of an outage, and must not delay the requests after the next one.
-        context = self._context
-        self._reply_ms[key] = min(context.now - (peer.asked_at or 0), SERVING_TIMEOUTS * context.timeout_ms)
-        peer.asked_at, peer.heard = None, self._tick
-        if not is_correct:
-            del self._reply_ms[key]
-        if is_full:
-            self._fan_out = 1
+    def holders(self, height: int, lead: int = 1) -> list[bytes]:
+        """List the peers that claim to have a block, and to have reached the `lead`-th block from it."""
+        keys = [key for key in self.reaching(height + lead - 1) if self.keeps(key, height)]
+        # A reply costs this node much, so other peers cannot offer one while the validators say that it is up to date.
+        if any(key not in self._validators for key in keys) and self.is_latest(height - 1):
+            return [key for key in keys if key in self._validators]
+        return keys

@@ -1,104 +1,77 @@
-"""Find a snapshot of the application's state that peers offer, and download it.
+"""Find a snapshot of the application's state that trustworthy peers offer, and download it.
+
+The node starts from trusted validators: those of a header that its operator names, or its own last ones. It follows
+their changes as a light client does. It then takes a snapshot that more than a third of the power offers, because one
+of those validators is correct, or one from a source that its operator names. No other peer can cost it any time.
 
 An offer comes with the certificate of the block after the snapshot, whose result states the hash of the consensus
-state, and so the app hash. The result is genuine if more than a third of the trusted validators' power has signed it,
-because a correct validator has then computed it itself. The snapshot must not be older than the trusted header, or
-validators that have left could sign the blocks after it.
+state, and so the app hash that `restore` must return. A correct validator must have signed or offered that result. The
+snapshot must not be older than the trusted header, or validators that have left could sign the blocks after it.
 
-Only the snapshot's bytes are a claim, until the application has restored them. So the node prefers what validators
-offer, and suspends every source that fails it for twice as long as before.
-
-The peers that offer a snapshot when it is chosen are its *sponsors*. Later sources may help, but the node chooses again
-when the last sponsor has failed, or when a rival has better `_Support`. So an attempt ends either at the cost of its
-sponsors' rank, or in favour of more trustworthy sources.
+An offer lists the hashes of the pieces of a *manifest*, which lists the hashes of the chunks. So the node fetches only
+the chunks that it has neither in a snapshot of its own nor from an earlier attempt.
 """
 
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
-from enum import IntEnum
-from hashlib import sha256
-from itertools import chain
-from math import inf
-from typing import NamedTuple
+from itertools import islice
 
 import msgspec
 
 from bftkit.chain.protocol.application import DeferredResult, Executed
-from bftkit.chain.protocol.block import Header, body_hashes, certificate_problem
+from bftkit.chain.protocol.block import Header, certificate_problem, is_consistent, split_hashes
 from bftkit.chain.protocol.context import Context, StateSync
 from bftkit.chain.protocol.encoding import hash_of
-from bftkit.chain.protocol.events import KeepChunk, KeepOffer, KeepSuspects, Report
+from bftkit.chain.protocol.events import (
+    Export,
+    Gather,
+    Gathered,
+    KeepChunk,
+    KeepTrusted,
+    MarkVoid,
+    Report,
+    Restore,
+    StoreChanges,
+)
 from bftkit.chain.protocol.execution import divergence
-from bftkit.chain.protocol.messages import Chunk, FetchChunk, FetchSnapshot, SnapshotOffer
-from bftkit.chain.protocol.peers import MAX_OTHER_PEERS, RETRY_TIMEOUTS, SERVING_TIMEOUTS, Peers
+from bftkit.chain.protocol.fetching import Fetcher, Want
+from bftkit.chain.protocol.messages import MAX_REQUESTS, Changes, FetchChanges, FetchPiece, FetchSnapshot, SnapshotOffer
+from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES
 from bftkit.errors import ApplicationError, TrustExpired
 
-COLLECTING_TIMEOUTS = 3
-"""How long offers are collected unless more than a third of the power agrees, in leader timeouts."""
-
-SUSPENDED_TIMEOUTS = 2 * SERVING_TIMEOUTS
-"""How long a source is ignored after its first failure, in leader timeouts."""
-
-MAX_OTHER_OFFERS = 16
-"""Maximum number of offers from peers that are not trusted validators. Half as many are asked at a time."""
-
-MAX_REQUESTS = 8
-"""Number of chunks in flight, of which one is reserved for a validator. Each source has at most one."""
-
-CHUNK_TIMEOUTS = 1
-"""The average time for a chunk at which a snapshot that is not agreed gives way to a rival. It doubles each time."""
+RETRY_TIMEOUTS = 20
+"""How long a snapshot is not used after `restore` has failed with it, in leader timeouts."""
 
 _states = msgspec.msgpack.Decoder(ChainState)
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """An offer whose header and consensus state are verified."""
+    """An offer whose parts match each other."""
 
     offer: SnapshotOffer
     state: ChainState
     name: bytes
-    """The same for all offers of the same bytes."""
+    """The same for all offers of the same bytes with the same result."""
 
 
 @dataclass(frozen=True)
 class Saved:
-    """What an earlier run has left of its state sync."""
+    """What an earlier run has left of its state sync, besides the chunks."""
 
-    offer: SnapshotOffer | None = None
-    chunks: tuple[int, ...] = ()
-    """The indices of the offer's intact chunks."""
-    suspects: tuple[bytes, ...] = ()
-    """The sources of each snapshot that `restore` was given without success. The application's state is then void."""
+    trusted: tuple[Header, ValidatorSet] | None = None
+    """The trusted header with its validators, which the peers may have pruned since."""
+    is_void: bool = False
+    """Whether `restore` has been called without success, so that the application has no usable state."""
+    has_chunks: bool = False
 
 
 def lacks_state(settings: StateSync | None, state: ChainState, saved: Saved) -> bool:
     """Return whether a node must restore a snapshot before it does anything else."""
-    return settings is not None and (state.height < settings.trusted_height or bool(saved.suspects))
-
-
-class _Support(IntEnum):
-    """Who offers a snapshot."""
-
-    STRANGERS = 0
-    VALIDATOR = 1
-    CORRECT_VALIDATOR = 2
-    """More than a third of the power, so the snapshot is genuine."""
-
-
-class _Rank(NamedTuple):
-    """How much speaks for a snapshot."""
-
-    support: _Support
-    minus_failures: int = 0
-    height: int = 0
-    """The blocks after a newer snapshot are kept for longer."""
-    is_begun: bool = False
-    power: int = 0
+    return saved.is_void or (settings is not None and state.height < settings.trusted_height)
 
 
 class Download:
@@ -106,134 +79,164 @@ class Download:
 
     Args:
         context: The node's surroundings.
-        settings: The trusted header and the limits.
         peers: The known peers.
+        fetcher: The requests in flight.
         state: The node's consensus state.
         signed: The height up to which its log shows that it has had the blocks.
         saved: What an earlier run has left.
     """
 
     def __init__(
-        self, context: Context, settings: StateSync, peers: Peers, state: ChainState, signed: int, saved: Saved
+        self, context: Context, peers: Peers, fetcher: Fetcher, state: ChainState, signed: int, saved: Saved
     ) -> None:
-        self._context, self._settings, self._peers = context, settings, peers
-        self._trusted: tuple[Header, ValidatorSet] | None = None
+        self._context, self._peers, self._fetcher = context, peers, fetcher
+        self._settings = settings = context.state_sync or StateSync()
+        self._own_height, self._lowest = state.height, max(settings.trusted_height, state.height + 1, signed)
+        self.is_needed: bool = lacks_state(settings, state, saved)
+        """Whether the application has no usable state. Until then, the node goes on trying to fetch blocks."""
+        self._may_export = context.can_export and not saved.is_void and state.height >= context.genesis.initial_height
         self.validators: ValidatorSet | None = None
-        """The trusted validators, once a peer has sent their header."""
-        self._lowest = max(settings.trusted_height, state.height + 1, signed)
-        self.offers: dict[bytes, Snapshot] = {}
+        """The newest validators that follow from the trusted ones, once those are known."""
+        self._since = self._time_ms = 0
+        """The height and the time from which they are known to be the validators."""
+        if state.height >= settings.trusted_height:
+            self.validators, self._since, self._time_ms = state.validators, state.height + 1, state.time_ms
+        elif saved.trusted is not None:
+            self._trust(saved.trusted)
+        self._offers: dict[bytes, Snapshot] = {}
+        """The last offer of each validator and named source."""
         self._asked: set[bytes] = set()
         self._next_round = context.now
-        self._choose_at: int | None = None
-        self._suspects = saved.suspects
-        # One interrupted `restore` may have been bad luck, so it only lowers its sources' rank.
-        self._suspended: dict[bytes, tuple[int, int]] = {
-            key: (count, self._suspended_until(count - 2) if count > 1 else 0)
-            for key, count in Counter(saved.suspects).items()
-        }
-        """The number of each peer's failures, and when it is asked again."""
-        self.current: Snapshot | None = None
-        self._sponsors: list[bytes] = []
-        self._backers: dict[bytes, None] = {}
-        """The first peers that have offered the current snapshot, also if they no longer do."""
-        self._missing: dict[int, None] = {}
-        self._patience = self._slow_at = 0
-        self.requests: dict[bytes, tuple[int, int]] = {}
-        """The chunk that each source owes, and since when."""
-        self._turns: Counter[bytes] = Counter()
-        """The number of chunks that each validator has been asked for."""
+        self._failed: dict[bytes, int] = {}
+        """When each snapshot that `restore` has failed with may be used again."""
         self._problem = ""
-        self._kept: tuple[bytes, tuple[int, ...]] = b"", ()
-        """The name of the snapshot on the disk, with its chunks."""
-        if saved.offer is not None and isinstance(snapshot := self._verified(saved.offer), Snapshot):
-            self._kept = snapshot.name, saved.chunks
-            if not saved.suspects:  # otherwise it may have ended the process, so it must be chosen again
-                self._begin(snapshot)
-
-    def hand_over(self) -> None:
-        """Note durably that `restore` is about to get the current snapshot."""
-        self._suspects = (*(self._backers or [self._context.key]), *self._suspects)[:MAX_OTHER_PEERS]
-        self._context.outputs.append(KeepSuspects(self._suspects))
+        self.current: Snapshot | None = None
+        self._sources: dict[bytes, None] = {}
+        """The peers that have offered the current snapshot, and have not failed to send a piece of it."""
+        self._is_settled = False
+        """Whether they were last found to justify the download."""
+        self.is_calling: bool = False
+        """Whether the store or the application is working on the current snapshot, which must then stay."""
+        self._manifest: dict[bytes, bytes] = {}
+        self._missing: dict[bytes, None] = {}
+        """The hashes of the missing pieces of the manifest, and later those of the missing chunks."""
+        self._chunks: int | None = None
+        """The number of chunks, once the store has said which are missing."""
+        self._room = 0
+        """The snapshot's size, less the chunks that have been fetched."""
 
     @property
-    def is_complete(self) -> bool:
-        """Whether all chunks of the current snapshot are stored."""
-        return self.current is not None and not self._missing
+    def is_expired(self) -> bool:
+        """Whether the trusted validators are known, but may no longer be trusted."""
+        is_over = self._time_ms + 1_000 * self._settings.trust_period_s <= self._context.wall_ms
+        return is_over and self.validators is not None
 
     def progress(self) -> tuple[int, int]:
-        """Return how many bytes of the current snapshot are here, and its size."""
+        """Return about how many bytes of the current snapshot are here, and its size."""
         size = self.current.offer.size if self.current else 0
-        return max(0, size - len(self._missing) * self._context.chunk_bytes), size
+        return max(0, size - size * len(self._missing) // self._chunks) if self._chunks else 0, size
 
     def waiting_for(self) -> tuple[str, list[bytes]]:
         """Say what is missing, and from whom."""
-        if self.current is not None and self.requests:
-            return f"{len(self._missing):,} chunks of the snapshot at height {self.current.state.height}", [
-                *self.requests
-            ]
-        return f"a peer with a snapshot at height {self._lowest} or later{self._problem}", []
+        if self.current is not None and self._sources:
+            what = "the manifest" if self._chunks is None else f"{len(self._missing):,} chunks"
+            return f"{what} of the snapshot at height {self.current.state.height}", [*self._sources]
+        if self.is_expired:
+            return "a trusted header in state_sync, because the trust period of this node's validators has ended", []
+        who = "that more than a third of the power offers, or a peer in state_sync.sources"
+        return f"a snapshot at height {self._lowest} or later {who}{self._problem}", []
 
-    def is_asked(self, peer: bytes) -> bool:
-        """Return whether a peer owes an offer or a chunk."""
-        return peer in self._asked or peer in self.requests
+    # --- Trust -------------------------------------------------------------------------------------------------------
+
+    def _trust(self, trusted: tuple[Header, ValidatorSet] | None) -> str | None:
+        """Take the header that the operator has named, or return why this is not that header."""
+        if trusted is None:
+            return "that peer has pruned the trusted block, or has not reached it"
+        header, validators = trusted
+        if (header.height, header.hash) != (self._settings.trusted_height, self._settings.trusted_hash):
+            return "that peer's block at the trusted height has another hash than trusted_hash"
+        if validators.hash != header.validators_hash:
+            return f"these are not the validators of header {header.height}"
+        self.validators, self._since, self._time_ms = validators, header.height, header.time_ms
+        self._context.outputs.append(KeepTrusted(trusted))
+        return None
+
+    def on_changes(self, peer: bytes, message: Changes) -> None:
+        """Follow the changes of the validators that their predecessors have certified."""
+        context, count = self._context, 0
+        for header, certificate in message.changes if message.first == self._since and not self.is_expired else ():
+            result, validators = certificate.result, self.validators
+            if (
+                validators is None
+                or result.next_validators is None
+                or (result.height, result.block_hash) != (header.height, header.hash)
+                or result.height < self._since
+                or certificate_problem(certificate, context.genesis.hash, validators, context.verify)
+            ):
+                break  # the peer may lack earlier changes
+            self.validators, self._since, self._time_ms = result.next_validators, header.height + 1, header.time_ms
+            count += 1
+        self._fetcher.on_reply(peer, FetchChanges(message.first), has_supplied=count > 0)
+        if count:
+            context.outputs.append(StoreChanges(message.changes[:count]))
+            self._offers = {key: each for key, each in self._offers.items() if self._may_offer(key)}
+            self._choose()
+
+    def _may_offer(self, peer: bytes) -> bool:
+        return self.validators is None or peer in self.validators or peer in self._settings.sources
 
     # --- Offers ------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Ask for offers and repeat the requests for chunks, at intervals."""
+        """Ask for offers once in each leader timeout.
+
+        Raises:
+            TrustExpired: The node has no state, and its trusted validators are too old.
+        """
         context = self._context
-        if context.now < self._next_round or self.is_complete:
-            return
-        self._next_round = context.now + RETRY_TIMEOUTS * context.timeout_ms
-        for peer, (index, since) in list(self.requests.items()):
-            if context.now >= since + SERVING_TIMEOUTS * context.timeout_ms:
-                self._suspend(peer, f"it does not send chunk {index}")
-            elif self.current is not None and context.now >= since + RETRY_TIMEOUTS * context.timeout_ms:
-                context.send([peer], FetchChunk(self.current.state.height, index))
-        idle = [key for key in self._peers.heard() if not self._is_source(key) and not self._is_suspended(key)]
-        others = [key for key in idle if key not in (self.validators or ())]
-        # New keys cost nothing, so the oldest peers are always asked.
-        count = MAX_OTHER_OFFERS // 4
-        drawn = sorted(others[count:], key=lambda key: hash_of("offers", context.now, context.key, key))[:count]
-        asked = [key for key in idle if key in (self.validators or ())] + others[:count] + drawn
-        self._asked = set(asked)
-        context.send(asked, FetchSnapshot(self._settings.trusted_height))
-        self._advance()
+        self._choose()
+        if self.is_expired and self.is_needed and not self._is_settled:
+            what = f"the trust period of the validators of block {self._since} has ended"
+            raise TrustExpired(f"{what}; configure a newer trusted header in state_sync")
+        if context.now >= self._next_round and not self.is_expired and (heard := self._peers.heard()):
+            self._next_round = context.now + context.timeout_ms
+            self._failed = {name: until for name, until in self._failed.items() if context.now < until}
+            # A source that exported newer snapshots would stop serving this one.
+            asked = [key for key in heard if self._may_offer(key) and not (self._is_settled and key in self._sources)]
+            self._asked = set(asked)
+            context.send(asked, FetchSnapshot(0 if self.validators else self._settings.trusted_height))
+
+    def is_asked(self, peer: bytes) -> bool:
+        """Return whether a peer owes an offer."""
+        return peer in self._asked
 
     def on_offer(self, peer: bytes, offer: SnapshotOffer) -> None:
         """Verify a requested offer, and choose among the offers."""
-        if peer not in self._asked or self._is_source(peer):
+        if peer not in self._asked:
             return
         self._asked.remove(peer)
-        snapshot = self._verified(offer)
-        if isinstance(snapshot, str):
+        problem = self._trust(offer.trusted) if self.validators is None else None
+        if not self._may_offer(peer):
+            return
+        if isinstance(snapshot := problem or self._verified(offer), str):
             self._problem = f"; the offer of {short(peer)} is unusable, because {snapshot}"
             return
-        self.offers[peer] = snapshot
-        heard = self._peers.heard()
-        others = [key for key in self.offers if key not in (self.validators or ()) and key not in self.requests]
-        if len(others) > MAX_OTHER_OFFERS:
-            del self.offers[max(others, key=lambda key: heard.index(key) if key in heard else len(heard))]
-        self._advance()
+        self._offers[peer] = snapshot
+        if self.current is not None and snapshot.name == self.current.name:
+            self._sources[peer] = None
+        self._choose()
 
     def _verified(self, offer: SnapshotOffer) -> Snapshot | str:
         """Return an offer with its consensus state, or why it cannot be used."""
         context, block, certificate = self._context, offer.block, offer.certificate
-        height, body = block.height - 1, (b"", block.last_certificate, block.evidence, block.swap_requests)
-        if problem := self._trust(offer):
-            return problem
         if offer.size > self._settings.max_bytes:
             return f"its {offer.size:,} bytes exceed max_bytes"
-        if height < self._lowest:
-            return f"its height is {height}, but this node needs at least {self._lowest}"
-        if len(offer.hashes) != -(-offer.size // context.chunk_bytes) * DIGEST_BYTES:
-            return "it has the wrong number of hashes"
+        if block.height <= self._lowest:
+            return f"its height is {block.height - 1}, but this node needs at least {self._lowest}"
         if (block.height, block.hash) != (certificate.height, certificate.block_hash):
             return "its certificate is for another block"
-        if block.payload or body_hashes(*body)[1] != block.header.consensus_hash:
+        if block.payload or not is_consistent(block):
             return "its block does not match its header"
-        if self.validators is None or not _holds_a_third(self.validators, certificate.signers):
-            return "too few of the trusted validators have signed its header; a newer trusted header may help"
         try:
             state = _states.decode(offer.state)
             if state.certificate.votes or state.hash != certificate.result.state_hash:
@@ -242,131 +245,100 @@ class Download:
             return "its consensus state is malformed"
         if problem := certificate_problem(certificate, context.genesis.hash, state.validators, context.verify):
             return f"its certificate is invalid: {problem}"
-        name = hash_of("snapshot", state.height, offer.size, offer.hashes)
-        return Snapshot(msgspec.structs.replace(offer, trusted=self._trusted), state, name)
+        return Snapshot(offer, state, hash_of("snapshot", certificate.result.hash, offer.size, offer.manifest))
 
-    def _trust(self, offer: SnapshotOffer) -> str | None:
-        """Take the trusted header from an offer if it is still missing, and return why no offer can be verified."""
-        settings = self._settings
-        if self._trusted is None:
-            if offer.trusted is None:
-                return "that peer has pruned the trusted block, or has not reached it"
-            header, validators = offer.trusted
-            if (header.height, header.hash) != (settings.trusted_height, settings.trusted_hash):
-                return "that peer's block at the trusted height has another hash than trusted_hash"
-            if validators.hash != header.validators_hash:
-                return f"these are not the validators of header {header.height}"
-            self._trusted, self.validators = offer.trusted, validators
-        if self._trusted[0].time_ms + 1_000 * settings.trust_period_s > self._context.wall_ms:
-            return None
-        raise TrustExpired(f"the trust period of header {settings.trusted_height} has ended; configure a newer one")
-
-    def _sources_of(self, snapshot: Snapshot) -> list[bytes]:
-        return [key for key, each in self.offers.items() if each.name == snapshot.name]
-
-    def _is_source(self, peer: bytes) -> bool:
-        """Return whether a peer offers the chosen snapshot. It is held to that offer, and is not asked for another."""
-        offer = self.offers.get(peer)
-        return bool(self._sponsors and offer and self.current and offer.name == self.current.name)
-
-    def _rank(self, keys: list[bytes], validators: ValidatorSet) -> _Rank:
-        """Rank the snapshot that these peers offer."""
-        if not (staked := [key for key in keys if key in validators]):  # new keys have no failures, and cost nothing
-            return _Rank(_Support.STRANGERS)
-        snapshot = self.offers[keys[0]]
-        return _Rank(
-            _Support.CORRECT_VALIDATOR if _holds_a_third(validators, staked) else _Support.VALIDATOR,
-            minus_failures=-min(self._suspended.get(key, (0, 0))[0] for key in staked),
-            height=snapshot.state.height,
-            is_begun=self.current is not None and snapshot.name == self.current.name,
-            power=sum(validators.stakes[validators.indices[key]][1] for key in staked),
+    def _is_supported(self, snapshot: Snapshot | None, peers: Iterable[bytes]) -> bool:
+        """Return whether these peers justify downloading a snapshot, and the blocks after it can be had."""
+        validators, heard = self.validators, self._peers.heard()
+        if snapshot is None or validators is None or snapshot.name in self._failed:
+            return False
+        height, first_block = snapshot.state.height, self._peers.first_block
+        # A node that has a state gives it up only if these peers could not send it the blocks instead.
+        lowest = -1 if self.is_needed else self._own_height + 1
+        keys = [key for key in peers if key in heard and lowest < first_block(key) <= height + 1]
+        return (
+            (validators.includes_correct(keys) or any(key in self._settings.sources for key in keys))
+            and validators.includes_correct([*keys, *snapshot.offer.certificate.signers])
+            and (height < self._since or snapshot.state.validators == validators)  # no change is left out
         )
 
-    def _advance(self) -> None:
-        """Choose a snapshot if the current one has no sponsor or has a better rival, and request chunks."""
-        context, validators = self._context, self.validators
-        if validators is None or not self.offers or self.is_complete:
+    def _choose(self) -> None:
+        """Take the newest supported snapshot, preferably the validators', unless the current one is still supported."""
+        self._is_settled = self.is_calling or self._is_supported(self.current, self._sources)
+        if self._is_settled or self.is_expired or (validators := self.validators) is None:
             return
-        first_block = validators.quorum.reached_by_correct([self._peers.first_block(key) for key in validators.keys])
-        sources: dict[bytes, list[bytes]] = {}
-        for key in dict.fromkeys(chain(self._peers.heard(), self.offers)):  # the oldest peers first, who win a tie
-            if key in self.offers and self.offers[key].state.height + 1 >= first_block:
-                sources.setdefault(self.offers[key].name, []).append(key)
-        own = sources.get(self.current.name if self.current else b"", [])
-        self._sponsors = [key for key in self._sponsors if key in own]
-        if not sources:
-            self.requests, self._problem = {}, "; the validators have pruned the blocks after every offered snapshot"
-            return
-        best = max(sources.values(), key=lambda keys: self._rank(keys, validators))
-        support, rival = (self._rank(keys, validators).support for keys in (own, best))
-        if not self._sponsors or rival > support:
-            self._choose_at = self._choose_at or context.now + COLLECTING_TIMEOUTS * context.timeout_ms
-            if not self._sponsors and context.now < self._choose_at and rival < _Support.CORRECT_VALIDATOR:
+        offerers: dict[bytes, list[bytes]] = {}
+        for key, snapshot in self._offers.items():
+            offerers.setdefault(snapshot.name, []).append(key)
+        # Only a newer one replaces it, or a liar could switch the node back and forth by withdrawing its offers.
+        has_source = any(key in self._sources for key in self._peers.heard())
+        lowest = self.current.state.height if self.current and has_source else -1
+        by_height = sorted(offerers.values(), key=lambda keys: -self._offers[keys[0]].state.height)
+        for keys in sorted(by_height, key=validators.includes_correct, reverse=True):
+            snapshot = self._offers[keys[0]]
+            if snapshot.state.height > lowest and self._is_supported(snapshot, keys):
+                self.current, self._sources, self._chunks, self._is_settled = snapshot, dict.fromkeys(keys), None, True
+                self._room = snapshot.offer.size
+                self._manifest, self._missing = {}, dict.fromkeys(split_hashes(snapshot.offer.manifest))
                 return
-            if best != own:
-                self._begin(self.offers[best[0]])
-            own, self._sponsors, self._choose_at = best, best, None
-            self._slow_at = context.now + (SUSPENDED_TIMEOUTS * context.timeout_ms << self._patience)
-        elif support < _Support.CORRECT_VALIDATOR and len(sources) > 1 and context.now >= self._slow_at:
-            self._patience += 1
-            for key in self._sponsors:
-                self._suspend(key, "it sends its snapshot too slowly")
-            # Choose at once, so that the rival's sources must keep to the offer with which they have won.
-            self.requests, self._choose_at = {}, context.now
-            self._advance()
-            return
-        self._backers |= dict.fromkeys(key for key in own if key in validators or len(self._backers) < MAX_OTHER_OFFERS)
-        # Validators take turns by power, so that slow liars get no more than their share of the requests.
-        powers = validators.powers
-        for key in sorted(own, key=lambda key: (self._turns[key] + 1) / powers[key] if key in powers else inf):
-            self._request(key, is_validator=key in powers)
-
-    def _begin(self, snapshot: Snapshot) -> None:
-        context, stored = self._context, set(self._kept[1] if self._kept[0] == snapshot.name else ())
-        if self._kept[0] != snapshot.name:
-            context.outputs.append(KeepOffer(snapshot.offer))
-        self.current, self.requests, self._kept, self._backers = snapshot, {}, (b"", ()), {}
-        self._turns.clear()
-        self._missing = {
-            index: None for index in range(len(snapshot.offer.hashes) // DIGEST_BYTES) if index not in stored
-        }
 
     # --- Chunks ------------------------------------------------------------------------------------------------------
 
-    def _request(self, peer: bytes, *, is_validator: bool) -> None:
-        is_full = len(self.requests) >= MAX_REQUESTS - (not is_validator)
-        if self.current is None or not self._missing or peer in self.requests or is_full:
-            return
-        if is_validator:
-            self._turns[peer] += 1
-        # The last chunks are requested from every source, so that a slow one delays nothing.
-        owed = [index for index, _ in self.requests.values()]
-        index = next((index for index in self._missing if index not in owed), next(iter(self._missing)))
-        self.requests[peer] = index, self._context.now
-        self._context.send([peer], FetchChunk(self.current.state.height, index))
+    def wants(self) -> list[Want]:
+        """List the next missing pieces or, without a snapshot that is sure to last, request further changes."""
+        wants: list[Want] = []
+        if (validators := self.validators) is None:
+            return wants
+        if self.current is not None:
+            height, sources = self.current.state.height, self._fetcher.draw(self._sources, validators)
+            wants += [(FetchPiece(height, each), sources) for each in islice(self._missing, 2 * MAX_REQUESTS)]
+        if not (self._is_settled or self.is_expired):
+            wants.insert(0, (FetchChanges(self._since), self._fetcher.draw(self._peers.heard(), validators)))
+        return wants
 
-    def on_chunk(self, peer: bytes, chunk: Chunk) -> None:
-        """Store a requested chunk if it is the one that the offer names."""
-        current, index, size = self.current, chunk.index, self._context.chunk_bytes
-        if (
-            current is None
-            or peer not in self.requests
-            or (chunk.height, index) != (current.state.height, self.requests[peer][0])
-        ):
+    def on_piece(self, digest: bytes, data: bytes) -> None:
+        """Keep a verified piece if it is missing."""
+        if self.current is None or digest not in self._missing:
             return
-        del self.requests[peer]
-        expected = current.offer.hashes[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
-        if len(chunk.data) != min(size, current.offer.size - index * size) or sha256(chunk.data).digest() != expected:
-            self._suspend(peer, f"its chunk {index} is missing or is not the one that it has offered")
-        elif index in self._missing:
-            del self._missing[index]
-            self._slow_at += CHUNK_TIMEOUTS * self._context.timeout_ms << self._patience
-            self._context.outputs.append(KeepChunk(index, chunk.data))
-        self._advance()
+        del self._missing[digest]
+        if self._chunks is None:
+            self._manifest[digest] = data
+        elif len(data) > self._room:
+            self._give_up(self.current, "its chunks exceed its size")
+        else:
+            self._room -= len(data)
+            self._context.outputs.append(KeepChunk(digest, data))
+
+    def on_failure(self, peer: bytes, request: FetchPiece) -> None:
+        """Stop counting on a peer that has not supplied a piece, until it offers the snapshot again."""
+        if self.current is not None and request.height == self.current.state.height:
+            self._sources.pop(peer, None)
+            self._offers.pop(peer, None)
+
+    def next_call(self) -> Export | Gather | Restore | None:
+        """Return what the application or the store must do now."""
+        if self.current is None or self._missing:
+            return None
+        if self._may_export:
+            self._may_export = False
+            return Export(self._own_height)
+        self.is_calling = True
+        if self._chunks is None:
+            return Gather(b"".join([self._manifest[each] for each in split_hashes(self.current.offer.manifest)]))
+        self.is_needed = True
+        self._context.outputs.append(MarkVoid())
+        return Restore(self.current.state.height)
+
+    def on_gathered(self, gathered: Gathered) -> None:
+        """Take the answer to `Gather`."""
+        self._chunks = sum(map(len, self._manifest.values())) // DIGEST_BYTES
+        self._missing, self.is_calling = dict.fromkeys(gathered.missing), False
+        if gathered.problem:
+            self._context.outputs.append(Report("export-failed", gathered.problem))
 
     def on_restored(self, snapshot: Snapshot, value: object, error: ApplicationError | None) -> bool:
-        """Return whether the application has restored the certified state. If not, give the snapshot up."""
-        state, offer, problem = snapshot.state, snapshot.offer, None
+        """Return whether the application has restored the certified state. If not, give the snapshot up for a while."""
+        context, state, offer, problem = self._context, snapshot.state, snapshot.offer, None
         if error is not None:
             problem = str(error)
         elif not isinstance(value, Executed):
@@ -378,44 +350,16 @@ class Download:
                 problem = f"the certified app hash is {state.app_hash.hex()}, but restore has {value.app_hash.hex()}"
         else:
             try:
-                problem = divergence(
-                    state.result_of(offer.block, value, self._context.genesis), offer.certificate.result
-                )
+                problem = divergence(state.result_of(offer.block, value, context.genesis), offer.certificate.result)
             except ApplicationError as invalid:
                 problem = str(invalid)
         if problem is not None:
-            self._give_up(problem)
+            self._give_up(snapshot, problem)
         return problem is None
 
-    def _give_up(self, reason: str) -> None:
-        """Forget the current snapshot, and suspend all peers that offer it."""
-        if self.current is not None:
-            text = f"the snapshot at height {self.current.state.height} is unusable: {reason}"
-            self._context.outputs += Report("unusable-snapshot", text), KeepOffer(None)
-            self._problem = f"; {text}"
-            for peer in self._backers | dict.fromkeys(self._sources_of(self.current)):
-                self._suspend(peer, "it has offered an unusable snapshot")
-        self.current, self.requests = None, {}
-
-    def _suspend(self, peer: bytes, reason: str) -> None:
-        context, failures = self._context, self._suspended.pop(peer, (0, 0))[0]
-        self._suspended[peer] = failures + 1, self._suspended_until(failures)
-        if len(self._suspended) > MAX_OTHER_PEERS:
-            del self._suspended[next(key for key in self._suspended if key not in (self.validators or ()))]
-        self._sponsors = [key for key in self._sponsors if key != peer]
-        self._asked.discard(peer)
-        self.offers.pop(peer, None)
-        self.requests.pop(peer, None)
-        context.outputs.append(Report("snapshot-source", f"ignoring {short(peer)} for a while, because {reason}"))
-
-    def _suspended_until(self, failures: int) -> int:
-        return self._context.now + (SUSPENDED_TIMEOUTS * self._context.timeout_ms << min(failures, 12))
-
-    def _is_suspended(self, peer: bytes) -> bool:
-        return peer in self._suspended and self._context.now < self._suspended[peer][1]
-
-
-def _holds_a_third(validators: ValidatorSet, keys: Iterable[bytes]) -> bool:
-    """Return whether keys hold more power than Byzantine validators may, so that one of them is correct."""
-    listed = set(keys)
-    return sum(power for key, power in validators.stakes if key in listed) > validators.quorum.faults
+    def _give_up(self, snapshot: Snapshot, reason: str) -> None:
+        context, text = self._context, f"the snapshot at height {snapshot.state.height} is unusable: {reason}"
+        context.outputs.append(Report("unusable-snapshot", text))
+        self._failed[snapshot.name] = context.now + RETRY_TIMEOUTS * context.timeout_ms
+        self._problem, self.current, self._sources, self._missing, self._chunks = f"; {text}", None, {}, {}, None
+        self.is_calling = self._is_settled = False

@@ -83,7 +83,8 @@ def status_of(machine: Machine) -> ValidatorStatus:
     validators, engine = machine.state.validators, machine.state.engine
     crashes = tolerated_crashes(validators)
     waiting_for, waiting_on = _what_is_missing(machine)
-    snapshot, execution = machine.syncing.current if machine.syncing else None, machine.execution
+    download, execution = machine.download, machine.execution
+    snapshot = download.current if download else None
     within = execution.height + machine.context.genesis.depth
     ahead = set(machine.peers.reaching(within + 1))
     is_behind = machine.state.height > within or not validators.is_quorum(
@@ -100,7 +101,7 @@ def status_of(machine: Machine) -> ValidatorStatus:
         dropped_messages=machine.context.dropped_messages,
         mempool_transactions=len(machine.intake.pool.entries) if machine.intake else 0,
         mempool_bytes=machine.intake.pool.size if machine.intake else 0,
-        snapshot_progress=machine.syncing.progress() if machine.syncing else None,
+        snapshot_progress=download.progress() if download and (snapshot or download.is_needed) else None,
         snapshot_result=snapshot.offer.certificate.result if snapshot else None,
         is_catching_up=machine.syncing is not None or is_behind,
         engine=engine,
@@ -134,12 +135,12 @@ def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
     state, peers, height = machine.state, machine.peers, machine.state.height + 1
     if isinstance(machine.call, Call):
         return f"the application's {machine.call.__struct_config__.tag}", []
-    if machine.syncing is not None:
-        return machine.syncing.waiting_for()
+    if machine.download is not None:
+        return machine.download.waiting_for()
     is_validator = machine.context.key in state.validators  # it reports no claim of a key without power
     ahead = [key for key in peers.reaching(height) if key in state.validators or not is_validator]
     if ahead and not any(peers.keeps(key, height) for key in ahead):
-        return f"a peer that has not pruned block {height}", ahead
+        return f"a peer that has not pruned block {height}, or state sync", ahead
     if machine.engine_error is not None:
         return f"an engine that works: {machine.engine_error}", []
     if (failed_at := machine.context.key_failed_at) and machine.context.now < failed_at + machine.context.timeout_ms:

@@ -120,8 +120,8 @@ class Caller:
         def finish(value: Any, error: BaseException | None) -> None:
             if error is None and inspect.isawaitable(value):
                 return self._start(lambda: value, finish)
-            if name == "export" and isinstance(value, tuple | list) and value:
-                self._exported = value[-1]
+            if name == "export" and isinstance(value, tuple | list) and len(value) > 1:
+                self._exported = value[1]
             if error is not None and not (isinstance(error, NotReady) and self._stopping.is_set()):
                 error = _blamed(error, name, arguments)
                 if name in ("execute", "commit") and not self._scope.cancel_called:
@@ -333,7 +333,9 @@ class Driver:
             elif isinstance(output, events.Serve):
                 self._outboxes.serve(output)
             elif isinstance(output, events.Load):
-                self._disk.submit(partial(self._store.load, output.first), self._on_loaded)
+                self._disk.submit(partial(self._store.load, output.first), self._resume)
+            elif isinstance(output, events.Gather):
+                self._disk.submit(partial(self._store.gather, output.manifest), self._resume)
             elif isinstance(output, Notice):
                 self._perform(output)
             elif isinstance(output, events.Halt):
@@ -349,9 +351,6 @@ class Driver:
             self._resume(events.Answered(None, error), None)
         else:
             self._resume(events.Answered(value), error)
-
-    def _on_loaded(self, loaded: events.Loaded | None, error: BaseException | None) -> None:
-        self._resume(loaded, error)
 
     def _resume(self, event: events.Input | None, error: BaseException | None) -> None:
         self._failure = self._failure or error

@@ -1,16 +1,13 @@
 """Large payloads as files, which the log and the block store share, so that each is written only once."""
 
 from collections.abc import Callable, Iterable
-from hashlib import sha256
 
 from msgspec.structs import replace
 
-from bftkit.chain.protocol.block import Block
+from bftkit.chain.protocol.block import PIECE_BYTES, Block, hash_pieces, is_detached
 from bftkit.chain.storage.atomic_write import TEMPORARY_SUFFIX, join, make_durable_directory, replace_file
 from bftkit.chain.storage.interface import Storage
 from bftkit.errors import StorageError
-
-_EMPTY_HASH = sha256().digest()
 
 
 def _name(block: Block) -> str:
@@ -19,10 +16,6 @@ def _name(block: Block) -> str:
 
 def _height(name: str) -> int:
     return int(name.partition("-")[0])
-
-
-def _is_detached(block: Block) -> bool:
-    return not block.payload and block.header.payload_hash != _EMPTY_HASH
 
 
 class PayloadFiles:
@@ -50,7 +43,7 @@ class PayloadFiles:
         A file above those heights stays until its height is final, because another key's log may need it. Any other
         stays until the first `write`, so a start that is refused deletes nothing.
         """
-        names = {_name(block) for block in logged if _is_detached(block)}
+        names = {_name(block) for block in logged if is_detached(block)}
         for name in self._storage.list(self._directory):
             if not name.partition("-")[0].isdecimal():
                 continue
@@ -78,7 +71,7 @@ class PayloadFiles:
 
     def size(self, block: Block) -> int:
         """Return the size of a block's file, or 0 if it has none."""
-        has_file = _is_detached(block) and self._storage.exists(path := join(self._directory, _name(block)))
+        has_file = is_detached(block) and self._storage.exists(path := join(self._directory, _name(block)))
         return self._storage.size(path) if has_file else 0
 
     def attach(self, block: Block) -> Block:
@@ -87,13 +80,19 @@ class PayloadFiles:
         Raises:
             StorageError: The file is missing or damaged.
         """
-        if not _is_detached(block):
+        if not is_detached(block):
             return block
         path = join(self._directory, _name(block))
         payload = self._storage.read(path, 0, self.size(block))
-        if sha256(payload).digest() != block.header.payload_hash:
+        if hash_pieces(payload) != block.header.piece_hashes:
             raise StorageError(f"the payload of block {block.height} in {path} is damaged", path)
         return replace(block, payload=payload)
+
+    def piece(self, block: Block, offset: int) -> bytes:
+        """Return the unverified piece at an offset in a block's payload, whether the block is detached or not."""
+        if not is_detached(block):
+            return block.payload[offset : offset + PIECE_BYTES]
+        return self._storage.read(join(self._directory, _name(block)), offset, PIECE_BYTES)
 
     def sweep(self, height: int, stored: Callable[[int], Block | None]) -> None:
         """Remove the payloads up to a final height that belong to no stored block."""
@@ -103,7 +102,7 @@ class PayloadFiles:
 
     def prune(self, blocks: Iterable[Block]) -> None:
         """Remove the payloads of deleted blocks."""
-        self._remove([_name(block) for block in blocks if _is_detached(block)])
+        self._remove([_name(block) for block in blocks if is_detached(block)])
 
     def _remove(self, names: list[str]) -> None:
         for name in names:

@@ -2,25 +2,78 @@
 
 import io
 import threading
+from bisect import bisect_right
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
 from hashlib import sha256
+from itertools import accumulate
 from typing import Any, BinaryIO
 
-from bftkit.chain.protocol.events import KeepChunk, KeepOffer, KeepSuspects
-from bftkit.chain.protocol.messages import CODEC, SnapshotOffer
+import msgspec
+
+from bftkit.chain.protocol.block import Header, split_hashes
+from bftkit.chain.protocol.events import DropChunks, Gathered, KeepChunk, KeepTrusted, MarkVoid, Shelve
+from bftkit.chain.protocol.messages import MAX_MANIFEST_PIECES
 from bftkit.chain.protocol.state_sync import Saved
+from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.chain.storage.atomic_write import join, make_durable_directory, replace_file
 from bftkit.chain.storage.interface import Storage
-from bftkit.core.ids import DIGEST_BYTES, PUBLIC_KEY_BYTES
-from bftkit.errors import MalformedMessage
+from bftkit.core.ids import DECODE_ERRORS
 
 MAX_OPEN_SNAPSHOTS = 3
 """Number of snapshots that stay open, so that a download survives the application's deletion of its file."""
 
-_OFFER_FILE = "offer"
-_SUSPECTS_FILE = "suspects"
-"""Holds the store's height and the suspects' keys, from before a call of `restore` until one has succeeded."""
+_TRUSTED_FILE = "trusted"
+_VOID_FILE = "void"
+"""Holds the store's height, from before a call of `restore` until one has succeeded."""
+
+
+class Exported:
+    """One snapshot of the application. Any thread may call its methods."""
+
+    def __init__(self, shelved: Shelve, chunk_bytes: int) -> None:
+        self.height: int = shelved.height
+        self.file: BinaryIO = shelved.file
+        self._ends, self._chunk_bytes = shelved.ends, chunk_bytes
+        self._lock = threading.Lock()
+        self._summary: tuple[int, bytes] | None = None
+        self._places: dict[bytes, tuple[int, int] | bytes] = {}
+        """The offset and the length of each chunk, and the pieces of the manifest, by their hashes."""
+
+    def _read(self, offset: int, length: int) -> bytes:
+        with self._lock:
+            if self.file.closed:
+                return b""
+            self.file.seek(offset)
+            return self.file.read(length)
+
+    def summary(self) -> tuple[int, bytes]:
+        """Return the size, and the hashes of the manifest's pieces. The first call reads the whole file."""
+        if self._summary is None:
+            size, hashes, step = 0, list[bytes](), self._chunk_bytes
+            for end in [*sorted(self._ends), 1 << 62]:
+                while size < end and (chunk := self._read(size, min(step, end - size))):
+                    hashes.append(sha256(chunk).digest())
+                    self._places[hashes[-1]], size = (size, len(chunk)), size + len(chunk)
+            if len(manifest := b"".join(hashes)) > MAX_MANIFEST_PIECES * step:
+                raise ValueError(f"the snapshot at height {self.height} has too many chunks: {len(hashes):,}")
+            pieces = [manifest[at : at + step] for at in range(0, len(manifest), step)]
+            self._places |= {sha256(each).digest(): each for each in pieces}
+            self._summary = size, b"".join([sha256(each).digest() for each in pieces])
+        return self._summary
+
+    def piece(self, digest: bytes) -> bytes:
+        """Return a chunk or a piece of the manifest, or nothing if `summary` has found none or the file has changed."""
+        place = self._places.get(digest, b"")
+        data = place if isinstance(place, bytes) else self._read(*place)
+        return data if sha256(data).digest() == digest else b""
+
+    def close(self) -> None:
+        """Close the file."""
+        with self._lock:
+            self.file.close()
 
 
 class Shelf:
@@ -30,121 +83,118 @@ class Shelf:
         self._chunk_bytes = chunk_bytes
         self._lock = threading.Lock()
         self._newest = 0
-        self._added: deque[tuple[int, BinaryIO]] = deque()
-        self._files: dict[int, BinaryIO] = {}
-        self._manifests: dict[int, tuple[int, bytes]] = {}
+        self._added: deque[Exported] = deque()
+        self._open: list[Exported] = []
 
-    def add(self, height: int, file: BinaryIO) -> None:
+    def add(self, shelved: Shelve) -> None:
         """Take over a file, or close it if it is not newer than the others."""
-        if height > self._newest:
-            self._newest = height
-            with suppress(IndexError):  # no offer has needed the previous one
-                self._added.pop()[1].close()
-            self._added.append((height, file))
-        elif all(file is not each for each in (*self._files.copy().values(), *dict(self._added.copy()).values())):
-            file.close()
+        if shelved.height > self._newest:
+            self._newest = shelved.height
+            with suppress(IndexError):  # no request has needed the previous one
+                self._added.pop().file.close()
+            self._added.append(Exported(shelved, self._chunk_bytes))
+        elif all(shelved.file is not each.file for each in (*self._added.copy(), *self._open)):
+            shelved.file.close()
 
-    def heights(self) -> list[int]:
-        """List the heights of the snapshots, newest first."""
+    def snapshots(self) -> list[Exported]:
+        """List the snapshots, newest first."""
         with self._lock:
             with suppress(IndexError):
-                self._files.update([self._added.popleft()])
-            for height in list(self._files)[:-MAX_OPEN_SNAPSHOTS]:
-                self._manifests.pop(height, None)
-                self._files.pop(height).close()
-            return list(reversed(self._files))
-
-    def chunk(self, height: int, index: int) -> bytes:
-        """Return a chunk, or nothing if there is none."""
-        with self._lock:
-            if height not in self._files or index * self._chunk_bytes >= self._files[height].seek(0, io.SEEK_END):
-                return b""
-            self._files[height].seek(index * self._chunk_bytes)
-            return self._files[height].read(self._chunk_bytes)
-
-    def manifest(self, height: int) -> tuple[int, bytes]:
-        """Return a snapshot's size and the hashes of its chunks. The first call reads the whole file."""
-        if height not in self._manifests:
-            size, hashes = 0, list[bytes]()
-            while chunk := self.chunk(height, len(hashes)):
-                size += len(chunk)
-                hashes.append(sha256(chunk).digest())
-            self._manifests[height] = size, b"".join(hashes)
-        return self._manifests[height]
+                self._open = [self._added.popleft(), *self._open]
+            while len(self._open) > MAX_OPEN_SNAPSHOTS:
+                self._open.pop().close()
+            return self._open.copy()
 
     def close(self) -> None:
         """Close all files."""
-        self.heights()
-        with self._lock:
-            while self._files:
-                self._files.popitem()[1].close()
+        for each in self.snapshots():
+            each.close()
 
 
 class ChunkFiles:
-    """A directory with one offer and its chunks. A chunk is not synced, because its hash shows whether it is intact."""
+    """A directory of chunks, each named by its hash. A chunk is not synced, because that hash shows if it is intact."""
 
-    def __init__(self, storage: Storage, directory: str, chunk_bytes: int) -> None:
-        self._storage, self._directory, self._chunk_bytes = storage, directory, chunk_bytes
-        self._size = 0
+    def __init__(self, storage: Storage, directory: str) -> None:
+        self._storage, self._directory = storage, directory
+        self._names: list[str] = []
+        """The chunks of the last manifest, in order."""
 
-    def _read(self, name: object) -> bytes:
-        path = join(self._directory, str(name))
+    def _read(self, name: str) -> bytes:
+        path = join(self._directory, name)
         return self._storage.read(path, 0, self._storage.size(path)) if self._storage.exists(path) else b""
+
+    def _list(self) -> list[str]:
+        return list(self._storage.list(self._directory)) if self._storage.exists(self._directory) else []
 
     def load(self, height: int) -> Saved:
         """Return what an earlier run has left while the store had this height."""
-        marker, size = self._read(_SUSPECTS_FILE), PUBLIC_KEY_BYTES
-        keys = tuple(marker[at : at + size] for at in range(8, len(marker), size) if marker[:8] == height.to_bytes(8))
-        with suppress(MalformedMessage):
-            if (
-                isinstance(offer := CODEC.decode(self._read(_OFFER_FILE)), SnapshotOffer)
-                and offer.block.height > height + 1
-            ):
-                self._size = offer.size
-                hashes = [offer.hashes[at : at + DIGEST_BYTES] for at in range(0, len(offer.hashes), DIGEST_BYTES)]
-                intact = (index for index, each in enumerate(hashes) if sha256(self._read(index)).digest() == each)
-                return Saved(offer, tuple(intact), keys)
-        self.clear(*[_SUSPECTS_FILE] * bool(keys))
-        return Saved(suspects=keys)
+        trusted = None
+        with suppress(*DECODE_ERRORS):  # there is no file, or a peer supplies the header again
+            trusted = msgspec.msgpack.decode(self._read(_TRUSTED_FILE), type=tuple[Header, ValidatorSet])
+        return Saved(trusted, self._read(_VOID_FILE) == height.to_bytes(8), bool(self._list()))
 
-    def write(self, output: KeepOffer | KeepChunk | KeepSuspects, height: int) -> None:
-        """Store a chunk or the suspects, or replace the offer and remove its chunks."""
-        if isinstance(output, KeepSuspects):
-            replace_file(self._storage, join(self._directory, _SUSPECTS_FILE), [height.to_bytes(8), *output.keys])
-            return
-        if isinstance(output, KeepOffer):
-            self.clear(_SUSPECTS_FILE)
-            if output.offer is not None:
-                make_durable_directory(self._storage, self._directory)
-                replace_file(self._storage, join(self._directory, _OFFER_FILE), [CODEC.encode(output.offer)])
-                self._size = output.offer.size
-            return
-        file = self._storage.open_append(join(self._directory, str(output.index)))
+    def write(self, output: KeepTrusted | KeepChunk | DropChunks | MarkVoid, height: int) -> None:
+        """Perform an output of state sync while the store has this height."""
+        if isinstance(output, DropChunks):
+            self.clear()
+        elif isinstance(output, KeepChunk):
+            self._write(output.digest.hex(), output.data)
+        else:
+            make_durable_directory(self._storage, self._directory)
+            if isinstance(output, MarkVoid):
+                replace_file(self._storage, join(self._directory, _VOID_FILE), [height.to_bytes(8)])
+            else:
+                data = msgspec.msgpack.encode(output.trusted)
+                replace_file(self._storage, join(self._directory, _TRUSTED_FILE), [data])
+
+    def _write(self, name: str, data: bytes) -> None:
+        file = self._storage.open_append(join(self._directory, name))
         try:
             file.truncate(0)
-            file.write([output.data])
+            file.write([data])
         finally:
             file.close()
 
+    def gather(self, manifest: bytes, own: list[Exported]) -> Gathered:
+        """Keep only the chunks of a manifest, add those that the node's own snapshots have, and list the others."""
+        hashes, missing, problem = split_hashes(manifest), list[bytes](), ""
+        self._names = [each.hex() for each in hashes]
+        make_durable_directory(self._storage, self._directory)
+        self.clear(_TRUSTED_FILE, _VOID_FILE, *self._names)
+        try:
+            for each in own:
+                each.summary()
+        except Exception as error:  # the application has supplied the files
+            own, problem = [], f"cannot read this node's own snapshot: {error!r}"
+        for digest in dict.fromkeys(hashes):
+            if sha256(self._read(digest.hex())).digest() == digest:
+                continue
+            if data := next(filter(None, (each.piece(digest) for each in own)), b""):
+                self._write(digest.hex(), data)
+            else:
+                missing.append(digest)
+        return Gathered(tuple(missing), problem)
+
     def clear(self, *kept: str) -> None:
         """Remove all files, or all others."""
-        for name in self._storage.list(self._directory) if self._storage.exists(self._directory) else ():
-            if name not in kept:
-                self._storage.remove(join(self._directory, name))
+        for name in sorted(set(self._list()).difference(kept)):
+            self._storage.remove(join(self._directory, name))
 
     def open(self) -> BinaryIO:
-        """Return the complete snapshot as one seekable file."""
-        return io.BufferedReader(
-            _Joined(self._storage, self._directory, self._chunk_bytes, self._size), self._chunk_bytes
-        )
+        """Return the chunks of the last manifest as one seekable file."""
+        paths = [join(self._directory, name) for name in self._names]
+        return io.BufferedReader(_Joined(paths, self._storage.size, self._storage.read), 1 << 18)
 
 
 class _Joined(io.RawIOBase):
-    """Reads the chunks as one file."""
+    """Reads files as one file."""
 
-    def __init__(self, storage: Storage, directory: str, chunk_bytes: int, size: int) -> None:
-        self._storage, self._directory, self._chunk_bytes, self._size = storage, directory, chunk_bytes, size
-        self._position = 0
+    def __init__(self, paths: list[str], size: Callable[[str], int], read: Callable[[str, int, int], bytes]) -> None:
+        self._paths, self._size, self._read, self._position = paths, size, read, 0
+
+    @cached_property
+    def _starts(self) -> list[int]:
+        return [0, *accumulate(map(self._size, self._paths))]
 
     def readable(self) -> bool:
         return True
@@ -153,14 +203,14 @@ class _Joined(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
-        self._position = max(0, offset + (0, self._position, self._size)[whence])
+        self._position = max(0, offset + (self._starts[-1] if whence == io.SEEK_END else self._position * whence))
         return self._position
 
     def readinto(self, buffer: Any, /) -> int:
-        if self._position >= self._size:
+        if (index := bisect_right(self._starts, self._position) - 1) == len(self._paths):
             return 0
-        index, offset = divmod(self._position, self._chunk_bytes)
-        data = self._storage.read(join(self._directory, str(index)), offset, min(len(buffer), self._chunk_bytes))
+        length = min(len(buffer), self._starts[index + 1] - self._position)
+        data = self._read(self._paths[index], self._position - self._starts[index], length)
         buffer[: len(data)] = data
         self._position += len(data)
         return len(data)

@@ -4,21 +4,21 @@ import os
 import re
 import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
+from hashlib import sha256
+from itertools import islice
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
 
-from bftkit.chain.protocol.block import Block, Certificate, FinalBlock, Header
-from bftkit.chain.protocol.context import StateSync
+from bftkit.chain.protocol.block import PIECE_BYTES, Block, Certificate, FinalBlock, Header, piece_offset
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.events import (
     Call,
+    Downloaded,
+    Gathered,
     Install,
-    KeepChunk,
-    KeepOffer,
-    KeepSuspects,
     Loaded,
     Output,
     Prune,
@@ -31,21 +31,23 @@ from bftkit.chain.protocol.events import (
 )
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.messages import (
-    CHUNK_BYTES,
     CODEC,
     MAX_BLOCKS,
     REPLY_BYTES,
     Blocks,
-    Chunk,
+    Changes,
     Fetch,
     FetchBlocks,
-    FetchChunk,
+    FetchChanges,
+    FetchPiece,
+    Missing,
+    Piece,
     Proposal,
     SnapshotOffer,
 )
 from bftkit.chain.protocol.records import LiveRecords, Record
 from bftkit.chain.protocol.state import ChainState
-from bftkit.chain.protocol.state_sync import Saved, lacks_state
+from bftkit.chain.protocol.state_sync import Saved
 from bftkit.chain.storage.atomic_write import join, make_durable_directory
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.interface import Storage
@@ -53,7 +55,7 @@ from bftkit.chain.storage.payload_files import PayloadFiles
 from bftkit.chain.storage.signers import Signers, open_log, signers_after
 from bftkit.chain.storage.snapshot_files import ChunkFiles, Shelf
 from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.errors import ConfigurationError, StorageError
+from bftkit.errors import StorageError
 
 LOCK_FILE = "lock"
 BLOCKS_FILE = "blocks.db"
@@ -74,6 +76,9 @@ COMPACTED_AFTER_BYTES = 4 << 20
 
 LARGE_PAYLOAD_BYTES = 256 << 10
 """Size from which a payload gets a file of its own."""
+
+SCANNED_BYTES = 8 << 20
+"""Size of the stored blocks after which a reply ends, even if it has left their payloads out."""
 
 _STATE = 0
 """The database's key for the chain's state. The key of a block is its height."""
@@ -128,7 +133,7 @@ class ChainStore:
         key: bytes,
         compacted_after_bytes: int = COMPACTED_AFTER_BYTES,
         large_payload_bytes: int = LARGE_PAYLOAD_BYTES,
-        chunk_bytes: int = CHUNK_BYTES,
+        chunk_bytes: int = PIECE_BYTES,
         *,
         create: bool = True,
     ) -> None:
@@ -144,9 +149,9 @@ class ChainStore:
         """The records that a restart needs."""
         self.directory: str = directory_of(genesis)
         self._genesis, self._shelf = genesis, Shelf(chunk_bytes)
-        self._chunks = ChunkFiles(storage, join(self.directory, SNAPSHOT_DIRECTORY), chunk_bytes)
+        self._chunks = ChunkFiles(storage, join(self.directory, SNAPSHOT_DIRECTORY))
         """The snapshot that is being downloaded."""
-        self._downloaded: list[KeepOffer | KeepChunk | KeepSuspects | Install] = []
+        self._downloaded: list[Downloaded] = []
         self._key = key
         if not create and not storage.exists(join(self.directory, BLOCKS_FILE)):
             raise StorageError(f"no blocks found in {self.directory!r}", self.directory)
@@ -196,21 +201,13 @@ class ChainStore:
         for key, proposal in live.proposals.items():
             live.proposals[key] = replace(proposal, block=self._files.attach(proposal.block))
 
-    def saved_download(self, settings: StateSync | None) -> Saved:
-        """Return what an unfinished state sync has left, and delete what is not needed.
+    def saved_download(self) -> Saved:
+        """Return what an unfinished state sync has left."""
+        return self._chunks.load(self.state.height)
 
-        Raises:
-            ConfigurationError: There are no settings, although the application's state is void.
-        """
-        saved = self._chunks.load(self.state.height)
-        if settings is None and saved.suspects:
-            raise ConfigurationError(
-                "state_sync is still needed, because `restore` has replaced the application's state without success; "
-                "to replay all blocks instead, delete that state and the data directory"
-            )
-        if not lacks_state(settings, self.state, saved):
-            self._chunks.clear()
-        return saved
+    def gather(self, manifest: bytes) -> Gathered:
+        """Perform the output `Gather`."""
+        return self._chunks.gather(manifest, self._shelf.snapshots())
 
     def stage(self, outputs: Iterable[Output]) -> list[Output]:
         """Queue the writes among a machine's outputs, and return the others, which must wait while `needs_flush`."""
@@ -228,8 +225,8 @@ class ChainStore:
             elif isinstance(output, StoreChanges):
                 self._queue({_CHANGES + change[0].height: _encoded(change) for change in output.changes})
             elif isinstance(output, Shelve):
-                self._shelf.add(output.height, output.file)
-            elif isinstance(output, KeepOffer | KeepChunk | KeepSuspects | Install):
+                self._shelf.add(output)
+            elif isinstance(output, Downloaded):
                 self._downloaded.append(output)
                 if isinstance(output, Install):
                     self.state, self.first_block = output.state, output.state.height + 1
@@ -368,20 +365,65 @@ class ChainStore:
             raise StorageError(f"block {first} in {BLOCKS_FILE} is missing", BLOCKS_FILE)
         return Loaded(found[1], self.read(first))
 
-    def reply(self, request: Fetch) -> bytes | None:
-        """Return the encoded answer to a peer's request, if any. One thread at a time may ask for snapshots."""
+    def reply(self, request: Fetch, inline_bytes: int = PIECE_BYTES) -> bytes | None:
+        """Return the encoded answer to a peer's request, if any. One thread at a time may ask for an offer."""
         if isinstance(request, FetchBlocks):
-            return CODEC.encode(Blocks(self.read(request.first)))
-        if isinstance(request, FetchChunk):
-            return CODEC.encode(Chunk(request.height, request.index, self._shelf.chunk(request.height, request.index)))
+            blocks = self._blocks_from(request.first, inline_bytes)
+            return CODEC.encode(Blocks(blocks) if blocks else Missing(request))
+        if isinstance(request, FetchPiece):
+            data = self._piece(request)
+            return CODEC.encode(Piece(request, data) if data else Missing(request))
+        if isinstance(request, FetchChanges):
+            changes, room = [], PIECE_BYTES
+            for change in islice(self.validator_changes(request.first), MAX_BLOCKS):
+                changes.append(change)
+                if (room := room - len(canonical(change))) <= 0:
+                    break
+            return CODEC.encode(Changes(request.first, tuple(changes)))
         trusted = None
         if found := self._with_state(request.trusted_height):
             trusted = found[0].block.header, found[1].validators
-        for height in self._shelf.heights():
-            if height >= self._genesis.initial_height and (found := self._with_state(height + 1)):
+        for snapshot in self._shelf.snapshots():
+            if snapshot.height >= self._genesis.initial_height and (found := self._with_state(snapshot.height + 1)):
                 proof = replace(found[0].block, payload=b""), found[0].certificate, msgspec.msgpack.encode(found[1])
-                return CODEC.encode(SnapshotOffer(trusted, *proof, *self._shelf.manifest(height)))
+                return CODEC.encode(SnapshotOffer(trusted, *proof, *snapshot.summary()))
         return None
+
+    def _blocks_from(self, first: int, inline_bytes: int) -> tuple[FinalBlock, ...]:
+        """Return blocks of about the size of a piece in all, and detach the payloads that would exceed it."""
+        blocks: list[FinalBlock] = []
+        room, scanned = PIECE_BYTES, 0
+        while len(blocks) < MAX_BLOCKS and room > 0 and scanned < SCANNED_BYTES:
+            if (found := self._with_state(height := first + len(blocks))) is None:
+                break
+            final, scanned = found[0], scanned + len(found[0].block.payload)
+            with self._unless_pruned(height):
+                is_short = (len(final.block.payload) or self._files.size(final.block)) <= min(room, inline_bytes)
+                block = self._files.attach(final.block) if is_short else replace(final.block, payload=b"")
+                blocks.append(replace(final, block=block))
+                room -= len(canonical(blocks[-1]))
+        return tuple(blocks)
+
+    def _piece(self, request: FetchPiece) -> bytes:
+        for snapshot in self._shelf.snapshots():
+            if snapshot.height == request.height and (data := snapshot.piece(request.digest)):
+                return data
+        found = self._with_state(request.height)
+        if found and (offset := piece_offset(found[0].block.header, request.digest)) is not None:
+            with self._unless_pruned(request.height):
+                if sha256(data := self._files.piece(found[0].block, offset)).digest() != request.digest:
+                    raise StorageError(f"the payload of block {request.height} is damaged")
+                return data
+        return b""
+
+    @contextmanager
+    def _unless_pruned(self, height: int) -> Iterator[None]:
+        """Ignore the failure to read a block that has been pruned meanwhile."""
+        try:
+            yield
+        except StorageError:
+            if height >= self.first_block:
+                raise
 
     def _with_state(self, height: int) -> tuple[FinalBlock, ChainState] | None:
         """Return a block, possibly without its payload, and the state before it, without votes."""

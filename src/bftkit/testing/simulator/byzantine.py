@@ -15,16 +15,18 @@ from bftkit.chain.protocol.messages import (
     Acknowledgement,
     Blocks,
     Certified,
-    Chunk,
+    Changes,
     EngineMessage,
     EpochMessage,
     Message,
+    Piece,
     Proposal,
     SnapshotOffer,
     Status,
     Transactions,
     Vote,
 )
+from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.core.statement import SignedMessage, statement_bytes
 from bftkit.errors import MalformedMessage
@@ -41,7 +43,7 @@ FLOOD = 12
 def signed(machine: Machine, block: Block) -> Proposal:
     """Return a proposal for a changed block, with matching hashes and a valid signature."""
     hashes = body_hashes(block.payload, block.last_certificate, block.evidence, block.swap_requests)
-    block = replace(block, header=replace(block.header, payload_hash=hashes[0], consensus_hash=hashes[1]))
+    block = replace(block, header=replace(block.header, piece_hashes=hashes[0], consensus_hash=hashes[1]))
     context = machine.context
     return Proposal(block, context.sign(proposal_bytes(context.genesis.hash, block.height, block.hash)))
 
@@ -74,10 +76,10 @@ def flood(machine: Machine, random: Random, message: Any) -> list[Any]:
 
 
 def withhold(machine: Machine, random: Random, message: Any) -> list[Any]:
-    """Run the engine and claim progress, but send most peers no block, finality vote, chunk or acknowledgement."""
+    """Run the engine and claim progress, but send most peers no block, finality vote, piece or acknowledgement."""
     return (
         []
-        if isinstance(message, Proposal | Vote | Certified | Blocks | Chunk | Acknowledgement) and random.random() < 0.8
+        if isinstance(message, Proposal | Vote | Certified | Blocks | Piece | Acknowledgement) and random.random() < 0.8
         else [message]
     )
 
@@ -87,11 +89,17 @@ def forge_history(machine: Machine, random: Random, message: Any) -> list[Any]:
     if isinstance(message, Status):
         height = message.height + random.choice((0, 1, 2, 1_000))
         return [replace(message, height=height, first_block=random.choice((message.first_block, height)))]
-    if isinstance(message, Chunk):
+    if isinstance(message, Piece):
         return [replace(message, data=message.data[::-1])]
+    if isinstance(message, Changes):
+        alone = ValidatorSet.of({machine.context.key: 1})
+        forged = [
+            (at, replace(each, result=replace(each.result, next_validators=alone))) for at, each in message.changes
+        ]
+        return [replace(message, changes=random.choice((tuple(forged), message.changes[1:])))]
     if isinstance(message, SnapshotOffer):
         return [random.choice((message, replace(message, size=1 << 40), replace(message, state=message.state[:-1])))]
-    if not isinstance(message, Blocks) or not message.blocks:
+    if not isinstance(message, Blocks):
         return [message]
     block, certificate = message.blocks[0].block, message.blocks[0].certificate
     changed = replace(block, payload=INVALID)

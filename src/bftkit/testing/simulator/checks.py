@@ -11,7 +11,7 @@ from bftkit.chain.protocol.events import Report
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.light_client import TrustedHeader, follow_headers
 from bftkit.chain.protocol.machine import MAX_EARLY_MESSAGES, Machine
-from bftkit.chain.protocol.messages import MAX_BLOCKS, MAX_TRANSACTIONS, Vote
+from bftkit.chain.protocol.messages import MAX_BLOCKS, MAX_REQUESTS, MAX_TRANSACTIONS, Vote
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.chain.storage.store import ChainStore
@@ -200,6 +200,7 @@ class ChainChecks:
             ("candidates", len(candidates), (2 * REQUESTS_PER_DEPTH + MAX_RIVALS) * depth * validators),
             ("logged proposals", len(store.live.proposals), MAX_RIVALS * depth * validators),
             ("early messages of one peer", max(map(len, machine.early.values()), default=0), MAX_EARLY_MESSAGES),
+            ("pieces", len(machine.fetcher.pieces), 4 * MAX_REQUESTS + 64 * len(candidates)),
             ("blocks in the backlog", len(machine.execution.backlog), MAX_BLOCKS + 1),
             (
                 "bytes in the mempool",

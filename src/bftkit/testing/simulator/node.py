@@ -167,8 +167,8 @@ class ChainNode:
         context.now, context.wall_ms = self._clocks()
         limits = (COMPACTED_AFTER_BYTES, LARGE_PAYLOAD_BYTES, CHUNK_BYTES) if self.has_small_limits else ()
         self._store = store = ChainStore(self.disk, context.genesis, self.key, *limits)
-        context.mempool, context.state_sync, context.chunk_bytes = self.mempool, self.state_sync, CHUNK_BYTES
-        context.can_export, chunks = True, store.saved_download(self.state_sync)
+        context.mempool, context.state_sync = self.mempool, self.state_sync
+        context.can_export, context.can_restore, chunks = True, True, store.saved_download()
         self._check_stored(store, self._checks.height + 1)
         self._adapter = DeferredExecution(FinalizingLedger(self.ledger)) if self.is_deferred else None
         tip, self._executed = (self._adapter or self.ledger).tip(), None
@@ -357,8 +357,11 @@ class ChainNode:
             self._later(BARRIER_RETRY_US, self.barrier)
         elif isinstance(output, events.Load):
             self.submit(store.load(output.first))
-        elif isinstance(output, events.Serve):
-            if data := store.reply(output.request):
+        elif isinstance(output, events.Gather):
+            self.submit(store.gather(output.manifest))
+        elif isinstance(output, events.Serve) and self.machine is not None:
+            inline_bytes = self.machine.context.inline_bytes
+            if data := CODEC.encode(output.piece) if output.piece else store.reply(output.request, inline_bytes):
                 self._send(self.instance, (output.peer,), data)
         elif isinstance(output, events.Work):
             self._later(self._delay_us("work", (100, 5_000)), self._work, output)
@@ -400,6 +403,8 @@ class ChainNode:
         elif isinstance(call, events.Execute):
             self._executed = value
             self._checks.executed(self.key, call.block, value)
+        elif isinstance(call, events.Restore):
+            self._executed = None
         elif isinstance(call, events.Commit):
             self._executed = None
             self._environment.trace("x", self.instance, call.block.height, call.block.hash)

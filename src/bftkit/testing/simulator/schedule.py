@@ -16,6 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from bftkit.chain.protocol.block import Block, BlockParameters
+from bftkit.chain.protocol.messages import INLINE_BYTES
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.engine import EngineSpec
 from bftkit.core.quorum import FaultModel, Quorum
@@ -64,6 +65,9 @@ OUTAGE_STEPS = 24
 
 TURNS = 16
 """Number of turns in which the rate and the shares are checked, if each is a block. Otherwise it is a quarter."""
+
+RETAINED_BLOCKS = 12
+"""Number of blocks that nodes keep while they prune."""
 
 _INTERVALS_MS = (40, 100, 200)
 
@@ -189,7 +193,7 @@ class ChainSchedule:
             journal=journal,
             engine_options=json.loads(self._engines[0].options),
             majority_engines=crash_tolerant * (random.random() < 0.5 and not self._byzantine),
-            **self._draw_rules(),
+            **self._draw_rules(choices),
         )
         self._price_ms = 0
         """The time of the last move of the price. Applications refuse earlier blocks, as stale."""
@@ -220,7 +224,7 @@ class ChainSchedule:
         self.world.replayers += self._byzantine * attacks_engine
         self._equip(may_halt=may_halt)
 
-    def _draw_rules(self) -> dict[str, Any]:
+    def _draw_rules(self, choices: Choices) -> dict[str, Any]:
         """Draw the rules of the genesis, and limits that are low enough to be reached."""
         choice = self._random.choice
         return {
@@ -232,6 +236,7 @@ class ChainSchedule:
             "checkpoint_interval": choice((4, 4, 16)),
             "initial_height": choice((1, 1, 1_000)),
             "evidence_max_age": choice((2, 10_000)),
+            "inline_bytes": choices.random("inline").choice((INLINE_BYTES, INLINE_BYTES, 8)),
         }
 
     def _equip(self, *, may_halt: bool) -> None:
@@ -485,6 +490,7 @@ class ChainSchedule:
             world.expect_blocks(SNAPSHOT_INTERVAL + 1)
             world.join(self._newcomer.instance)
             world.expect_blocks(1)
+            self._expect_repair()
         # The rate is measured either with all validators, or with as few as possible.
         if self._random.random() < 0.5:
             self._expect_rate()
@@ -495,6 +501,18 @@ class ChainSchedule:
                 self._move_stake()
             self._expect_rate()
         return heal_ms
+
+    def _expect_repair(self) -> None:
+        """Let all nodes prune the blocks that the newcomer misses."""
+        world = self.world
+        self._newcomer.crash()
+        for node in world.nodes:
+            node.ledger.retained = RETAINED_BLOCKS
+        world.expect_blocks(RETAINED_BLOCKS + 3)
+        for node in world.nodes:
+            node.ledger.retained = None
+        self._newcomer.start()
+        world.expect_blocks(1)
 
     def _expect_swap(self) -> None:
         world, checks = self.world, self.world.checks

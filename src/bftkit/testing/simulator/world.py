@@ -10,7 +10,7 @@ from bftkit.chain.protocol.block import BlockParameters, EngineChoice
 from bftkit.chain.protocol.context import Context, MempoolRules, StateSync
 from bftkit.chain.protocol.events import Received, Submitted, Woken
 from bftkit.chain.protocol.genesis import Genesis
-from bftkit.chain.protocol.messages import CODEC, Blocks, Proposal, has_type
+from bftkit.chain.protocol.messages import CODEC, Blocks, Piece, Proposal, has_type
 from bftkit.chain.protocol.status import status_of
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import canonical
@@ -33,6 +33,8 @@ from bftkit.testing.violation import Violation
 MAX_EVENTS = 3_000_000
 """Maximum number of events before a run is reported as non-terminating."""
 
+_LIMITS = ("collect_above", "checkpoint_interval", "inline_bytes")
+
 
 class ChainWorld:
     """The nodes of a chain in virtual time. They are not started.
@@ -46,7 +48,7 @@ class ChainWorld:
         twins: Nodes that run twice with one key, as instances after all others. They are Byzantine.
         timeout_ms: The leader timeout.
         journal: Records all events.
-        **rules: Further arguments for `Genesis`, and the limits `collect_above` and `checkpoint_interval` of `Context`.
+        **rules: Further arguments for `Genesis`, and the limits of `Context` that only the simulator changes.
     """
 
     # Benchmarks replace these in a subclass.
@@ -69,7 +71,7 @@ class ChainWorld:
         self.environment: Environment = Environment(choices or Choices(0), profile, journal)
         if journal is not None:
             journal.peek = _peek
-        limits = {name: rules.pop(name) for name in ("collect_above", "checkpoint_interval") if name in rules}
+        limits = {name: rules.pop(name) for name in _LIMITS if name in rules}
         signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
         self.keys: list[bytes] = sorted(signatures.public_key(f"v{number}") for number in range(len(powers)))
         """The public key of each node, in ascending order."""
@@ -175,7 +177,7 @@ class ChainWorld:
         )
         if node.machine is not None:
             node.crash()
-        node.state_sync = StateSync(block.height, block.hash, trust_period_s=86_400, max_bytes=1 << 20)
+        node.state_sync = StateSync(block.height, block.hash, trust_period_s=86_400)
         node.is_retired = False
         node.start()
         return node
@@ -247,7 +249,7 @@ def short_choice(spec: EngineSpec, settings: tuple[tuple[str, str], ...] = ()) -
 
 
 def _is_bulk(data: bytes) -> bool:
-    return has_type(data, Proposal, Blocks)
+    return has_type(data, Proposal, Blocks, Piece)
 
 
 def _peek(data: bytes) -> Any:

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from bftkit.chain.protocol.consensus.ordering import REQUESTS_PER_DEPTH
 from bftkit.chain.protocol.events import Execute, Validate
-from bftkit.chain.protocol.messages import FetchProposal, FetchVoucher, Proposal, Voucher
+from bftkit.chain.protocol.messages import FetchProposal, FetchVoucher, Missing, Proposal, Voucher
 from tests.chain.lone import MAJORITY, TICK, TIMEOUT, Lone
 
 
@@ -55,8 +55,10 @@ def test_a_missing_block_is_requested_from_the_leader_and_then_by_power():
 def test_a_missing_block_is_requested_from_every_validator_in_time():
     lone = Lone((1,) * 16)
     lone.decide(block := lone.block())
-    lone.wait(TIMEOUT)
-    assert sorted(lone.receivers(FetchProposal(block.hash))) == list(range(1, 16))
+    lone.wait(TICK)
+    for _ in range(20):
+        lone.hear(lone.receivers(request := FetchProposal(block.hash))[-1], Missing(request))
+    assert sorted(lone.receivers(request)) == list(range(1, 16))
 
 
 def test_a_missing_ancestor_is_requested():

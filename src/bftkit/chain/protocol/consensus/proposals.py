@@ -5,20 +5,26 @@ the block is at most `depth` above the last committed one. A refusal expires wit
 and never taken back. A validator also accepts a block for which a third of the power vouches. So a final block was
 accepted by a correct application whatever the engine does, and a block that an engine has locked does not halt the
 chain when the applications change their minds.
+
+A long block arrives detached. Its pieces are fetched only while the block is needed, and it is judged when it is whole.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import dropwhile
 
-from bftkit.chain.protocol.block import Block, proposal_bytes
+from msgspec.structs import replace
+
+from bftkit.chain.protocol.block import PIECE_BYTES, Block, is_consistent, is_detached, piece_offset, proposal_bytes
 from bftkit.chain.protocol.consensus.ordering import Ordering, hash_of_reference
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.events import Report, Send, Write
-from bftkit.chain.protocol.messages import CODEC, FetchProposal, FetchVoucher, Proposal, Voucher
+from bftkit.chain.protocol.fetching import Fetcher, Want
+from bftkit.chain.protocol.messages import CODEC, FetchPiece, FetchProposal, FetchVoucher, Proposal, Voucher
 from bftkit.chain.protocol.records import LiveRecords
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import short
+from bftkit.core.ids import DIGEST_BYTES
 from bftkit.core.log import BlockRef
 from bftkit.errors import EngineError
 
@@ -40,7 +46,7 @@ class Candidate:
     """When it was last refused, or accepted. The time of an acceptance is forgotten when a timeout expires."""
     vouchers: dict[bytes, None] = field(default_factory=dict)
     encoded: bytes = b""
-    """The proposal as a message, once a peer has requested it. All replies share these bytes."""
+    """The proposal as a message, once it has been sent. All replies share these bytes."""
 
     @property
     def block(self) -> Block:
@@ -66,8 +72,9 @@ class Proposals:
         self.refusal: str = ""
         """Why a block was last refused."""
         self._proposed: tuple[bytes | None, int, bytes] | None = None
-        self._fetches: dict[bytes, int] = {}
-        """How many validators have been asked for each missing block."""
+        self._missing: dict[bytes, bytes | None] = {}
+        """The needed blocks that were missing at the last tick, each with the validator to ask first."""
+        self._may_be_detached = False
 
     def advance(self, state: ChainState) -> None:
         """Drop the blocks up to a new final one."""
@@ -150,20 +157,25 @@ class Proposals:
     def add(self, peer: bytes, proposal: Proposal) -> None:
         """Store a signed proposal of this epoch. It must be at most twice the depth above the last final block."""
         context, block, state = self._context, proposal.block, self._state
-        if block.hash in self.candidates or block.height <= state.height:
+        known = self.candidates.get(block.hash)
+        if (known and (is_detached(block) or not is_detached(known.block))) or block.height <= state.height:
             return
         data = proposal_bytes(context.genesis.hash, block.height, block.hash)
         if block.proposer not in state.validators or not context.verify(block.proposer, data, proposal.signature):
             context.reject(peer, "a proposal is not signed by a validator")
-        elif not block.matches_header():
+        elif not is_consistent(block):
             context.reject(peer, "a proposal does not match its header")
+        elif known is not None:
+            known.proposal = proposal
+        elif (len(block.header.piece_hashes) // DIGEST_BYTES - 1) * PIECE_BYTES >= context.max_payload_bytes:
+            context.reject(peer, "the payload of a proposal is too long")
         else:
+            self._may_be_detached |= is_detached(block)
             self.candidates[block.hash] = Candidate(proposal, peer, context.now, self.ordering.view)
             self._evict()
             parent = block.header.parent_hash
-            if block.hash in self._fetches and block.height > state.height + 1 and parent not in self.candidates:
-                self._fetches[parent] = self._fetches.pop(block.hash)  # a branch must not cost a tick for each block
-                context.send([peer], FetchProposal(parent))
+            if block.hash in self._missing and block.height > state.height + 1:
+                self._missing[parent] = peer  # a branch must not cost a tick for each block
 
     def add_draft(self, proposal: Proposal) -> None:
         """Store this leader's new block."""
@@ -180,13 +192,21 @@ class Proposals:
             if not each.is_accepted and key not in needed and newest.setdefault(slot, key) != key:
                 del self.candidates[key]
 
+    def send(self, peers: Iterable[bytes], candidate: Candidate) -> None:
+        """Send a proposal to validators, without its payload if that is long."""
+        context, proposal = self._context, candidate.proposal
+        if others := tuple([peer for peer in peers if peer != context.key]):
+            if len(proposal.block.payload) > context.inline_bytes:
+                proposal = replace(proposal, block=replace(proposal.block, payload=b""))
+            candidate.encoded = candidate.encoded or CODEC.encode(proposal)
+            context.outputs.append(Send(others, candidate.encoded))
+
     def receive(self, peer: bytes, message: FetchProposal | FetchVoucher | Voucher) -> None:
         """Answer a validator's question about a block, or note its answer."""
         if (candidate := self.candidates.get(message.block_hash)) is None:
             return
         if isinstance(message, FetchProposal):
-            candidate.encoded = candidate.encoded or CODEC.encode(candidate.proposal)
-            self._context.outputs.append(Send((peer,), candidate.encoded))
+            self.send([peer], candidate)
         elif isinstance(message, Voucher):
             candidate.vouchers[peer] = None
         elif candidate.is_accepted and (
@@ -197,8 +217,8 @@ class Proposals:
             self._context.send([peer], Voucher(message.block_hash))
 
     def repair(self) -> None:
-        """Ask who has accepted each block that is refused, and twice as many validators as before for a missing one."""
-        context, state, fetches = self._context, self._state, dict[bytes, int]()
+        """Ask who has accepted each block that is refused, and note the blocks that are missing."""
+        context, state, self._missing = self._context, self._state, {}
         # A refusal's cause often applies to the descendants too, and a branch must not cost a tick for each block.
         doubtful = dict.fromkeys(first.block.hash for first, _ in self._unaccepted())
         for branch in (self.branch(target) or [] for target in self._targets()):
@@ -210,14 +230,57 @@ class Proposals:
         for target in self._targets():
             branch, root = self._ancestry(target)
             is_joined = branch[0].block.height == state.height + 1 if branch else root == state.certificate.block_hash
-            if not is_joined and root not in fetches:
-                others = [key for key in state.validators.keys if key != context.key]
-                sources = state.validators.by_power(others, state.height)
-                sources.sort(key=(self.ordering.leader or b"").__ne__)
-                asked = self._fetches.get(root, 0)
-                context.send(sources[asked : 2 * asked + 1], FetchProposal(root))
-                fetches[root] = 2 * asked + 1 if 2 * asked + 1 < len(sources) else 0
-        self._fetches = fetches
+            if not is_joined:
+                self._missing[root] = self.ordering.leader
+
+    # --- Fetching --------------------------------------------------------------------------------------------------
+
+    def blocks(self, *, are_detached: bool) -> list[Block]:
+        """List the blocks that lack their payloads, or the others."""
+        if are_detached and not self._may_be_detached:
+            return []
+        return [each.block for each in self.candidates.values() if is_detached(each.block) == are_detached]
+
+    def wants(self, fetcher: Fetcher) -> list[Want]:
+        """List the missing blocks, and the missing pieces of the needed blocks within the depth."""
+        if not (self._missing or self._may_be_detached):
+            return []
+        state, leader = self._state, self.ordering.leader
+        everyone = fetcher.draw(state.validators.keys, state.validators)
+        wants: list[Want] = [
+            (FetchProposal(key), sorted(everyone, key=(first or b"").__ne__))
+            for key, first in self._missing.items()
+            if key not in self.candidates
+        ]
+        needed = {each.block.hash: each.block for key in self._targets() for each in self._ancestry(key)[0]}
+        for block in sorted(needed.values(), key=lambda block: block.height):
+            if is_detached(block) and block.height <= state.height + self._context.genesis.depth:
+                # Until a block is ordered, the other validators are probably still fetching it themselves.
+                is_new = block.proposer == leader and block.height > self.ordering.ordered[0] and not self.certified
+                sources = [block.proposer] if is_new and not fetcher.is_failing(block.proposer) else everyone
+                wants += [(request, sources) for request in fetcher.missing(block)]
+        return wants
+
+    def attach(self, fetcher: Fetcher) -> bool:
+        """Complete the blocks whose pieces have all arrived, and return whether there were any."""
+        detached = self.blocks(are_detached=True)
+        whole = [block for block in map(fetcher.attach, detached) if block is not None]
+        self._may_be_detached = len(whole) < len(detached)
+        for block in whole:
+            candidate = self.candidates.pop(block.hash)
+            if block.matches_header():
+                self.candidates[block.hash] = candidate
+                candidate.proposal = replace(candidate.proposal, block=block)
+            else:
+                self._context.reject(block.proposer, "the pieces of its proposal have the wrong lengths")
+        return bool(whole)
+
+    def piece(self, request: FetchPiece) -> bytes | None:
+        """Return a piece of a whole block, if there is such a piece."""
+        for block in self.blocks(are_detached=False):
+            if block.height == request.height and (at := piece_offset(block.header, request.digest)) is not None:
+                return block.payload[at : at + PIECE_BYTES]
+        return None
 
     # --- Accepting blocks ------------------------------------------------------------------------------------------
 
@@ -232,12 +295,13 @@ class Proposals:
         return bool(allowed)
 
     def _unaccepted(self) -> Iterator[tuple[Candidate, tuple[Block, ...]]]:
-        """Yield the first block within the depth that is not accepted on each needed branch, with its ancestors."""
+        """Yield each needed branch's first unaccepted block within the depth if it is whole, with its ancestors."""
         for target in self._targets():
             branch = (self.branch(target) or [])[: self._context.genesis.depth]
             for index, candidate in enumerate(branch):
                 if not candidate.is_accepted:
-                    yield candidate, tuple(each.block for each in branch[:index])
+                    if not is_detached(candidate.block):
+                        yield candidate, tuple(each.block for each in branch[:index])
                     break
 
     def is_vouched(self, candidate: Candidate) -> bool:

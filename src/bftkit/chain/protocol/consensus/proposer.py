@@ -361,10 +361,10 @@ class Proposer:
         """Send and offer this leader's block once it is accepted, or give it up. Return whether either was done."""
         if proposals.draft is None or self._attempt is None:
             return False
-        context, candidate = self._context, proposals.candidates.get(proposals.draft)
+        candidate = proposals.candidates.get(proposals.draft)
         if candidate is not None and self._attempt.place == _place_of(proposals):
             if candidate.is_accepted:
-                context.send(state.validators.keys, candidate.proposal)
+                proposals.send(state.validators.keys, candidate)
                 proposals.ordering.offer(candidate.block.header)
                 self._published[proposals.draft], self._retrying_since = self._attempt, None
                 self._built_at = candidate.arrived_at

@@ -360,6 +360,15 @@ class Intake:
         self._verdicts, self._verdict_bytes, self._rechecks = {}, 0, self._rules.rechecks
         self.pool.version += 1
 
+    def on_restored(self) -> None:
+        """Check the pool again, because a snapshot has replaced the state. An executed block is not committed."""
+        for digest in self._executed:
+            if self._final.get(digest) == 0:
+                del self._final[digest]
+                self._tell(digest, reason="this node has restored a snapshot, which may contain the transaction")
+        self._executed = []
+        self.on_committed(0)
+
     def tick(self) -> bool:
         """Drop what has expired, go on with the recheck, and return whether the pool has anything new to propose."""
         now, pool, lifetime_ms = self._context.now, self.pool, 1_000 * self._rules.lifetime_s
