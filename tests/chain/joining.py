@@ -108,7 +108,8 @@ async def join(directory: Path, megabytes: int) -> dict:
         write_genesis(genesis, directory / "genesis.toml")
         (directory / "node.toml").write_text(
             f"seeds = {json.dumps([each.address for each in validators])}\n[state_sync]\ntrust_period_s = 86400\n"
-            f'trusted_height = {block.height}\ntrusted_hash = "{block.hash.hex()}"\nsources = ["{KEYS[0].public_key.hex()}"]'
+            f'trusted_height = {block.height}\ntrusted_hash = "{block.hash.hex()}"\n'
+            f'sources = ["{KEYS[0].public_key.hex()}"]'
         )
         for store in stores[1:]:
             store.export = lambda highest: None  # type: ignore[method-assign]

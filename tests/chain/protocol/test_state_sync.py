@@ -336,7 +336,7 @@ def test_a_forged_change_of_the_validators_is_not_followed(forgery):
     world = pruned()
     heights = []
     for power in (3, 2, 4):  # the trusted validators are those that have certified the first change
-        world.changes = lambda height: (world.stakes((power, 2, 2, 2, 0)), None)  # noqa: B023
+        world.changes = lambda height: (world.stakes((power, 2, 2, 2, 0)), None)
         grow(world, 1)
         heights.append(world.checks.height)
     trusted = heights[1] + 1
