@@ -6,10 +6,10 @@ import socket
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from hashlib import sha256
-from itertools import count, islice
+from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -57,22 +57,34 @@ def join(port: int, who: Identity, source: str = "127.0.0.1") -> ssl.SSLSocket:
     return peer
 
 
-def key_update_records(secret: bytes, number: int) -> Iterator[bytes]:  # RFC 8446 §4.6.3 and §7
-    def expand(label: bytes, size: int) -> bytes:
-        return hmac.digest(secret, b"\0%c%ctls13 %b\0\1" % (size, len(label) + 6, label), "sha384")[:size]
+class Records:
+    """Encrypts a client's TLS records, which `ssl` cannot do for a KeyUpdate (RFC 8446 §4.6.3 and §7)."""
 
-    while True:
-        nonce = (int.from_bytes(expand(b"iv", 12)) ^ number).to_bytes(12)
-        yield b"\x17\3\3\0\x16" + AESGCM(expand(b"key", 32)).encrypt(nonce, b"\x18\0\0\1\0\x16", b"\x17\3\3\0\x16")
-        secret, number = expand(b"traffic upd", 48), 0
+    def __init__(self, secret: bytes, number: int) -> None:
+        self._secret, self._number = secret, number
+
+    def _expand(self, label: bytes, size: int) -> bytes:
+        return hmac.digest(self._secret, b"\0%c%ctls13 %b\0\1" % (size, len(label) + 6, label), "sha384")[:size]
+
+    def seal(self, content: bytes, kind: bytes = b"\x17") -> bytes:
+        nonce, self._number = int.from_bytes(self._expand(b"iv", 12)) ^ self._number, self._number + 1
+        header = b"\x17\3\3" + (len(content) + 17).to_bytes(2)
+        return header + AESGCM(self._expand(b"key", 32)).encrypt(nonce.to_bytes(12), content + kind, header)
+
+    def key_updates(self, number: int) -> bytes:
+        records = []
+        for _ in range(number):
+            records.append(self.seal(b"\x18\0\0\1\0", b"\x16"))
+            self._secret, self._number = self._expand(b"traffic upd", 48), 0
+        return b"".join(records)
 
 
-def join_for_key_updates(port: int, who: Identity) -> tuple[socket.socket, Iterator[bytes]]:
+def join_for_records(port: int, who: Identity) -> tuple[socket.socket, Records]:
     with TemporaryDirectory() as directory:
         who.client_context.keylog_filename = (log := Path(directory, "keys"))  # type: ignore[assignment]
         peer = join(port, who)
         secret = [line.split()[2] for line in log.read_text().splitlines() if line.startswith("CLIENT_TRAFFIC")][-1]
-    return socket.socket(fileno=peer.detach()), key_update_records(bytes.fromhex(secret), 2)
+    return socket.socket(fileno=peer.detach()), Records(bytes.fromhex(secret), 2)
 
 
 def stranger(network: bytes) -> Identity:
@@ -137,8 +149,8 @@ def key_updates(port: int, network: bytes, key: SigningKey, *, is_listed: bool =
 
     def connect(index: int) -> tuple[socket.socket, Callable[[], bytes]]:
         who = Identity(key, network, "", time.time_ns()) if is_listed else stranger(network)
-        peer, records = join_for_key_updates(port, who)
-        return peer, lambda: b"".join(islice(records, 2_000))
+        peer, records = join_for_records(port, who)
+        return peer, lambda: records.key_updates(2_000)
 
     stream(connect, 1 if is_listed else 32)
 

@@ -1,9 +1,9 @@
 """No peer takes more than its share of the event loop. A slow machine only lowers the measured share."""
 
+import math
 import socket
 import time
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import islice
 
 import anyio
 import pytest
@@ -27,34 +27,23 @@ def within_share():
         wall, cpu = time.perf_counter(), time.thread_time()
         yield
         wall, cpu = time.perf_counter() - wall, time.thread_time() - cpu
-    assert cpu < 2 * tls.SHARE * wall + 0.02
-
-
-def send_and_wait(peers: list[tuple[socket.socket, bytes]]) -> None:
-    """Send bytes on each socket, and wait until the node has read them all."""
-    for peer, data in peers:
-        peer.sendall(data)
-        peer.shutdown(socket.SHUT_WR)
-    for peer, _ in peers:
-        with peer:
-            while peer.recv(65_536):
-                pass
+    assert cpu < 2 * tls.SHARE * wall + 0.005
 
 
 @pytest.mark.parametrize("indices", [[None] * 16, [1]], ids=["strangers", "validator"])
 async def test_key_updates_take_only_a_share(indices):
-    def prepare():
-        port = split_address(node.address)[1]
-        peers = [attacks.join_for_key_updates(port, identity(index)) for index in indices]
-        for peer, _ in peers:
-            peer.setblocking(True)
-        return [(peer, b"".join(islice(records, 12_000 // len(peers)))) for peer, records in peers]
+    def prepare(index):
+        peer, records = attacks.join_for_records(split_address(node.address)[1], identity(index))
+        stack.enter_context(peer).setblocking(True)
+        return peer, records.key_updates(16_000 // len(indices)) + records.seal(attacks.frame(b"last"))
 
-    async with Node(0, public=True) as node:
-        peers = await anyio.to_thread.run_sync(prepare)
-        with within_share():
-            await anyio.to_thread.run_sync(send_and_wait, peers)
-        assert not node.reports
+    with ExitStack() as stack:
+        stack.enter_context(pytest.MonkeyPatch.context()).setattr(connection, "DEAD_AFTER_TICKS", math.inf)
+        async with Node(0, public=True) as node:
+            peers = [await anyio.to_thread.run_sync(prepare, index) for index in indices]
+            with within_share(), anyio.fail_after(60):
+                await anyio.to_thread.run_sync(lambda: [peer.sendall(data) for peer, data in peers])
+                assert [(await node.receive())[1] for _ in peers] == [b"last"] * len(peers)
 
 
 async def test_client_hellos_take_only_a_share():
@@ -73,7 +62,7 @@ async def test_forged_knocks_take_only_a_share_and_a_validator_behind_them_gets_
     knock = forger.knock()
     with ExitStack() as stack:
         async with Node(0) as node:
-            for _ in range(500):
+            for _ in range(900):
                 dial(stack, node, knock).close()
             with within_share():
                 await join(stack, node, honest)

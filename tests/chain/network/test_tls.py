@@ -70,8 +70,10 @@ async def test_one_seed_gives_a_mesh_that_includes_a_validator_without_an_addres
 @pytest.mark.parametrize("address", ["silent.test:1", "999.1.1.1:1", "[::1%a..b]:1", "a..b:1", "[1.2]:1", "nonsense"])
 async def test_a_peers_record_causes_no_lookup_and_cannot_stop_a_node(address):
     with ExitStack() as stack:
-        names = []
-        patched(stack).setattr(socket, "getaddrinfo", lambda host, *_, **__: names.append(host) or [])
+        names, look_up = [], socket.getaddrinfo
+        patched(stack).setattr(
+            socket, "getaddrinfo", lambda host, *_, **__: names.append(host) or look_up("127.0.0.1", 1)
+        )
         async with Node(0) as node:
             node._learn(identity(1, address=address).record)
             await until(lambda: node.reports or names)
@@ -204,7 +206,7 @@ async def test_a_restarted_peer_replaces_its_connection_but_an_earlier_run_does_
                 (await join(stack, node, identity(1, serial))).write(MESSAGE, b"new")
                 assert await node.receive() == (PUBLIC[1], b"new")
             await rest_of((await join(stack, node, identity(1, serial=2))).socket)
-            assert node._connections[PUBLIC[1]].session.record.serial == 3
+            assert [each.session.record.serial for each in node._connections.values()] == [3]
 
 
 async def test_a_silent_peer_is_disconnected(stack):
