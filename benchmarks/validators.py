@@ -65,7 +65,8 @@ async def serve(arguments) -> None:
     """Run one node, and answer each line on standard input with its height."""
     stakes = {key.public_key: 1 for key in KEYS[:VALIDATORS]}
     genesis = Genesis("benchmark", stakes, engine=arguments.engine, max_payload_bytes=max(1 << 20, arguments.size))
-    config = ValidatorConfig(genesis, arguments.directory, listen="127.0.0.1:0", seeds=arguments.seed)
+    seeds, listed = arguments.seed, [KEYS[VALIDATORS].public_key]
+    config = ValidatorConfig(genesis, arguments.directory, listen="127.0.0.1:0", seeds=seeds, allowed_peers=listed)
     load = (Load if arguments.threads else AsyncLoad)(arguments.size)
     async with Validator(config, KEYS[arguments.node], load) as validator:
         print(validator.address, flush=True)
