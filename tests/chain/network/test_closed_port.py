@@ -7,6 +7,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
+from benchmarks.bank import Bank, transfer
 from bftkit import Genesis, Validator, ValidatorConfig
 from bftkit.chain import read_config, write_genesis
 from bftkit.chain.network import tls
@@ -28,7 +29,7 @@ GENESIS = Genesis("closed", {PUBLIC[0]: 1})
 def node(index, *seeds, application=None, genesis=GENESIS, **more) -> Validator:
     places = {"listen": "127.0.0.1:0", "seeds": [seed.address for seed in seeds], "leader_timeout_ms": 100}
     config = ValidatorConfig(genesis, MemoryStorage(), workers=0, **places | more)
-    return Validator(config, KEYS[index], application or AsyncNotary())
+    return Validator(config, KEYS[index], application or AsyncNotary(), mempool=getattr(application, "mempool", None))
 
 
 async def test_a_stranger_learns_nothing_even_with_the_genesis():
@@ -91,7 +92,7 @@ async def test_an_edit_of_the_file_admits_a_candidate_and_an_assignment_disconne
         await until(lambda: f"add {PUBLIC[7].hex()} to allowed_peers" in caplog.text)
         assert new.status().height == 0
         file.write_text(f'{text}allowed_peers = ["{PUBLIC[7].hex()}"]\n')
-        assert await new.wait_for_height(height) is None
+        await new.wait_for_height(height)
         validator.config = replace(validator.config, allowed_peers=())
         assert validator._tls.peers() == []
 
@@ -114,6 +115,17 @@ async def test_a_full_node_behind_a_public_one_follows_but_its_barrier_says_why_
             validator.config = replace(validator.config, allowed_peers=PUBLIC[6:])
             await until(lambda: PUBLIC[0] in full._machine.peers.connected)
             assert await full.barrier() == height
+
+
+async def test_a_full_node_behind_a_public_one_submits_transactions():
+    banks = [Bank() for _ in range(3)]
+    async with (
+        node(0, application=banks[0], allowed_peers=[PUBLIC[6]]) as validator,
+        node(6, validator, application=banks[1], public=True) as sentry,
+        node(7, sentry, application=banks[2], listen=None),
+    ):
+        assert await (await banks[2].mempool.submit(transfer(KEYS[1], 0))).finalized() == 1
+        assert PUBLIC[7] not in validator.status().peers
 
 
 @pytest.mark.parametrize(
