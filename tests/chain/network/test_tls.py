@@ -454,15 +454,13 @@ async def test_peers_take_turns_and_their_unread_messages_are_bounded():
             assert [senders.count(PUBLIC[index]) for index in (7, 1, 2)] == [10, 10, 10]
 
 
-async def test_a_cancelled_send_closes_the_connection(stack):
-    async with Node(0) as node:
-        await join(stack, node, identity(1))
+async def test_a_send_to_a_peer_that_does_not_read_waits_until_the_connection_ends(stack):
+    async with Node(0) as node, anyio.create_task_group() as tasks:
+        stream = await join(stack, node, identity(1))
         await until(node.peers)
-        with anyio.move_on_after(0.05):
-            while True:
-                await node.send(PUBLIC[1], bytes(LIMIT))
-        await node.send(PUBLIC[1], bytes(LIMIT))  # on an open connection, this would wait forever
-        await until(lambda: not node.peers())
+        tasks.start_soon(node.send, PUBLIC[1], bytes(LIMIT))
+        await until(lambda: not node.try_send(PUBLIC[1], b""))
+        stream.socket.close()
 
 
 def test_a_key_file_can_be_read_by_its_name(tmp_path):

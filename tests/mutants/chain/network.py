@@ -47,8 +47,8 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          budget.test_key_updates_take_only_a_share, [1]),
     ],
     "network.listener": [
-        ("silent sockets are bounded", "accept_knocks", "len(waiting) > strangers.places", "False", _PLACES),
-        ("accepting takes only a share", "accept_knocks", "spent / (strangers.share / 2) - spent", "0",
+        ("silent sockets are bounded", "accept_knocks", "len(waiting) > budget.places", "False", _PLACES),
+        ("accepting takes only a share", "accept_knocks", "spent / (budget.share / 2) - spent", "0",
          budget.test_forged_knocks_take_only_a_share_and_a_validator_behind_them_gets_in),
     ],
     "network.connection": [
@@ -74,8 +74,8 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          "(False and", _SEED),
         ("a peer's record causes no lookup", "TlsTransport._dial", "if expected else", "if False else",
          network.test_a_peers_record_causes_no_lookup_and_cannot_stop_a_node, "silent.test:1"),
-        ("the newest record wins", "TlsTransport._is_new", "record.serial >", "record.serial !=", _BOOK),
-        ("gossip is verified", "TlsTransport._on_control", "not record.is_signed(self._network)", "False",
+        ("the newest record wins", "TlsTransport._learn", "record.serial >", "record.serial !=", _BOOK),
+        ("gossip is verified", "TlsTransport._learn", "not record.is_signed(self._network)", "False",
          network.test_a_forged_record_closes_the_connection),
         ("an earlier run displaces no connection", "TlsTransport._rank", "session.record.serial,", "0,",
          network.test_a_restarted_peer_replaces_its_connection_but_an_earlier_run_does_not),

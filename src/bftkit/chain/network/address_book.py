@@ -19,7 +19,6 @@ MAX_ADDRESS: Final = 260
 """Maximum length of "host:port", in ASCII characters."""
 
 _ADDRESS: Final = re.compile(r"(\*|[\w.-]+|\[[0-9a-fA-F:.]+\]):\d+", re.ASCII)
-_MAX_STORED: Final = 2 * MAX_MEMBERS + 1  # the validators of two epochs, and the node itself
 
 
 class NodeRecord(WireStruct, frozen=True):
@@ -46,7 +45,8 @@ class NodeRecord(WireStruct, frozen=True):
 
 
 RECORD: Final[Codec[NodeRecord]] = Codec(NodeRecord)
-BOOK: Final[Codec[list[NodeRecord]]] = Codec(Annotated[list[NodeRecord], Meta(max_length=_MAX_STORED)])
+BOOK: Final[Codec[list[NodeRecord]]] = Codec(Annotated[list[NodeRecord], Meta(max_length=2 * MAX_MEMBERS + 1)])
+"""The stored records: those of the validators of two epochs, and the node's own."""
 
 
 def read_records(storage: Storage, path: str, network: bytes) -> list[NodeRecord]:

@@ -66,7 +66,6 @@ class Connection:
         """The unread messages. The connection is in the queue of the inbox exactly while it has some."""
         self._inbox, self._on_control = inbox, on_frame
         self.unread_bytes = self._silent_ticks = 0
-        self._is_reading = self._has_sent = False
         self._lifetime = anyio.CancelScope()
         self._error: Exception | None = None
         self.emptied, self._blocked, self._drained = Signal(), Signal(), Signal()
@@ -84,9 +83,7 @@ class Connection:
                 while True:
                     await stream.budget.wait()
                     if self._read():
-                        self._is_reading = True
                         await while_readable(stream.socket, lambda: stream.budget.has_credit() and self._read())
-                        self._is_reading = False
                     await (self.emptied.wait() if self.messages else anyio.sleep(0))
         if self._error is not None and not isinstance(self._error, OSError):
             raise self._error
@@ -101,14 +98,12 @@ class Connection:
         self._drained.notify()
 
     def tick(self) -> None:
-        """Send a heartbeat if the connection is idle, and close it if the peer is silent.
+        """Send a heartbeat, and close the connection if the peer is silent.
 
         Time is counted in ticks, and only while the socket is read, so a pause of this node makes no peer look dead.
         """
-        if not self._has_sent:
-            self.try_send(WANTED, b"")
-        self._has_sent = False
-        self._silent_ticks += self._is_reading
+        self.try_send(WANTED, b"")
+        self._silent_ticks += not self.messages and self.stream.budget.has_credit()
         if self._silent_ticks > DEAD_AFTER_TICKS:
             self.close()
 
@@ -122,17 +117,13 @@ class Connection:
         return True
 
     async def send(self, data: bytes) -> None:
-        """Send a message, and wait until the kernel has taken it. Cancellation closes the connection."""
+        """Send a message, and wait until the kernel has taken it."""
         self._write(self.stream.write, MESSAGE, data)
-        try:
-            while self.stream.unsent:
-                await self._drained.wait()
-        except BaseException:
-            self.close()
-            raise
+        while self.stream.unsent:
+            await self._drained.wait()
 
     def _write(self, write: Callable[..., None], *arguments: object) -> None:
-        began, self._has_sent = perf_counter(), True
+        began = perf_counter()
         try:
             if not self._lifetime.cancel_called:
                 write(*arguments)

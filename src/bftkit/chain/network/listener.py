@@ -20,14 +20,11 @@ POLL_S: Final = 0.02
 
 
 async def accept_knocks(
-    listener: socket,
-    strangers: Budget,
-    on_knock: Callable[[socket, str, bytes], bool],
-    report: Callable[[str, str], None],
+    listener: socket, budget: Budget, on_knock: Callable[[socket, str, bytes], bool], report: Callable[[str, str], None]
 ) -> NoReturn:
     """Pass each socket with its host and its knock to `on_knock`, and close the socket unless that returns True.
 
-    The work is charged to the strangers. It does not queue behind their other work, but takes at most half their share.
+    The work is charged to the strangers' budget. It does not wait in that queue, but takes at most half of the share.
     """
     waiting: deque[tuple[socket, str, float, bytes]] = deque()
 
@@ -57,14 +54,14 @@ async def accept_knocks(
                     client, address = listener.accept()
                     client.setblocking(False)
                     read(client, address[0], began + HANDSHAKE_TIMEOUT_S, b"")
-                    if len(waiting) > strangers.places:
+                    if len(waiting) > budget.places:
                         waiting.popleft()[0].close()
             except (BlockingIOError, ConnectionError):
                 pass  # the backlog is empty, or a client has left it
             except OSError as error:
                 report("accept-failed", f"cannot accept a connection: {error}")
-            strangers.spend(spent := perf_counter() - began + SWITCH_S)
-            await anyio.sleep(min(spent / (strangers.share / 2) - spent, 1))
+            budget.spend(spent := perf_counter() - began + SWITCH_S)
+            await anyio.sleep(min(spent / (budget.share / 2) - spent, 1))
     finally:
         for client, *_ in waiting:
             client.close()

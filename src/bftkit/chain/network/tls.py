@@ -161,7 +161,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         return list(self._connections)
 
     async def send(self, peer: bytes, data: bytes, /) -> None:
-        """Send one message, or drop it if the peer is not connected. Cancellation closes the peer's connection."""
+        """Send one message, or drop it if the peer is not connected."""
         if (connection := self._connections.get(peer)) is not None:
             await connection.send(data)
 
@@ -407,18 +407,14 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             keys = {data[start : start + PUBLIC_KEY_BYTES] for start in range(0, len(data), PUBLIC_KEY_BYTES)}
             if records := [RECORD.encode(self._records[key]) for key in keys if key in self._records]:
                 connection.try_send(ADDRESS, *records)
-        elif self._is_new(record := RECORD.decode(data)):
-            if not record.is_signed(self._network):
-                raise MalformedMessage("it has sent a record with an invalid signature")
-            self._learn(record)
-
-    def _is_new(self, record: NodeRecord) -> bool:
-        stored = self._records.get(record.key)
-        is_wanted = record.key in self._validators and record.key != self._key.public_key
-        return is_wanted and (stored is None or record.serial > stored.serial)
+        else:
+            self._learn(RECORD.decode(data))
 
     def _learn(self, record: NodeRecord) -> None:
-        """Store a verified record, if it is a validator's newest."""
-        if self._is_new(record):
+        """Store a record if it is another validator's newest, or raise `MalformedMessage` if it is forged."""
+        is_wanted = record.key in self._validators and record.key != self._key.public_key
+        if is_wanted and (record.key not in self._records or record.serial > self._records[record.key].serial):
+            if not record.is_signed(self._network):
+                raise MalformedMessage("it has sent a record with an invalid signature")
             self._records[record.key] = record
             self._changed.set()
