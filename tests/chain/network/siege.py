@@ -63,6 +63,7 @@ def run_validator(directory: str, ports: list[int], heights: Any, index: int, pu
 
 
 def run_attack(name: str, port: int) -> None:
+    os.nice(10)  # a real attacker has its own machine, so this one gets the CPU time that the validators leave
     ATTACKS[name](port, GENESIS.hash, KEYS[4])
 
 
