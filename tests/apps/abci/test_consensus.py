@@ -269,7 +269,7 @@ async def prepare_state_sync(old, new):
 
 @VERSIONS
 async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch):
-    monkeypatch.setattr("bftkit.chain.protocol.state_sync.SUSPENDED_TIMEOUTS", 4)
+    monkeypatch.setattr("bftkit.chain.protocol.state_sync.RETRY_TIMEOUTS", 4)
     async with members(tmp_path, 2, version) as (old, new):
         await prepare_state_sync(old, new)
         # The first snapshot is rejected, and a chunk of the second is asked for again.
@@ -295,7 +295,7 @@ async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch)
 
 
 async def test_no_query_is_answered_after_a_crash_at_the_end_of_state_sync(tmp_path, monkeypatch):
-    monkeypatch.setattr("bftkit.chain.protocol.state_sync.SUSPENDED_TIMEOUTS", 4)
+    monkeypatch.setattr("bftkit.chain.protocol.state_sync.RETRY_TIMEOUTS", 4)
     restore, restored = Importer.restore, []
 
     async def restore_and_hang(*arguments):
