@@ -265,6 +265,22 @@ def test_a_block_that_nothing_needs_is_not_fetched_and_its_pieces_are_not_kept()
     assert not lone.sent(FetchPiece) and not lone.machine.fetcher.pieces
 
 
+def test_a_block_that_nothing_needs_is_not_assembled_from_known_pieces():
+    lone = Lone()
+    lone.propose(lone.block(piece := bytes(PIECE_BYTES), by=2))
+    lone.name(lone.propose(detached(lone.block(piece + b"missing"))))
+    block = lone.propose(detached(lone.block(4 * piece, by=3)))
+    lone.wait(TICK)
+    assert lone.machine.fetcher.pieces and lone.machine.proposals.candidates[block.hash].block == block
+
+
+def test_a_header_cannot_make_a_validator_send_a_malformed_request():
+    lone = Lone()
+    block = detached(lone.block())
+    lone.name(lone.propose(replace(block, header=replace(block.header, piece_hashes=bytes(33)))))
+    assert lone.sent(FetchPiece) == [FetchPiece(1, bytes(32))]
+
+
 @pytest.mark.parametrize("count", [2, 3], ids=["partly", "wholly"])
 @pytest.mark.parametrize("successor", ["proposal", "final block"])
 def test_the_pieces_of_a_proposal_are_not_fetched_again(successor, count):

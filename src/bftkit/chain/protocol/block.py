@@ -349,8 +349,8 @@ def hash_pieces(payload: bytes) -> bytes:
 
 
 def split_hashes(hashes: bytes) -> list[bytes]:
-    """Split joined digests."""
-    return [hashes[at : at + DIGEST_BYTES] for at in range(0, len(hashes), DIGEST_BYTES)]
+    """Split joined digests. A shorter rest is left out, because no peer could be asked for it."""
+    return [hashes[at : at + DIGEST_BYTES] for at in range(0, len(hashes) - DIGEST_BYTES + 1, DIGEST_BYTES)]
 
 
 def piece_offset(header: Header, digest: bytes) -> int | None:

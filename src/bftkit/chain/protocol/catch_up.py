@@ -88,7 +88,7 @@ class CatchUp:
         if isinstance(reply, Blocks):
             if fetcher.is_asked(peer, FetchBlocks(reply.blocks[0].block.height)):
                 self._on_blocks(peer, reply.blocks, state)
-                self.keep_pieces(proposals, has_new_block=True)
+                fetcher.borrow(self.detached(), proposals.whole() if proposals else ())
         elif isinstance(reply, Changes):
             if download is not None and fetcher.is_asked(peer, FetchChanges(reply.first)):
                 download.on_changes(peer, reply)
@@ -107,10 +107,9 @@ class CatchUp:
             if download is not None and isinstance(request, FetchPiece):
                 download.on_failure(peer, request)
 
-    def keep_pieces(self, proposals: Proposals | None, *, has_new_block: bool = False) -> None:
-        """Drop the pieces that no block needs. A new block may have those of a proposal that is whole."""
-        detached = [*self.detached(), *(proposals.blocks(are_detached=True) if proposals else ())]
-        self._fetcher.keep(detached, proposals.blocks(are_detached=False) if proposals and has_new_block else ())
+    def keep_pieces(self, proposals: Proposals | None) -> None:
+        """Drop the pieces that no block needs."""
+        self._fetcher.keep([*self.detached(), *(proposals.begun() if proposals else ())])
 
     def _on_blocks(self, peer: bytes, blocks: Sequence[FinalBlock], state: ChainState) -> None:
         """Keep the certified blocks of a reply that continue the chain."""

@@ -203,11 +203,19 @@ class Fetcher:
             return None
         return replace(block, payload=b"".join([self.pieces[each] for each in hashes]))
 
-    def keep(self, detached: Iterable[Block], complete: Iterable[Block] = ()) -> None:
-        """Keep only the pieces of detached blocks, and take those that complete blocks have too."""
-        needed = {each for block in detached for each in split_hashes(block.header.piece_hashes)}
+    def keep(self, detached: Iterable[Block]) -> None:
+        """Keep only the pieces of these blocks."""
+        needed = _hashes_of(detached)
         self.pieces = {key: data for key, data in self.pieces.items() if key in needed}
-        for block in complete:
+
+    def borrow(self, detached: Iterable[Block], whole: Iterable[Block]) -> None:
+        """Take the pieces that detached blocks have in common with whole ones."""
+        missing = _hashes_of(detached).difference(self.pieces)
+        for block in whole if missing else ():
             for index, key in enumerate(split_hashes(block.header.piece_hashes)):
-                if key in needed and key not in self.pieces:
+                if key in missing:
                     self.pieces[key] = block.payload[index * PIECE_BYTES : (index + 1) * PIECE_BYTES]
+
+
+def _hashes_of(blocks: Iterable[Block]) -> set[bytes]:
+    return {each for block in blocks for each in split_hashes(block.header.piece_hashes)}

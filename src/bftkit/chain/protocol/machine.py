@@ -319,16 +319,15 @@ class Machine:
 
     def _attach(self) -> bool:
         """Take the blocks that have become whole, and return whether there were any."""
-        if not (self.fetcher.pieces or self.catch_up.waiting):
-            return False
-        has_proposal = self.proposals is not None and self.proposals.attach(self.fetcher)
-        if blocks := self.catch_up.take(self.state.height):
+        if self.proposals is None or not self.proposals.attach(self.fetcher):
+            if not (self.catch_up.waiting and (blocks := self.catch_up.take(self.state.height))):
+                return False
             state = self.state
             for final in blocks:
                 state = state.after(final, self.context.genesis)
             self._extend(blocks, state)
-        self.catch_up.keep_pieces(self.proposals, has_new_block=bool(blocks))
-        return has_proposal or bool(blocks)
+        self.catch_up.keep_pieces(self.proposals)
+        return True
 
     def _tick(self) -> None:
         """Send the status, and repair what was lost."""
@@ -336,6 +335,7 @@ class Machine:
         self._next_tick = context.now + context.tick_ms
         self.peers.tick()
         self.fetcher.tick()
+        self.catch_up.keep_pieces(proposals)
         self.swaps.advance(state)
         if state.height >= self._awaited_height:
             self._awaited_height = max(self.votes.signed_height, proposals.ordering.ordered[0] if proposals else 0)
@@ -484,8 +484,6 @@ class Machine:
             self._keep_early(peer, size, message, needed)
         elif header.epoch == epoch and proposals is not None:
             proposals.add(peer, message)
-            if is_detached(message.block):
-                self.catch_up.keep_pieces(proposals, has_new_block=True)
         if self.fetcher.is_asked(peer, request := FetchProposal(header.hash)):
             self.fetcher.on_reply(peer, request, has_supplied=bool(proposals and header.hash in proposals.candidates))
 

@@ -74,12 +74,15 @@ class Proposals:
         self._proposed: tuple[bytes | None, int, bytes] | None = None
         self._missing: dict[bytes, bytes | None] = {}
         """The needed blocks that were missing at the last tick, each with the validator to ask first."""
-        self._may_be_detached = False
+        self._has_detached = False
+        self._begun: dict[bytes, None] = {}
+        """The detached blocks that have been needed. Only these cost more than their own bytes."""
 
     def advance(self, state: ChainState) -> None:
         """Drop the blocks up to a new final one."""
         self._state, self.certified, self.refusal = state, None, ""
         self.candidates = {key: each for key, each in self.candidates.items() if each.block.height > state.height}
+        self._has_detached = self._has_detached and any(is_detached(each.block) for each in self.candidates.values())
         self.ordering.advance(state)
 
     def is_term_over(self, grace_ms: int = 0) -> bool:
@@ -170,7 +173,7 @@ class Proposals:
         elif (len(block.header.piece_hashes) // DIGEST_BYTES - 1) * PIECE_BYTES >= context.max_payload_bytes:
             context.reject(peer, "the payload of a proposal is too long")
         else:
-            self._may_be_detached |= is_detached(block)
+            self._has_detached |= is_detached(block)
             self.candidates[block.hash] = Candidate(proposal, peer, context.now, self.ordering.view)
             self._evict()
             parent = block.header.parent_hash
@@ -235,49 +238,61 @@ class Proposals:
 
     # --- Fetching --------------------------------------------------------------------------------------------------
 
-    def blocks(self, *, are_detached: bool) -> list[Block]:
-        """List the blocks that lack their payloads, or the others."""
-        if are_detached and not self._may_be_detached:
+    def whole(self) -> list[Block]:
+        """List the blocks that have their payloads."""
+        return [each.block for each in self.candidates.values() if not is_detached(each.block)]
+
+    def begun(self) -> list[Block]:
+        """List the detached blocks that are needed, or have been."""
+        blocks = [each.block for each in map(self.candidates.get, self._begun) if each and is_detached(each.block)]
+        self._begun = {block.hash: None for block in blocks}
+        return blocks
+
+    def _needed(self) -> list[Block]:
+        """List the detached blocks that this validator needs within the depth, lowest first."""
+        if not self._has_detached:
             return []
-        return [each.block for each in self.candidates.values() if is_detached(each.block) == are_detached]
+        highest = self._state.height + self._context.genesis.depth
+        blocks = {each.block.hash: each.block for key in self._targets() for each in self._ancestry(key)[0]}
+        needed = [block for block in blocks.values() if is_detached(block) and block.height <= highest]
+        return sorted(needed, key=lambda block: block.height)
 
     def wants(self, fetcher: Fetcher) -> list[Want]:
-        """List the missing blocks, and the missing pieces of the needed blocks within the depth."""
-        if not (self._missing or self._may_be_detached):
+        """List the missing blocks, and the missing pieces of the needed blocks."""
+        if not ((needed := self._needed()) or self._missing):
             return []
-        state, leader = self._state, self.ordering.leader
-        everyone = fetcher.draw(state.validators.keys, state.validators)
+        validators, leader = self._state.validators, self.ordering.leader
+        everyone = fetcher.draw(validators.keys, validators)
         wants: list[Want] = [
             (FetchProposal(key), sorted(everyone, key=(first or b"").__ne__))
             for key, first in self._missing.items()
             if key not in self.candidates
         ]
-        needed = {each.block.hash: each.block for key in self._targets() for each in self._ancestry(key)[0]}
-        for block in sorted(needed.values(), key=lambda block: block.height):
-            if is_detached(block) and block.height <= state.height + self._context.genesis.depth:
-                # Until a block is ordered, the other validators are probably still fetching it themselves.
-                is_new = block.proposer == leader and block.height > self.ordering.ordered[0] and not self.certified
-                sources = [block.proposer] if is_new and not fetcher.is_failing(block.proposer) else everyone
-                wants += [(request, sources) for request in fetcher.missing(block)]
+        for block in needed:
+            # Until a block is ordered, the other validators are probably still fetching it themselves.
+            is_new = block.proposer == leader and block.height > self.ordering.ordered[0] and not self.certified
+            sources = [block.proposer] if is_new and not fetcher.is_failing(block.proposer) else everyone
+            wants += [(request, sources) for request in fetcher.missing(block)]
         return wants
 
     def attach(self, fetcher: Fetcher) -> bool:
-        """Complete the blocks whose pieces have all arrived, and return whether there were any."""
-        detached = self.blocks(are_detached=True)
-        whole = [block for block in map(fetcher.attach, detached) if block is not None]
-        self._may_be_detached = len(whole) < len(detached)
-        for block in whole:
-            candidate = self.candidates.pop(block.hash)
-            if block.matches_header():
-                self.candidates[block.hash] = candidate
+        """Complete a needed block whose pieces are all here, and return whether there was one."""
+        for detached in self._needed():
+            if detached.hash not in self._begun:
+                self._begun[detached.hash] = None
+                fetcher.borrow([detached], self.whole())
+            if (block := fetcher.attach(detached)) is not None:
+                candidate = self.candidates[block.hash]
                 candidate.proposal = replace(candidate.proposal, block=block)
-            else:
-                self._context.reject(block.proposer, "the pieces of its proposal have the wrong lengths")
-        return bool(whole)
+                if not block.matches_header():
+                    del self.candidates[block.hash]
+                    self._context.reject(block.proposer, "the pieces of its proposal have the wrong lengths")
+                return True
+        return False
 
     def piece(self, request: FetchPiece) -> bytes | None:
         """Return a piece of a whole block, if there is such a piece."""
-        for block in self.blocks(are_detached=False):
+        for block in (each.block for each in self.candidates.values() if each.block.payload):
             if block.height == request.height and (at := piece_offset(block.header, request.digest)) is not None:
                 return block.payload[at : at + PIECE_BYTES]
         return None
