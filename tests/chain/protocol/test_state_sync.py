@@ -103,6 +103,21 @@ def test_a_new_node_downloads_from_several_peers_and_then_votes(is_deferred):
     world.expect_blocks(3)
 
 
+def test_a_key_that_has_got_power_in_a_large_set_hears_enough_validators_to_sync():
+    world = ChainWorld((*[9] * 12, 0), "raft", EXACT, timeout_ms=200, block_interval_ms=50, collect_above=2)
+    world.changes = lambda height: (world.stakes((*[9] * 12, 1)), None)
+    world.nodes[12].is_retired = True
+    for node in world.nodes:
+        node.start()
+        world.run(50)
+    grow(world, 9)
+    world.drops = lambda _, receiver, each: (
+        receiver == 12 and isinstance(each, SnapshotOffer) and world.now_ms < late_ms
+    )
+    late_ms = world.now_ms + 500
+    expect_level(world, world.join(12), 2_000)
+
+
 def test_without_state_sync_it_waits_and_says_why():
     world = pruned()
     world.nodes[NEW].is_retired = False

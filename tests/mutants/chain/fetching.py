@@ -59,6 +59,8 @@ _RULES = {
     "protocol.machine": [
         ("a detached block is not stored", "Machine._advance", " or is_detached(candidate.block)", "",
          fetching.test_a_certificate_does_not_make_a_block_final_without_its_payload),
+        ("a validator that is behind hears a large set", "Machine._on_status", "status.height + depth < state.height",
+         "False", sync.test_a_key_that_has_got_power_in_a_large_set_hears_enough_validators_to_sync),
         ("only validators get the pieces of open blocks", "Machine._on_fetch", " and is_validator", "",
          fetching.test_a_validator_serves_the_pieces_of_an_open_block_only_to_validators),
     ],

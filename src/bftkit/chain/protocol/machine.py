@@ -520,6 +520,13 @@ class Machine:
 
     def _on_status(self, peer: bytes, status: Status) -> None:
         self.peers.on_status(peer, status)
+        state, depth = self.state, self.context.genesis.depth
+        if (
+            status.height + depth < state.height
+            and peer in state.validators
+            and self.context.is_large(state.validators)
+        ):
+            self.context.send([peer], self._status())  # it may not know that validators take turns with their statuses
         if peer in self.state.validators and self.syncing is None:
             self.swaps.receive(peer, status.request)
             if status.epoch == self.state.epoch and self.ordering is not None:
