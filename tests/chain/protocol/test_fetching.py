@@ -183,12 +183,22 @@ def test_a_request_is_with_one_peer_until_that_peer_is_late():
 def test_a_request_is_repeated_only_when_a_later_message_shows_that_it_is_lost():
     lone = Lone()
     lone.hear(1, Status(100))
-    for _ in range(10):
+    for _ in range(100):
         lone.now += TIMEOUT
         lone.step(events.Tick())
     assert lone.receivers(FetchBlocks(1)) == [1]
     lone.hear(1, Status(100))
     assert lone.receivers(FetchBlocks(1)) == [1, 1]
+
+
+def test_a_request_spreads_ever_more_slowly_while_no_reply_arrives():
+    lone = Lone((1,) * 16)
+    for peer in range(1, 16):
+        lone.hear(peer, Status(100))
+    for _ in range(32):
+        lone.now += TICK
+        lone.step(events.Tick())
+    assert len(lone.receivers(FetchBlocks(1))) == 6
 
 
 def test_a_peer_that_lacks_what_it_claims_is_asked_once_in_a_tick():

@@ -38,7 +38,7 @@ _RULES = {
         ("the window shrinks on a full link", "Fetcher.on_reply", "took_ms > link.fastest_ms", "0 > link.fastest_ms",
          fetching.test_pieces_do_not_delay_the_heartbeats_of_raft),
         ("a lost request is repeated", "Fetcher.on_heard", "link.owed = {}", "pass", _LOST),
-        ("a slow request is not repeated", "Fetcher.tick", "link.progress_at <= oldest", "True", _LOST),
+        ("a slow request is not repeated", "Fetcher.tick", "if key not in present", "", _LOST),
         ("an outage is no reply time", "Fetcher.on_reply", "self._patience_ms(link))", "10**9)",
          attacks.test_an_outage_does_not_lengthen_the_next_one),
         ("a peer that lacks something is not asked at once", "Fetcher.on_reply", "link.lacks.add(request)", "pass",

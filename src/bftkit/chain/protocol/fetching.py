@@ -4,8 +4,8 @@ Whatever is larger than a reply consists of *pieces*, whose hashes a header or a
 reply is verified on its own, and no deadline applies to the whole. The callers say at each step what they still want,
 and which peers may have it. Four rules decide what is requested:
 
-* The order of the sources is drawn by power, anew in each leader timeout. So Byzantine validators can waste only their
-  share of the time, and nothing has to be learned about them.
+* The order of the sources is drawn by power, anew in each leader timeout. So Byzantine validators can waste only a
+  bounded part of the time, and nothing has to be learned about them.
 * A window bounds the requests in flight. It shrinks when replies wait in a queue and grows when they do not, as in
   LEDBAT (RFC 6817), so that votes and heartbeats never wait behind many pieces.
 * A request moves only to an *idle* source, and only when it has waited much longer than that source takes for a reply.
@@ -37,8 +37,8 @@ QUEUE_MS = 50
 MAX_SOURCES = 4
 """Number of a request's first sources among which it goes to the least busy one."""
 
-LOST_AFTER_TIMEOUTS = 30
-"""How long a peer may send nothing at all before it is forgotten with its requests, in leader timeouts."""
+MAX_DOUBLINGS = 5
+"""How often the wait before a request moves again is doubled. It starts at one tick."""
 
 Want = tuple[Request, Sequence[bytes]]
 """A request, and the peers that may have the answer, in the order of preference."""
@@ -109,7 +109,7 @@ class Fetcher:
             elif context.has_come((since := asked[0].owed[request]) + (context.tick_ms << asked[1])):
                 for peer in self._able(request, sources):
                     if not self._load(peer) and context.has_come(since + self._patience_ms(self._links.get(peer))):
-                        self._ask(peer, request, min(asked[1] + 1, 2))
+                        self._ask(peer, request, min(asked[1] + 1, MAX_DOUBLINGS))
                         break
 
     def _able(self, request: Request, sources: Iterable[bytes]) -> list[bytes]:
@@ -181,13 +181,10 @@ class Fetcher:
 
     def tick(self) -> None:
         """Let the peers be asked again for what they have lacked, and forget those that are gone."""
-        oldest, gone = self._context.now - LOST_AFTER_TIMEOUTS * self._context.timeout_ms, []
-        connected = self._peers.connected
-        for key, link in self._links.items():
+        for link in self._links.values():
             link.lacks.clear()
-            if (link.progress_at <= oldest and (link.owed or not connected)) or (connected and key not in connected):
-                gone.append(key)
-        self.forget(gone)
+        present = self._peers.connected or self._peers
+        self.forget([key for key in self._links if key not in present])
 
     # --- Payloads ----------------------------------------------------------------------------------------------------
 

@@ -51,6 +51,9 @@ class Peers:
     def __len__(self) -> int:
         return len(self._peers)
 
+    def __contains__(self, key: bytes) -> bool:
+        return key in self._peers
+
     def set_validators(self, validators: ValidatorSet) -> None:
         """Track the validators of a new epoch."""
         self._validators = validators
