@@ -608,6 +608,15 @@ def test_exported_files_are_closed_although_nobody_is_served():
     assert sum(not file.closed for file in files) == MAX_OPEN_SNAPSHOTS + 1
 
 
+def test_further_exports_do_not_close_the_snapshot_that_is_being_read():
+    shelf, files = Shelf(16), [BytesIO() for _ in range(9)]
+    for height, file in enumerate(files, 1):
+        shelf.add(Shelve(height, file))
+        shelf.snapshots()
+        shelf.snapshots(used=1)
+    assert [each.height for each in shelf.snapshots()] == [9, 8, 1] and not files[0].closed
+
+
 def test_an_expired_header_stops_the_node():
     world = pruned()
     node = world.join(NEW)

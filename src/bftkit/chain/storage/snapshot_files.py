@@ -96,14 +96,15 @@ class Shelf:
         elif all(shelved.file is not each.file for each in (*self._added.copy(), *self._open)):
             shelved.file.close()
 
-    def snapshots(self) -> list[Exported]:
-        """List the snapshots, newest first."""
+    def snapshots(self, used: int | None = None) -> list[Exported]:
+        """List the snapshots, newest first. The one at height `used` becomes the last to be closed."""
         with self._lock:
+            self._open = sorted(self._open, key=lambda each: each.height != used)
             with suppress(IndexError):
                 self._open = [self._added.popleft(), *self._open]
             while len(self._open) > MAX_OPEN_SNAPSHOTS:
                 self._open.pop().close()
-            return self._open.copy()
+            return sorted(self._open, key=lambda each: -each.height)
 
     def close(self) -> None:
         """Close all files."""

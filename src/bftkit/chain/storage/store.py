@@ -405,7 +405,7 @@ class ChainStore:
         return tuple(blocks)
 
     def _piece(self, request: FetchPiece) -> bytes:
-        for snapshot in self._shelf.snapshots():
+        for snapshot in self._shelf.snapshots(request.height):
             if snapshot.height == request.height and (data := snapshot.piece(request.digest)):
                 return data
         found = self._with_state(request.height)
