@@ -89,12 +89,12 @@ def test_each_validator_receives_a_long_block_once(engine):
 @pytest.mark.parametrize("bottleneck", ["link", "uplink", "shared"])
 @pytest.mark.parametrize(("timeout_ms", "most"), [(1_000, 1.3), (6_000, 1.05)])
 def test_blocks_of_16_mib_on_100_mbit_s_cost_little_more_than_the_necessary_bytes(engine, bottleneck, timeout_ms, most):
-    """The default timeout does not cover such a block, so views fail until it has grown."""
-    world = Wired((1, 1, 1, 1), engine, size=16 * MIB, count=10, timeout_ms=timeout_ms)
+    """The default timeout does not cover such a block, so the first view fails."""
+    world = Wired((1, 1, 1, 1), engine, size=16 * MIB, count=5, timeout_ms=timeout_ms)
     world.bottleneck = BOTTLENECKS[bottleneck]
     world.start()
-    world.expect_blocks(10, 100_000)
-    assert world.received.total() <= most * 3 * 10 * 16 * MIB
+    world.expect_blocks(5, 100_000)
+    assert world.received.total() <= most * 3 * 5 * 16 * MIB
 
 
 @pytest.mark.full
@@ -240,6 +240,16 @@ def test_a_long_proposal_is_judged_only_when_all_its_pieces_have_come_from_the_l
     lone.hear(lone.receivers(last.request)[1], last)
     assert lone.called(events.Validate) == [block] and not lone.machine.fetcher.pieces
     assert [lone.receivers(piece.request) for piece in first] == [[1], [1]]
+
+
+def test_a_long_block_lengthens_the_timeout_only_after_its_leader_is_replaced():
+    lone = Lone(max_payload_bytes=16 * MIB)
+    block = detached(lone.block())
+    lone.name(lone.propose(replace(block, header=replace(block.header, piece_hashes=Random(0).randbytes(64 * 32)))))
+    lone.wait(TIMEOUT + 50)
+    assert lone.suspected == [1]
+    lone.change_view(2)
+    assert lone.machine.watchdog.timeout_ms == 5 * TIMEOUT
 
 
 def test_a_certificate_does_not_make_a_block_final_without_its_payload():

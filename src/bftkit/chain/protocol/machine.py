@@ -28,7 +28,7 @@ from typing import Any, cast
 
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.barrier import Barriers
-from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, is_detached
+from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, is_detached, split_hashes
 from bftkit.chain.protocol.catch_up import CatchUp
 from bftkit.chain.protocol.consensus.engines import check_usable
 from bftkit.chain.protocol.consensus.ordering import Ordering
@@ -293,6 +293,8 @@ class Machine:
         is_suspected = self.watchdog.watch(ordering, due_at, is_cut_off=is_cut_off, is_overtime=is_overtime)
         if self.watchdog.timeout_ms > timeout_ms:
             proposals.on_expired()
+            for block in proposals.begun():
+                self.watchdog.on_unfinished(len(split_hashes(block.header.piece_hashes)))
         return is_suspected
 
     def _grace_ms(self) -> int:

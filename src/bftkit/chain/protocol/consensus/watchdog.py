@@ -12,6 +12,9 @@ from bftkit.chain.protocol.context import Context
 FAST_DIVISOR = 4
 """A block that becomes final within this fraction (1/N) of the timeout halves the timeout."""
 
+PIECES_PER_TIMEOUT = 16
+"""The part of a block (4 MiB) for which a timeout that has expired during its transfer allows the configured one."""
+
 
 class Watchdog:
     """A validator's timeout, which outlives the epoch."""
@@ -39,6 +42,13 @@ class Watchdog:
         """Note how long a block has taken from its arrival to its certificate."""
         if FAST_DIVISOR * took_ms < self.timeout_ms:
             self.timeout_ms = max(self._context.timeout_ms, self.timeout_ms // 2)
+
+    def on_unfinished(self, pieces: int) -> None:
+        """Let an expired timeout cover a block that was still arriving, since each further attempt wastes its bytes.
+
+        The leader of that block is already suspected, so it gains nothing.
+        """
+        self.timeout_ms = max(self.timeout_ms, self._context.timeout_ms * (1 + pieces // PIECES_PER_TIMEOUT))
 
     def watch(self, ordering: Ordering, due_at: int | None, *, is_cut_off: bool, is_overtime: bool) -> bool:
         """Suspect the leader if its time is up, and return whether the engine has been told.
