@@ -123,7 +123,10 @@ class HandshakeRefused(WireError):
 
 
 class ApplicationError(BftkitError):
-    """A method of the application raised an exception or returned an invalid result, which stops the node."""
+    """A method of the application raised an exception or returned an invalid result.
+
+    It stops the node, unless it has cost only a proposal or a transaction.
+    """
 
 
 class StateDiverged(ApplicationError):

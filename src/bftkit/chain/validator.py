@@ -645,7 +645,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             status = status_of(machine)
             if (progress := status.snapshot_progress) and progress[0] > downloaded + progress[1] // 10:
                 downloaded, since = progress[0], time.monotonic()
-                self._log(logging.INFO, "state-sync", f"downloaded {progress[0]:,} of {progress[1]:,} bytes")
+                self._log(logging.INFO, "state-sync", f"has {progress[0]:,} of the snapshot's {progress[1]:,} bytes")
             downloaded = min(downloaded, progress[0] if progress else 0)
             if status.height != height or not status.waiting_for:
                 height, since = status.height, time.monotonic()

@@ -144,7 +144,7 @@ def test_a_peer_is_not_asked_for_a_block_that_it_has_pruned():
     lone = Lone()
     lone.hear(1, Status(100, first_block=2))
     assert not asked(lone)
-    assert status_of(lone.machine).waiting_for == "a peer that has not pruned block 1, or state sync"
+    assert status_of(lone.machine).waiting_for.startswith("a peer that has not pruned block 1, because the application")
 
 
 # --- Bounds ---------------------------------------------------------------------------------------------------------

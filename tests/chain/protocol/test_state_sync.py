@@ -123,7 +123,10 @@ def test_without_state_sync_it_waits_and_says_why():
     world.nodes[NEW].is_retired = False
     world.start()
     world.run(1_000)
-    assert status(world.nodes[NEW]).waiting_for == "a peer that has not pruned block 1, or state sync"
+    assert status(world.nodes[NEW]).waiting_for.startswith("a peer that has not pruned block 1; state_sync would")
+    world.drops = lambda _, receiver, __: receiver == NEW
+    world.run(1_000)
+    assert status(world.nodes[NEW]).waiting_for == "a peer that is running and admits this node"
 
 
 @pytest.mark.parametrize("mode", [CrashMode.KILL, CrashMode.TORN])
@@ -456,7 +459,7 @@ def test_a_node_keeps_its_state_if_the_validators_that_offer_a_snapshot_still_ha
 
 @pytest.mark.parametrize(
     ("settings", "waiting_for"),
-    [(StateSync(automatic=False), "a peer that has not pruned"), (StateSync(trust_period_s=1), "the trust period")],
+    [(StateSync(automatic=False), "is not automatic"), (StateSync(trust_period_s=1), "the trust period")],
     ids=["not automatic", "expired"],
 )
 def test_a_node_that_may_not_sync_by_itself_keeps_its_state_until_its_operator_names_a_header(settings, waiting_for):

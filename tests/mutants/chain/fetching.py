@@ -90,10 +90,10 @@ _RULES = {
          sync.test_it_follows_the_changes_although_all_validators_that_it_knew_have_left_and_keeps_them),
         ("one claim of pruning is no proof", "CatchUp._is_stranded", "(is_stuck and", "(True or",
          sync.test_a_liar_that_claims_to_have_pruned_causes_no_search),
-        ("an archive keeps its blocks", "CatchUp.tick", "first_block > context.genesis.initial_height", "True",
+        ("an archive keeps its blocks", "CatchUp.why_no_snapshot", "<= context.genesis.initial_height", "< 0",
          sync.test_a_node_that_has_kept_all_blocks_gives_them_up_only_if_its_operator_has_configured_state_sync, None),
-        ("an operator can forbid a second sync", "CatchUp.tick", "context.state_sync.automatic", "True",
-         _KEPT, StateSync(automatic=False), "a peer that has not pruned"),
+        ("an operator can forbid a second sync", "CatchUp.why_no_snapshot", "context.state_sync.automatic", "True",
+         _KEPT, StateSync(automatic=False), "is not automatic"),
     ],
     "protocol.state_sync": [
         ("a third of the power offers a snapshot", "Download._is_supported", "validators.includes_correct(keys)",

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from bftkit.chain.protocol.block import Block, FinalBlock, certificate_problem, is_consistent, is_detached
 from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.context import TICKS_PER_TIMEOUT, Context
-from bftkit.chain.protocol.events import DropChunks, Export, Gather, Restore
+from bftkit.chain.protocol.events import DropChunks, Export, Gather, Report, Restore
 from bftkit.chain.protocol.fetching import Fetcher, Want
 from bftkit.chain.protocol.messages import (
     MAX_REQUESTS,
@@ -145,26 +145,32 @@ class CatchUp:
     # --- Snapshots ---------------------------------------------------------------------------------------------------
 
     def tick(self, state: ChainState, committed: int, first_block: int) -> None:
-        """Begin or end the search for a snapshot, given also the lowest height that this node keeps.
-
-        A snapshot replaces the stored blocks, so a node that has kept all of them needs its operator's consent.
-        """
+        """Begin or end the search for a snapshot, given also the lowest height that this node keeps."""
         context, height, download = self._context, state.height, self.download
         is_stuck, self._ticked_height = height == self._ticked_height, height
         self._overdue_height = height if is_stuck and height < self._peers.highest else -1
-        is_allowed = (
-            context.state_sync.automatic if context.state_sync else first_block > context.genesis.initial_height
-        )
-        if context.can_restore and is_allowed and not (download and (download.is_needed or download.is_calling)):
+        if not (self.why_no_snapshot(first_block) or (download and (download.is_needed or download.is_calling))):
             if self._is_stranded(state, is_stuck=is_stuck):
                 self._stranded_ticks += committed == height
             elif not is_stuck or self._peers.is_latest(height):
                 context.outputs += [DropChunks()] * self._has_chunks
                 self.download, self._stranded_ticks, self._has_chunks = None, 0, False
             if download is None and self._stranded_ticks >= STRANDED_TIMEOUTS * TICKS_PER_TIMEOUT:
+                context.outputs.append(Report("stranded", f"peers have pruned block {height + 1}; seeking a snapshot"))
                 self.download, self._has_chunks = Download(context, self._peers, self._fetcher, state, 0, Saved()), True
         if self.download is not None:
             self.download.tick()
+
+    def why_no_snapshot(self, first_block: int) -> str:
+        """Return a clause that says why this node does not look for a snapshot by itself, or an empty string."""
+        context = self._context
+        if not context.can_restore:
+            return ", because the application cannot restore a snapshot"
+        if context.state_sync is None and first_block <= context.genesis.initial_height:
+            return "; state_sync would let this node replace its blocks with a snapshot"
+        return (
+            "" if context.state_sync is None or context.state_sync.automatic else "; state sync is not automatic here"
+        )
 
     def _is_stranded(self, state: ChainState, *, is_stuck: bool) -> bool:
         """Return whether the peers seem to have pruned the next block.

@@ -49,11 +49,10 @@ class StateSync:
 
     def __post_init__(self) -> None:
         check_ranges(self, _RANGES)
-        if type(self.trusted_hash) is not bytes or len(self.trusted_hash) != DIGEST_BYTES * bool(self.trusted_height):
-            raise ConfigurationError(
-                f"trusted_height and trusted_hash belong together, and the hash must be {DIGEST_BYTES} bytes, "
-                f"as from bytes.fromhex, not {self.trusted_hash!r}"
-            )
+        if bool(self.trusted_height) != bool(self.trusted_hash):
+            raise ConfigurationError("trusted_height and trusted_hash must be given together")
+        if type(self.trusted_hash) is not bytes or len(self.trusted_hash) not in (0, DIGEST_BYTES):
+            raise ConfigurationError(f"trusted_hash must be {DIGEST_BYTES} bytes, which a file has in hexadecimal")
         if type(self.sources) not in (list, tuple) or not all(
             type(key) is bytes and len(key) == PUBLIC_KEY_BYTES for key in self.sources
         ):

@@ -142,7 +142,10 @@ class Download:
             what = "the manifest" if self._chunks is None else f"{len(self._missing):,} chunks"
             return f"{what} of the snapshot at height {self.current.state.height}", [*self._sources]
         if self.is_expired:
-            return "a trusted header in state_sync, because the trust period of this node's validators has ended", []
+            return (
+                "a trusted header in state_sync, because this node's last block or genesis predates the trust period",
+                [],
+            )
         who = "that more than a third of the power offers, or a peer in state_sync.sources"
         return f"a snapshot at height {self._lowest} or later {who}{self._problem}", []
 
@@ -270,7 +273,7 @@ class Download:
         offerers: dict[bytes, list[bytes]] = {}
         for key, snapshot in self._offers.items():
             offerers.setdefault(snapshot.name, []).append(key)
-        # Only a newer one replaces it, or a liar could switch the node back and forth by withdrawing its offers.
+        # Only a newer one replaces it, or a source could switch the node back and forth by withdrawing its offers.
         has_source = any(key in self._sources for key in self._peers.heard())
         lowest = self.current.state.height if self.current and has_source else -1
         by_height = sorted(offerers.values(), key=lambda keys: -self._offers[keys[0]].state.height)

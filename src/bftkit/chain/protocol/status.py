@@ -40,7 +40,7 @@ class ValidatorStatus:
     snapshot_result: BlockResult | None
     """During state sync, the certified result of the block after that snapshot."""
     is_catching_up: bool
-    """Whether this node is restoring a snapshot, or its application is more than `depth` blocks behind the chain."""
+    """Whether this node needs a snapshot, or its application is more than `depth` blocks behind the chain."""
     engine: EngineChoice
     """The engine that orders the next block."""
     leader: bytes | None
@@ -103,7 +103,7 @@ def status_of(machine: Machine) -> ValidatorStatus:
         mempool_bytes=machine.intake.pool.size if machine.intake else 0,
         snapshot_progress=download.progress() if download and (snapshot or download.is_needed) else None,
         snapshot_result=snapshot.offer.certificate.result if snapshot else None,
-        is_catching_up=machine.syncing is not None or is_behind,
+        is_catching_up=download is not None or is_behind,
         engine=engine,
         leader=machine.ordering.leader if machine.ordering else None,
         leader_timeout_ms=machine.watchdog.timeout_ms,
@@ -140,7 +140,12 @@ def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
     is_validator = machine.context.key in state.validators  # it reports no claim of a key without power
     ahead = [key for key in peers.reaching(height) if key in state.validators or not is_validator]
     if ahead and not any(peers.keeps(key, height) for key in ahead):
-        return f"a peer that has not pruned block {height}, or state sync", ahead
+        return (
+            f"a peer that has not pruned block {height}{machine.catch_up.why_no_snapshot(machine.first_block)}",
+            ahead,
+        )
+    if not is_validator and not peers.heard():
+        return "a peer that is running and admits this node", []
     if machine.engine_error is not None:
         return f"an engine that works: {machine.engine_error}", []
     if (failed_at := machine.context.key_failed_at) and machine.context.now < failed_at + machine.context.timeout_ms:
