@@ -98,6 +98,7 @@ def test_a_peer_that_was_fast_once_cannot_hold_back_a_correct_one():
 
 def test_a_slow_reply_is_still_taken():
     lone = Lone()
+    lone.step(events.Connected(tuple(lone.keys[1:])))
     lone.hear(4, Status(5))
     lone.wait(5 * TIMEOUT)
     lone.hear(4, Blocks((FinalBlock(block := lone.block(), lone.certificate(block)),)))

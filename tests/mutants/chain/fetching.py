@@ -44,7 +44,8 @@ _RULES = {
         ("a peer that lacks something is not asked at once", "Fetcher.on_reply", "link.lacks.add(request)", "pass",
          fetching.test_a_peer_that_lacks_what_it_claims_is_asked_once_in_a_tick),
         ("pieces that no block needs are dropped", "Fetcher.keep", "if key in needed}", "}", _PIECES),
-        ("a whole block lends its pieces", "Fetcher.borrow", "in whole if missing", "in () if missing", _REUSED, "proposal", 3),
+        ("a whole block lends its pieces", "Fetcher.borrow", "in whole if missing", "in () if missing",
+         _REUSED, "proposal", 3),
     ],
     "protocol.consensus.proposals": [
         ("a detached block is not judged", "Proposals._unaccepted", "not is_detached(candidate.block)", "True",

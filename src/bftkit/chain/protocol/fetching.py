@@ -71,7 +71,7 @@ class Fetcher:
         """The validators in their drawn order, after the period and the set for which it holds."""
         self._links: dict[bytes, _Link] = {}
         self._asked: dict[Request, tuple[_Link, int]] = {}
-        """The peer that has each wanted request now, and how often the request has moved."""
+        """The peer that has each wanted request now, and how often the request has moved to a validator."""
         self._window: float = MIN_WINDOW
         self._reply_ms = 0
         """The last peer's `reply_ms`, which stands for that of a peer that has not replied yet."""
@@ -109,7 +109,8 @@ class Fetcher:
             elif context.has_come((since := asked[0].owed[request]) + (context.tick_ms << asked[1])):
                 for peer in self._able(request, sources):
                     if not self._load(peer) and context.has_come(since + self._patience_ms(self._links.get(peer))):
-                        self._ask(peer, request, min(asked[1] + 1, MAX_DOUBLINGS))
+                        is_validator = peer in self._order[1]  # other keys cost nothing, and must not prolong the wait
+                        self._ask(peer, request, min(asked[1] + is_validator, MAX_DOUBLINGS))
                         break
 
     def _able(self, request: Request, sources: Iterable[bytes]) -> list[bytes]:

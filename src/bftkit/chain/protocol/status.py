@@ -138,14 +138,14 @@ def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
     if machine.download is not None:
         return machine.download.waiting_for()
     is_validator = machine.context.key in state.validators  # it reports no claim of a key without power
+    if not is_validator and not peers.heard():
+        return "a peer that is running and admits this node", []
     ahead = [key for key in peers.reaching(height) if key in state.validators or not is_validator]
     if ahead and not any(peers.keeps(key, height) for key in ahead):
         return (
             f"a peer that has not pruned block {height}{machine.catch_up.why_no_snapshot(machine.first_block)}",
             ahead,
         )
-    if not is_validator and not peers.heard():
-        return "a peer that is running and admits this node", []
     if machine.engine_error is not None:
         return f"an engine that works: {machine.engine_error}", []
     if (failed_at := machine.context.key_failed_at) and machine.context.now < failed_at + machine.context.timeout_ms:
