@@ -13,8 +13,17 @@ from msgspec.structs import replace
 from bftkit import ApplicationError
 from bftkit.chain import StateSync
 from bftkit.chain.protocol.block import PIECE_BYTES, Certificate
-from bftkit.chain.protocol.events import Shelve
-from bftkit.chain.protocol.messages import Blocks, Changes, FetchPiece, FetchSnapshot, Piece, SnapshotOffer, Status
+from bftkit.chain.protocol.events import Received, Shelve
+from bftkit.chain.protocol.messages import (
+    CODEC,
+    Blocks,
+    Changes,
+    FetchPiece,
+    FetchSnapshot,
+    Piece,
+    SnapshotOffer,
+    Status,
+)
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.status import status_of
 from bftkit.chain.protocol.validator_set import ValidatorSet
@@ -107,9 +116,7 @@ def test_a_key_that_has_got_power_in_a_large_set_hears_enough_validators_to_sync
     world = ChainWorld((*[9] * 12, 0), "raft", EXACT, timeout_ms=200, block_interval_ms=50, collect_above=2)
     world.changes = lambda height: (world.stakes((*[9] * 12, 1)), None)
     world.nodes[12].is_retired = True
-    for node in world.nodes:
-        node.start()
-        world.run(50)
+    world.start()
     grow(world, 9)
     world.drops = lambda _, receiver, each: (
         receiver == 12 and isinstance(each, SnapshotOffer) and world.now_ms < late_ms
@@ -416,19 +423,21 @@ def test_it_follows_the_changes_although_all_validators_that_it_knew_have_left_a
 
 
 def test_a_liar_that_keeps_the_blocks_and_sends_one_now_and_then_does_not_keep_the_node_behind():
-    requests = count()
-
-    def drips(machine, random, message):
-        return [Blocks(message.blocks[:1])] * (next(requests) % 2) if isinstance(message, Blocks) else [message]
+    def drips(sender, receiver, message):
+        if is_reply := receiver == NEW and isinstance(message, Blocks):
+            event = Received(world.keys[sender], CODEC.encode(Blocks(message.blocks[:1])))
+            world.environment.events.after(150_000, node.submit, event)
+        return is_reply
 
     def changes(world):
-        world.corrupt(LIAR, drips).ledger.retained = None
+        world.corrupt(LIAR).ledger.retained = None
         return world.changes
 
     world, node = stranded(changes=changes)
+    world.drops = drips
     world.set_busy(is_busy=True)
     node.start()
-    world.expect_blocks(1, 4_000)
+    world.expect("a snapshot", lambda: world.environment.counters["state syncs"] == 1, 4_000)
 
 
 def test_a_liar_that_claims_to_have_pruned_causes_no_search():
@@ -532,7 +541,7 @@ def test_a_node_that_is_one_snapshot_behind_fetches_little_more_than_the_changed
     world, node = stranded(has_small_limits=False)
     old = b"".join((b"%d" % at).ljust(PIECE_BYTES) for at in range(chunks))
     new, height = bytearray(old), node.height
-    new[:: 100 * PIECE_BYTES] = b"!" * len(new[:: 100 * PIECE_BYTES])
+    new[9 :: 100 * PIECE_BYTES] = b"!" * len(new[9 :: 100 * PIECE_BYTES])
     fetched = use_state(world, lambda at, new=bytes(new): old if at <= height else new)
     node.start()
     expect_level(world, node)
