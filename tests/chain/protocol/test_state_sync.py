@@ -118,10 +118,10 @@ def test_a_key_that_has_got_power_in_a_large_set_hears_enough_validators_to_sync
     world.nodes[12].is_retired = True
     world.start()
     grow(world, 9)
+    late_ms = world.now_ms + 500
     world.drops = lambda _, receiver, each: (
         receiver == 12 and isinstance(each, SnapshotOffer) and world.now_ms < late_ms
     )
-    late_ms = world.now_ms + 500
     expect_level(world, world.join(12), 2_000)
 
 
