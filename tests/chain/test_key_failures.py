@@ -1,11 +1,15 @@
 """A key that cannot sign for a while delays its validator's messages, and loses nothing that the chain needs."""
 
 from itertools import count, pairwise
+from unittest.mock import Mock
 
 import pytest
 
 from bftkit.chain.protocol.consensus import ordering
+from bftkit.chain.protocol.events import Tick
+from bftkit.errors import KeyUnavailable
 from bftkit.testing.simulator.world import ChainWorld, short_choice
+from tests.chain.lone import WALL, Lone
 from tests.chain.worlds import engines, running
 
 needed = pytest.mark.parametrize("validators", [1, 4])
@@ -90,3 +94,16 @@ def test_a_key_that_has_failed_is_not_asked_again_at_once():
     world.nodes[0].key_fails = lambda: not times.append(world.now_ms)  # type: ignore[func-returns-value]
     world.run(5 * world.timeout_ms)
     assert min(later - earlier for earlier, later in pairwise(times)) >= world.timeout_ms // 20
+
+
+@pytest.mark.parametrize(("took_ms", "pause_ms"), [(1, 62), (200, 800), (60_000, 10_000)])
+def test_the_pause_begins_after_the_failed_call_and_grows_with_its_duration(took_ms, pause_ms):
+    lone = Lone()
+    context, began = lone.machine.context, lone.machine.context.now
+    context.sign = Mock(side_effect=KeyUnavailable("timed out"))
+    assert context.try_sign(b"") is None
+    lone.machine.step(Tick(), began, WALL)
+    assert context.deadline == began + 1, "idle time must not count as the duration of the call"
+    for now in (took_ms, took_ms + pause_ms - 1, took_ms + pause_ms):
+        lone.machine.step(Tick(), began + now, WALL)
+        assert context.may_sign() == (now == took_ms + pause_ms)

@@ -22,6 +22,9 @@ CHECKPOINT_INTERVAL = 16
 TICKS_PER_TIMEOUT = 4
 """Number of statuses, and of repairs, in each leader timeout."""
 
+KEY_PAUSE_FACTOR, MAX_KEY_PAUSE_TIMEOUTS = 4, 10
+"""A key that has failed is left alone for four times as long as it took, but for at most ten leader timeouts."""
+
 _RANGES = {"trusted_height": (0, 10**15), "trust_period_s": (1, 10**10), "max_bytes": (1, 256 << 30)}
 
 
@@ -110,11 +113,20 @@ class Context:
     dropped_messages: int = 0
     key_failed_at: int | None = None
     """When the key has failed, unless it has signed since."""
+    key_retry_at: int | None = None
+    """When the key may be asked again. It is None from a failure until the clock shows how long the call has taken."""
 
     @property
     def tick_ms(self) -> int:
         """The interval between statuses."""
         return self.timeout_ms // TICKS_PER_TIMEOUT
+
+    def set_clocks(self, now: int, wall_ms: int) -> None:
+        """Take new readings. The first one after a failure of the key begins its pause, since signing blocks a node."""
+        if self.key_failed_at is not None and self.key_retry_at is None and now > self.now:
+            pause_ms = min(KEY_PAUSE_FACTOR * (now - self.now), MAX_KEY_PAUSE_TIMEOUTS * self.timeout_ms)
+            self.key_retry_at = now + max(self.tick_ms // 4, pause_ms)
+        self.now, self.wall_ms = now, wall_ms
 
     def is_large(self, validators: ValidatorSet) -> bool:
         """Return whether there are too many validators for each to send to all others."""
@@ -132,7 +144,7 @@ class Context:
 
     def may_sign(self) -> bool:
         """Return whether the key is worth asking. After a failure it gets a pause, because it may be slow to fail."""
-        return self.key_failed_at is None or self.has_come(self.key_failed_at + self.tick_ms // 4)
+        return self.key_failed_at is None or self.has_come(self.key_retry_at or self.now + 1)
 
     def try_sign(self, data: bytes) -> bytes | None:
         """Return a signature, or None if the key cannot sign now. The caller tries again when `may_sign`."""
@@ -141,7 +153,7 @@ class Context:
         try:
             self.key_failed_at, signature = None, self.sign(data)
         except KeyUnavailable as error:
-            self.key_failed_at, signature = self.now, None
+            self.key_failed_at, self.key_retry_at, signature = self.now, None, None
             self.outputs.append(Report("key-failed", f"{error}; this node goes on, and asks the key again"))
         return signature
 

@@ -96,7 +96,7 @@ class Ingress:
     def turn(self, inputs: Iterable[Input | Submitted | Worked], now: int, wall_ms: int) -> list[Output]:
         """Route the inputs, start a job on each idle shard, and return the machine's outputs."""
         machine, context = self.machine, self.machine.context
-        context.now, context.wall_ms = now, wall_ms
+        context.set_clocks(now, wall_ms)
         ready: list[Input] = []
         self._batches.clear()
         for event in inputs:

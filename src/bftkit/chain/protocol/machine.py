@@ -188,7 +188,7 @@ class Machine:
         Afterwards `context.deadline` is the time for the next `Tick`.
         """
         context = self.context
-        context.now, context.wall_ms = now, wall_ms
+        context.set_clocks(now, wall_ms)
         try:
             try:
                 self._handle(event)
@@ -249,6 +249,7 @@ class Machine:
             elif not (self._attach() or self._pass_barriers() or self._watch() or self._call_application()):
                 break
         self._time_call()
+        context.may_sign()  # after a failure, this requests the reading that begins the key's pause
         wants = self.catch_up.wants(self.state, self.execution.height, is_voting=self.proposals is not None)
         self.fetcher.fetch(wants + self.proposals.wants(self.fetcher) if self.proposals else wants)
         if self._gossip is not None:

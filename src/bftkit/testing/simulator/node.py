@@ -267,7 +267,7 @@ class ChainNode:
             inputs.insert(0, events.Connected(tuple(self._keys[peer] for peer in connected)))
         environment.counters["inputs"] += len(inputs)
         if self.before_turn is not None:
-            machine.context.now, machine.context.wall_ms = self._clocks()
+            machine.context.set_clocks(*self._clocks())
             self.before_turn(machine)
         outputs = self.ingress.turn(inputs, *self._clocks())
         for output in outputs:
