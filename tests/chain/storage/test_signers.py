@@ -105,6 +105,36 @@ def test_a_validator_starts_on_the_blocks_of_another_node_but_not_in_its_directo
     assert opened(lone, 1).state.height == 2
 
 
+def taken_over(blocks: int) -> Lone:
+    """Return a directory in which a full node has stored further blocks, without votes of its former validator."""
+    lone = Lone()
+    lone.grow(2)
+    store = opened(lone, STRANGER)
+    for _ in range(lone.genesis.depth + blocks):
+        follow(lone, store, (1, 2, 3))
+    return lone
+
+
+def starts(lone: Lone) -> bool:
+    with suppress(StorageError), closing(opened(lone, 0)):
+        return True
+    return False
+
+
+@pytest.mark.parametrize("blocks", [0, 1])
+def test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the_chain_has_passed_its_votes(blocks):
+    lone = taken_over(blocks)
+    databases, lone.disk = lone.disk.databases, SimulatedDisk(Random(0))
+    lone.disk.databases = databases
+    assert [starts(lone), starts(lone)] == [blocks == 1] * 2
+    remove_logs(lone)
+    assert not starts(lone)
+
+
+def test_a_note_does_not_lapse_while_its_log_is_there():
+    assert starts(taken_over(2))
+
+
 @pytest.mark.parametrize("mode", list(CrashMode))
 def test_a_key_needs_its_log_from_the_block_that_gives_it_power(mode):
     heights = set()

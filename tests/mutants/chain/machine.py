@@ -38,6 +38,7 @@ _QUEUED = validator.test_peers_that_take_no_reply_have_few_requests_queued_and_s
 _LOST = machine.test_a_block_store_that_has_lost_blocks_is_refused
 _EARLY = machine.test_early_messages_are_bounded_in_number_and_size_and_the_newest_stay
 _EXECUTED = intake.test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit
+_LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the_chain_has_passed_its_votes
 
 # fmt: off
 MUTANTS = mutants_of("validator", "bftkit.chain", {
@@ -275,6 +276,10 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          signers.test_a_validator_starts_on_the_blocks_of_another_node_but_not_in_its_directory),
         ("a copied log ends when its key signs elsewhere", "signers_after", "<= mark[1] + 1", ">= 0",
          signers.test_a_validator_does_not_start_on_a_copy_of_its_log_that_it_has_outrun),
+        ("a note without its log lapses", "has_lapsed", "key in signers", "False", _LAPSE, 1),
+        ("a note does not lapse early", "has_lapsed", "settled_height >", "settled_height >=", _LAPSE, 0),
+        ("a note with its log does not lapse", "has_lapsed", "storage.list(path)", "False",
+         signers.test_a_note_does_not_lapse_while_its_log_is_there),
         ("a key that gets power is noted", "signers_after", "key in state.validators", "state.height == 0",
          signers.test_a_key_needs_its_log_from_the_block_that_gives_it_power, CrashMode.NOTHING),
     ],

@@ -19,6 +19,16 @@ Signers = dict[bytes, tuple[int, int]]
 _RULE = 'see "A restored, copied or lost directory" in the documentation'
 
 
+def has_lapsed(storage: Storage, directory: str, key: bytes, signers: Signers, settled_height: int) -> bool:
+    """Return whether a key has no log here, and another node has stored `depth` + 1 blocks since the key's note.
+
+    These blocks are a copy, because in a key's own directory its note keeps up with the blocks. They also cover the
+    heights that the key had reached at its note. `settled_height` is `depth` below the last block.
+    """
+    path = join(join(directory, LOG_DIRECTORY), key.hex())
+    return key in signers and settled_height > signers[key][1] and not (storage.exists(path) and storage.list(path))
+
+
 def open_log(storage: Storage, directory: str, key: bytes, state: ChainState, signers: Signers, *, create: bool) -> Log:
     """Open a key's log. Create it only if the key has never had power in this directory.
 

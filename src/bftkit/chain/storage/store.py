@@ -52,7 +52,7 @@ from bftkit.chain.storage.atomic_write import join, make_durable_directory
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.payload_files import PayloadFiles
-from bftkit.chain.storage.signers import Signers, open_log, signers_after
+from bftkit.chain.storage.signers import Signers, has_lapsed, open_log, signers_after
 from bftkit.chain.storage.snapshot_files import ChunkFiles, Shelf
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import StorageError
@@ -167,7 +167,7 @@ class ChainStore:
             """The state after the last stored block."""
             if self.state.certificate.result.genesis_hash != genesis.hash:
                 raise StorageError(f"{self.directory} belongs to another genesis; never edit a genesis", self.directory)
-            self._signers = self._value(_SIGNERS, _signers, "the list of signers") or {}
+            self._signers = self._load_signers(storage, create=create)
             self._log = opened.enter_context(
                 open_log(storage, self.directory, key, self.state, self._signers, create=create)
             )
@@ -188,6 +188,14 @@ class ChainStore:
 
     def _value(self, key: int, decoder: "msgspec.msgpack.Decoder[_T]", what: str) -> _T | None:
         return _decoded(decoder, blob, what) if (blob := self._database.blob(key)) else None
+
+    def _load_signers(self, storage: Storage, *, create: bool) -> Signers:
+        signers = self._value(_SIGNERS, _signers, "the list of signers") or {}
+        if create and has_lapsed(storage, self.directory, self._key, signers, self.state.height - self._genesis.depth):
+            del signers[self._key]  # durably, or a crash would leave the old note with a new log
+            self._database.commit({_SIGNERS: _encoded(signers)})
+            self._database.sync()
+        return signers
 
     def _replay(self) -> None:
         live, logged = self.live, []
