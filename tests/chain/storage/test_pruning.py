@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 from contextlib import closing, suppress
 from pathlib import Path
 from unittest.mock import patch
@@ -10,7 +11,7 @@ import anyio
 import pytest
 
 from bftkit.chain.protocol import events
-from bftkit.chain.storage import store
+from bftkit.chain.storage import sqlite, store
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.sqlite import SqliteDatabase
 from bftkit.errors import StorageFull
@@ -87,15 +88,112 @@ async def test_a_validator_that_starts_to_prune_gives_the_space_back_on_an_idle_
 def test_a_step_is_bounded_and_continues_after_a_restart_without_burdening_each_block():
     lone, steps = grown(30, b"x" * 100_000), []
     lone.ledger.retained = 0
-    lone.grow(2)
-    assert stored(lone)[0] == 2
     with patch.object(store, "MAX_STEP_BYTES", 400_000):
+        lone.grow(2)
+        oldest = stored(lone)[0]
+        lone.grow()
+        assert stored(lone)[0] == oldest + 1 < 10
         lone.restart()
+        lone.wait(TICK)
         for _ in range(10):
             oldest = stored(lone)[0]
             lone.wait(TICK)
             steps.append(stored(lone)[0] - oldest)
-    assert (max(steps), stored(lone)) == (4, [31, 32])
+    assert (max(steps), stored(lone)) == (4, [32, 33])
+
+
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["running", "restarted"])
+@pytest.mark.parametrize("first", [2, 4], ids=["one block", "a backlog"])
+def test_a_payload_is_written_into_the_space_of_pruned_blocks(first, is_restarted):
+    source, lone = grown(5, b"x" * 100_000), grown(4, b"x" * 100_000)
+    lone.store.flush()
+    lone.store.stage([events.Prune(first)])
+    if is_restarted:
+        lone.store.close()
+        lone.open_store()
+    lone.disk.capacity_bytes = lone.disk.used_bytes() + 50_000
+    lone.store.stage([events.Store(source.store.read(5), source.state)])
+    try:
+        lone.store.flush()
+    except StorageFull as error:
+        raise AssertionError("nothing was deleted first") from error
+    assert lone.store.read(5) == source.store.read(5)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["running", "restarted"])
+def test_a_backlog_of_small_blocks_is_pruned_before_a_write_that_may_fail(is_restarted):
+    lone = grown(8)
+    lone.store.stage([events.Prune(8)])
+    if is_restarted:
+        lone.store.close()
+        lone.open_store()
+    with patch.object(lone.store._log, "flush_and_sync", side_effect=StorageFull("full")), pytest.raises(StorageFull):
+        lone.store.flush()
+    assert stored(lone) == [8]
+    lone.disk.crash(CrashMode.KILL)
+    lone.open_store()
+    assert lone.store.first_block == 8
+
+
+def test_the_retained_height_is_kept_if_no_deletion_fits():
+    lone = grown(8)
+    commit = lone.store._database.commit
+
+    def without_room(blobs, removed=()):
+        if removed:
+            raise StorageFull("full")
+        commit(blobs)
+
+    lone.store.stage([events.Prune(8), events.Prune(8, is_overdue=True)])
+    with patch.object(lone.store._database, "commit", without_room), pytest.raises(StorageFull):
+        lone.store.flush()
+    lone.store.close()
+    lone.open_store()
+    assert lone.store.first_block == 8
+
+
+def test_a_block_that_was_queued_earlier_does_not_undo_the_pruning():
+    source, lone = grown(5), grown(4)
+    lone.store.stage([events.Store(source.store.read(5), source.state), events.Prune(4)])
+    lone.store.flush()
+    lone.disk.crash()
+    lone.open_store()
+    assert (lone.store.first_block, stored(lone)) == (4, [4, 5])
+
+
+def test_no_room_is_made_for_a_snapshot_that_is_not_stored():
+    lone = grown(4)
+    lone.store.stage([events.Install(grown(8).state), events.Prune(9)])
+    lone.store._has_new_backlog = True
+    with patch.object(lone.store._log, "flush_and_sync", side_effect=StorageFull("full")), pytest.raises(StorageFull):
+        lone.store.flush()
+    assert stored(lone) == [1, 2, 3, 4]
+
+
+def test_the_wal_of_a_small_database_is_bounded_and_truncated_at_the_start(monkeypatch, tmp_path):
+    monkeypatch.setattr(sqlite, "WAL_BYTES", MIB)
+    (running := tmp_path / "running").mkdir()
+    with closing(SqliteDatabase(str(running / "db"))) as database:
+        for number in range(20):
+            database.commit({number: bytes([number]) * 200_000}, [number - 3])
+            size = (running / "db-wal").stat().st_size
+            assert size <= MIB
+            if size > 3 * MIB // 4:
+                last, killed = number, shutil.copytree(running, tmp_path / str(number))
+    with closing(SqliteDatabase(str(killed / "db"))) as database:
+        assert ((killed / "db-wal").stat().st_size, database.blob(last)) == (0, bytes([last]) * 200_000)
+
+
+def test_a_commit_on_a_full_disk_uses_the_space_of_the_wal(monkeypatch, tmp_path):
+    def reserve_space(*_):
+        if (tmp_path / "db-wal").stat().st_size:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    with closing(SqliteDatabase(str(tmp_path / "db"))) as database:
+        database.commit({0: b"old", 1: bytes(MIB)})
+        monkeypatch.setattr(sqlite, "reserve_space", reserve_space)
+        database.commit({2: bytes(MIB)}, iter([0]))
+        assert [database.blob(number) for number in range(3)] == [None, bytes(MIB), bytes(MIB)]
 
 
 def test_pruning_keeps_up_with_a_busy_chain_without_further_syncs():

@@ -62,6 +62,11 @@ class PayloadFiles:
             self._unwritten[name] = block.payload
         return replace(block, payload=b"")
 
+    @property
+    def unwritten_bytes(self) -> int:
+        """The size of the payloads that wait for `write`."""
+        return sum(map(len, self._unwritten.values()))
+
     def write(self) -> None:
         """Make the detached payloads durable."""
         self._remove(self._leftovers)
@@ -101,8 +106,8 @@ class PayloadFiles:
         self._remove([name for name in decided if not (block := stored(_height(name))) or _name(block) != name])
 
     def prune(self, blocks: Iterable[Block]) -> None:
-        """Remove the payloads of deleted blocks."""
-        self._remove([_name(block) for block in blocks if is_detached(block)])
+        """Remove the payloads of deleted blocks, which are detached."""
+        self._remove([_name(block) for block in blocks])
 
     def _remove(self, names: list[str]) -> None:
         for name in names:

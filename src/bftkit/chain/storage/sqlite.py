@@ -31,6 +31,9 @@ Rows are batched because each statement releases the GIL, which can be slow to r
 SPARE_BYTES = 256 << 10
 """Space by which the file is extended beyond its pages. Twice as much unused space is returned at once."""
 
+WAL_BYTES = 4 << 20
+"""Size above which the WAL is truncated as soon as it is larger than the database."""
+
 _SETTINGS = """
 PRAGMA fullfsync = ON;
 PRAGMA auto_vacuum = FULL;
@@ -46,7 +49,6 @@ PRAGMA wal_autocheckpoint = 8000;
 PRAGMA journal_size_limit = 67108864;
 CREATE TABLE IF NOT EXISTS blobs (number INTEGER PRIMARY KEY, data BLOB NOT NULL);
 PRAGMA busy_timeout = 0;
-BEGIN;
 """
 """The script that initialises a connection.
 
@@ -96,6 +98,9 @@ class SqliteDatabase:
                 self._page_bytes: int = self._cursor.execute("PRAGMA page_size").fetchall()[0][0]
                 self._reserved = os.fstat(descriptor).st_size
                 """The size of the file, unless one of SQLite's own checkpoints has truncated it since."""
+                if self._wal_bytes() > SPARE_BYTES:  # a full disk may have ended the last run
+                    self._shrink(self._size())
+                self._cursor.execute("BEGIN")
         except StorageError:
             self.close()
             raise
@@ -120,21 +125,34 @@ class SqliteDatabase:
         return number
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
-        """Store and remove blobs in one transaction."""
+        """Store and remove blobs in one transaction. On a full disk, truncate the WAL and try once more."""
+        numbers = sorted(removed)
+        try:
+            self._commit(blobs, numbers)
+        except StorageFull:
+            with self._lock, self._translated():
+                self._shrink(self._size())
+            self._commit(blobs, numbers)
+
+    def _commit(self, blobs: Mapping[int, bytes], numbers: list[int]) -> None:
         with self._writing():
             # Delete first, so that the new blobs reuse the freed pages.
-            self._each("DELETE FROM blobs WHERE number IN ({})", "?", numbers := sorted(removed))
+            self._each("DELETE FROM blobs WHERE number IN ({})", "?", numbers)
             self._each("INSERT OR REPLACE INTO blobs VALUES {}", "(?, ?)", list(chain.from_iterable(blobs.items())))
             if (size := self._size()) > self._reserved:
                 reserve_space(self._file.fileno(), size + SPARE_BYTES)
                 self._reserved = size + SPARE_BYTES
             self._cursor.execute("COMMIT")
-            if numbers and (size := self._size()) + 2 * SPARE_BYTES <= self._reserved:
+            size = self._size()
+            if (numbers and size + 2 * SPARE_BYTES <= self._reserved) or self._wal_bytes() > max(WAL_BYTES, size):
                 self._shrink(size)
             self._cursor.execute("BEGIN")
 
     def _size(self) -> int:
         return self._page_bytes * int(self._cursor.execute("PRAGMA page_count").fetchall()[0][0])
+
+    def _wal_bytes(self) -> int:
+        return os.stat(f"{self._path}-wal").st_size
 
     def _shrink(self, size: int) -> None:
         """Copy the WAL into the file, and truncate both."""
@@ -142,7 +160,7 @@ class SqliteDatabase:
             self._cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
             self._reserved = size
         except sqlite3.OperationalError as error:
-            # Without reserved space, a checkpoint can fail. The commit has succeeded, and the next one tries again.
+            # Without reserved space, a checkpoint can fail. It loses nothing, and a later commit tries again.
             if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
                 raise
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import astuple, replace
 
-from bftkit.chain.protocol.block import PIECE_BYTES, Block, Certificate, FinalBlock, Header, piece_offset
+from bftkit.chain.protocol.block import PIECE_BYTES, Block, Certificate, FinalBlock, Header, is_detached, piece_offset
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.events import (
     Call,
@@ -178,6 +178,8 @@ class ChainStore:
             self._oldest = self._database.next_number(1) or self.first_block
             """No block below this height is left to delete."""
             self._step_bytes = FIRST_STEP_BYTES
+            self._has_new_backlog = True
+            """Whether the node has started, or pruned several blocks at once, since it last made room."""
             self.cut_bytes: int = self._log.cut_bytes
             """The size of the incomplete write that was removed from the end of the log."""
             self._files = PayloadFiles(storage, join(self.directory, PAYLOAD_DIRECTORY), large_payload_bytes)
@@ -260,10 +262,11 @@ class ChainStore:
         self._queue(blobs, 2 * sum(MIN_BLOCK_BYTES + len(final.block.payload) for final in output.blocks))
 
     def _prune(self, output: Prune) -> None:
+        self._has_new_backlog |= output.first > self.first_block + 1
         self.first_block = max(self.first_block, output.first)
         if output.is_overdue and self._oldest < self.first_block:
             self._queue({_STATE: _encoded(self.state)}, self._step_bytes)
-            self._step_bytes = min(MAX_STEP_BYTES, self._step_bytes * 3 // 2)
+            self._step_bytes = _next_step(self._step_bytes)
 
     def _record(self, record: Record) -> bytes:
         if isinstance(record, Proposal):
@@ -284,6 +287,7 @@ class ChainStore:
         is stored. So neither file may get ahead of the other.
         """
         self._queue({})
+        self._make_room()
         self._files.write()
         for payloads, blobs, first_block, deleted_bytes in self._queued:
             self._write(payloads)
@@ -300,9 +304,31 @@ class ChainStore:
         if self._growth > self._growth_limit:
             self._compact()
 
+    def _make_room(self) -> None:
+        """Delete pruned blocks before the writes that may need their space: a large payload, or any after a backlog."""
+        if self.durable_height < min(self.state.height, self.first_block):  # a snapshot may not be stored yet
+            return
+        if self._has_new_backlog and self._oldest < self.first_block:
+            self._delete({}, self.first_block, 0)  # stores the retained height, even if no deletion fits on the disk
+        wanted, step = self._files.unwritten_bytes + MAX_STEP_BYTES * self._has_new_backlog, FIRST_STEP_BYTES
+        self._has_new_backlog = False
+        while wanted > 0 and self._oldest < self.first_block:
+            if blocks := self._delete({}, self.first_block, min(step, wanted)):
+                self._database.sync()
+                self._files.prune(blocks)
+            wanted, step = wanted - step, _next_step(step)
+
     def _commit(self, blobs: dict[int, bytes], first_block: int, deleted_bytes: int) -> None:
         """Store blobs durably, and delete about `deleted_bytes` of the blocks below `first_block`."""
+        self._signers = signers_after(self._signers, self._key, self.state, self._log.durable_index)
+        blocks = self._delete(blobs | {_SIGNERS: _encoded(self._signers)}, first_block, deleted_bytes)
+        self._database.sync()
+        self._files.prune(blocks)
+
+    def _delete(self, blobs: dict[int, bytes], first_block: int, deleted_bytes: int) -> list[Block]:
+        """Commit a deletion together with blobs. Return the blocks whose files may be removed after a sync."""
         deleted: dict[int, Block | None] = {}
+        first_block = max(first_block, self._oldest)  # `_make_room` may have overtaken a queued commit
         while deleted_bytes > 0 and (height := self._oldest) < first_block:
             blob = self._database.blob(height)
             deleted[height] = block = _block_in(blob)
@@ -312,10 +338,8 @@ class ChainStore:
             self._oldest = min(first_block, following or first_block)
         if self._oldest >= first_block:
             self._step_bytes = FIRST_STEP_BYTES
-        self._signers = signers_after(self._signers, self._key, self.state, self._log.durable_index)
-        self._database.commit(blobs | {_FIRST_BLOCK: _encoded(first_block), _SIGNERS: _encoded(self._signers)}, deleted)
-        self._database.sync()
-        self._files.prune(filter(None, deleted.values()))
+        self._database.commit(blobs | {_FIRST_BLOCK: _encoded(first_block)}, deleted)
+        return [block for block in deleted.values() if block and is_detached(block)]
 
     def _compact(self) -> None:
         """Copy the live records to a new segment, and delete the older segments."""
@@ -450,6 +474,10 @@ class ChainStore:
             if self._oldest < self.first_block and not self.needs_flush:  # an idle chain would not prune them again
                 self._oldest = self.first_block
                 self._database.commit({_FIRST_BLOCK: _encoded(self.first_block)})
+
+
+def _next_step(step_bytes: int) -> int:
+    return min(MAX_STEP_BYTES, step_bytes * 3 // 2)
 
 
 def _block_in(blob: bytes | None) -> Block | None:
