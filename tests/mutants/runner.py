@@ -25,6 +25,7 @@ import anyio
 import msgspec
 import pytest
 
+from bftkit.apps.replicated.model.machine import interface_of
 from bftkit.core.outputs import SetTimer
 from bftkit.errors import EngineError
 from bftkit.plugins import ENTRY_POINT_GROUP as ENGINES
@@ -274,7 +275,7 @@ def applied(mutant: Mutant) -> Iterator[None]:
         _set(owner, name, replacement, undo)
         if not isinstance(owner, type):
             _replace_everywhere(loaded, name, original, replacement, undo)
-        clear_engine_cache()
+        _clear_caches()
         yield
     finally:
         for step in reversed(undo):
@@ -282,7 +283,13 @@ def applied(mutant: Mutant) -> Iterator[None]:
         if not isinstance(owner, type):
             # A module that was imported meanwhile has got the replacement, and is to keep the original.
             _replace_everywhere(set(sys.modules) - loaded, name, replacement, original, [])
-        clear_engine_cache()
+        _clear_caches()
+
+
+def _clear_caches() -> None:
+    """Drop what the other code has built, which would hide a mutant or outlive it."""
+    clear_engine_cache()
+    interface_of.cache_clear()
 
 
 def _set(owner: Any, name: str, value: Any, undo: list[Callable[[], None]]) -> None:
