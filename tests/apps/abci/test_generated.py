@@ -2,6 +2,7 @@
 
 import io
 import json
+import warnings
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from itertools import accumulate
 from pathlib import Path
@@ -252,5 +253,7 @@ def test_every_request_gets_a_short_and_well_formed_reply(way):
         def search(request):
             run(check_websocket, node, request[1]) if way == "websocket" else run(check_post, node, *request)
 
-        search()
+        with warnings.catch_warnings():  # the warning would replace the failure of a long request
+            warnings.filterwarnings("ignore", "Generating overly large repr")
+            search()
         assert node.error is None
