@@ -188,7 +188,7 @@ def test_the_chain_continues_soon_after_the_applications_have_disagreed_for_minu
 @pytest.mark.parametrize(("delay_ms", "depth"), [(400, 1), pytest.param(1_000, 4, marks=pytest.mark.slow)])
 def test_the_timeout_adapts_to_links_that_are_slower_than_it(engine, delay_ms, depth):
     world = steady(engine, delay_ms=delay_ms, depth=depth)
-    world.run(40 * delay_ms)
+    world.run(100 * delay_ms)  # at depth 4, HotStuff needs a timeout of ten delays, reached in steps
     before, height = suspicions(world), world.checks.height
     world.run(60 * delay_ms)
     assert suspicions(world) == before and world.checks.height >= height + 8
