@@ -19,6 +19,7 @@ from bftkit.chain.network.transport import Transport
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Application
 from bftkit.chain.protocol.ingress import Ingress
+from bftkit.chain.protocol.mempool.intake import describe
 from bftkit.chain.runtime.scheduled_call import ScheduledCall
 from bftkit.chain.storage.store import ChainStore
 from bftkit.core.ids import PUBLIC_KEY_BYTES
@@ -51,11 +52,8 @@ def _blamed(error: BaseException, name: str, arguments: tuple[Any, ...]) -> Base
         return error
     where = f" at height {arguments[0].height}" if name in ("propose", "validate", "execute", "commit") else ""
     place = "".join(f" ({each.filename}:{each.lineno})" for each in traceback.extract_tb(error.__traceback__)[-1:])
-    try:
-        text = str(error)
-    except Exception:  # a hostile transaction may have supplied a number that is too long to print
-        text = "its text cannot be shown"
-    wrapped = ApplicationError(f"{name} raised {type(error).__name__}{where}: {text}{place}")
+    text = describe(error).removeprefix(kind := type(error).__name__).removeprefix(": ")
+    wrapped = ApplicationError(f"{name} raised {kind}{where}: {text}{place}")
     wrapped.__cause__ = error
     return wrapped
 
