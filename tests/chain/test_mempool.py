@@ -167,8 +167,8 @@ async def test_the_application_removes_a_transaction_from_its_thread_or_the_even
         with pytest.raises(TransactionRejected, match="it is bad"):
             await bad.finalized()
         assert (await good.finalized(), mempool.pending()) == (1, [])
-        for wrong in ((b"bad",), ([b"bad"], "")):
-            with pytest.raises(TypeError):
+        for message, *wrong in (("a list of transactions, not one bytes", b"bad"), ("the reason", [b"bad"], "")):
+            with pytest.raises(TypeError, match=message):
                 mempool.remove(*wrong)
 
 

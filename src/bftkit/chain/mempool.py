@@ -172,9 +172,11 @@ class Mempool(Generic[T]):
             reason: The message of the `TransactionRejected` that their receipts raise.
 
         Raises:
-            TypeError: A transaction is not bytes, or the reason is not a string with some text.
+            TypeError: `transactions` is not an iterable of bytes objects, or the reason is not a string with some text.
             NotReady: The validator is not running.
         """
+        if isinstance(transactions, bytes | bytearray | memoryview | str):
+            raise TypeError(f"remove takes a list of transactions, not one {type(transactions).__name__} object")
         if type(reason) is not str or not reason:
             raise TypeError(f"the reason must be a string with some text, not {reason!r:.200}")
         self._running().remove(Removed([sha256(each).digest() for each in transactions], reason))
