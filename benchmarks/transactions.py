@@ -150,8 +150,8 @@ async def serve(mode: str, rate: int, seconds: int, node: int, directory: str, s
 
 async def flood(mode: str, seeds: list[str]) -> None:
     """Send every validator batches as fast as they can be made, whatever it acknowledges."""
-    more = {"max_message_bytes": 3 << 20, "storage": MemoryStorage(), "directory": "", "report": lambda *_: None}
-    async with TlsTransport(SigningKey.generate(), GENESIS.hash, listen=None, seeds=seeds, **more) as transport:  # type: ignore[arg-type]
+    config = ValidatorConfig(GENESIS, storage := MemoryStorage(), seeds=seeds)
+    async with TlsTransport(SigningKey.generate(), config, storage, "", lambda *_: None) as transport:
         while True:
             batch = signed(500) if mode == "valid" else [os.urandom(32) + each[32:] for each in signed(1) * 500]
             for peer in transport.peers():

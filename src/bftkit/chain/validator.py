@@ -28,7 +28,7 @@ from bftkit.chain.protocol.consensus.engines import check_usable, options_of
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.machine import Machine
-from bftkit.chain.protocol.messages import MAX_BLOCKS, MAX_MESSAGE_BYTES
+from bftkit.chain.protocol.messages import MAX_BLOCKS
 from bftkit.chain.protocol.state_sync import lacks_state
 from bftkit.chain.protocol.status import ValidatorStatus, status_of, tolerated_crashes
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
@@ -569,21 +569,8 @@ class Validator(anyio.AsyncContextManagerMixin):
             return
         from bftkit.chain.network.tls import TlsTransport
 
-        config = self._config
-        self._tls = transport = TlsTransport(
-            self._key,
-            config.genesis.hash,
-            listen=config.listen,
-            advertise=config.advertise,
-            seeds=config.seeds,
-            public=config.public,
-            max_message_bytes=MAX_MESSAGE_BYTES,
-            storage=storage,
-            directory=self._store.directory,
-            report=self._report,
-        )
-        transport.set_validators(machine.state.validators.keys)
-        transport.set_allowed_peers(config.allowed_peers)
+        self._tls = transport = TlsTransport(self._key, self._config, storage, self._store.directory, self._report)
+        transport.set_validators(machine.state.validators.powers)
         async with transport:
             yield transport
 
@@ -620,7 +607,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         if before == self._announced:
             return
         if set_validators := getattr(self._transport, "set_validators", None):
-            set_validators(tuple(dict.fromkeys(validators.keys + (coming.keys if coming else ()))))
+            set_validators({**dict.fromkeys(validators.keys + (coming.keys if coming else ()), 0), **validators.powers})
         if before is None or (before[0].keys, before[1]) != (validators.keys, engine):
             count, power = len(validators.keys), validators.powers.get(self.public_key, 0)
             height = machine.state.height + 1

@@ -18,8 +18,10 @@ from msgspec.structs import replace
 
 from bftkit import SigningKey
 from bftkit.chain.network.handshake import Identity, proof_statement
-from bftkit.chain.network.tls_stream import HANDSHAKE, HEADER, MESSAGE
-from bftkit.chain.protocol.messages import CODEC, FetchHeight, Status
+from bftkit.chain.network.tls_stream import HANDSHAKE, HEADER, MESSAGE, WANTED
+from bftkit.chain.protocol.messages import CODEC, FetchBlocks, FetchHeight, Status
+
+LIGHT_KEYS = [SigningKey(bytes([index]) * 32) for index in range(100, 160)]
 
 
 def vector(width: int, data: bytes) -> bytes:
@@ -91,6 +93,10 @@ def stranger(network: bytes) -> Identity:
     return Identity(SigningKey.generate(), network, "", 1)
 
 
+def admitted(key: SigningKey, network: bytes) -> Identity:
+    return Identity(key, network, "", time.time_ns() // 1_000)
+
+
 def flood(port: int, first_bytes: Callable[[int], bytes], kept: int = 900) -> None:
     """Open connections as fast as possible, and close the oldest."""
     clients = deque[socket.socket]()
@@ -148,10 +154,12 @@ def key_updates(port: int, network: bytes, key: SigningKey, *, is_listed: bool =
     """Send KeyUpdate records, which yield no message, as 32 strangers."""
 
     def connect(index: int) -> tuple[socket.socket, Callable[[], bytes]]:
-        who = Identity(key, network, "", time.time_ns()) if is_listed else stranger(network)
+        who = admitted(key, network) if is_listed else stranger(network)
         peer, records = join_for_records(port, who)
         return peer, lambda: records.key_updates(2_000)
 
+    if is_listed:
+        connect(0)[0].close()  # an attack that is refused by mistake must fail
     stream(connect, 1 if is_listed else 32)
 
 
@@ -180,10 +188,32 @@ def requests(port: int, network: bytes, key: SigningKey) -> None:
     stream(lambda index: (join(port, stranger(network)), lambda: data * 100), 32)
 
 
+def light_flood(port: int, network: bytes, data: bytes) -> None:
+    """Send the same frames again and again with each of the light validators' keys."""
+
+    def connect(index: int) -> tuple[socket.socket, Callable[[], bytes]]:
+        return join(port, admitted(LIGHT_KEYS[index], network)), lambda: data
+
+    connect(0)[0].close()  # an attack that is refused by mistake must fail
+    stream(connect, len(LIGHT_KEYS))
+
+
+def light_frames(port: int, network: bytes, key: SigningKey) -> None:
+    """Send empty frames as 60 validators that have almost no power."""
+    light_flood(port, network, (frame(b"", WANTED) * 100 + frame(b"")) * 100)
+
+
+def light_messages(port: int, network: bytes, key: SigningKey) -> None:
+    """Send well-formed messages as 60 validators that have almost no power."""
+    messages = [Status(0), FetchHeight(os.urandom(32)), *map(FetchBlocks, range(1, 9))]
+    light_flood(port, network, b"".join(frame(CODEC.encode(each)) for each in messages) * 150)
+
+
 ATTACKS = {
     each.__name__: each
     for each in (
         *(hellos, forged_knocks, silence, key_updates),
         *(squatters, requests, listed_key_updates, listed_reconnects),
+        *(light_frames, light_messages),
     )
 }

@@ -16,7 +16,6 @@ from bftkit.chain.network.tls_stream import HANDSHAKE, TlsStream
 from bftkit.chain.storage.memory import MemoryStorage
 
 NETWORK = b"n" * 32
-LIMIT = 18 << 20
 KEYS = [SigningKey(bytes([index]) * 32) for index in range(1, 9)]
 PUBLIC = [key.public_key for key in KEYS]
 
@@ -24,18 +23,15 @@ PUBLIC = [key.public_key for key in KEYS]
 class Node(TlsTransport):
     def __init__(self, index, *seeds, validators=4, allowed=(), network=NETWORK, storage=None, **more):
         self.reports = {}
-        super().__init__(
-            KEYS[index],
-            network,
-            seeds=[seed.address for seed in seeds],
-            max_message_bytes=LIMIT,
-            storage=storage or MemoryStorage(),
-            directory="",
-            report=self.reports.__setitem__,
-            **{"listen": "127.0.0.1:0"} | more,
-        )
-        self.set_validators(PUBLIC[:validators])
-        self.set_allowed_peers(PUBLIC[each] for each in allowed)
+        config = SimpleNamespace(genesis=SimpleNamespace(hash=network), listen="127.0.0.1:0", advertise=None)
+        config.seeds, config.allowed_peers = [seed.address for seed in seeds], [PUBLIC[each] for each in allowed]
+        vars(config).update({"public": False} | more)
+        super().__init__(KEYS[index], config, storage or MemoryStorage(), "", self.reports.__setitem__)
+        self.set_validators(equal(PUBLIC[:validators]))
+
+
+def equal(keys):
+    return dict.fromkeys(keys, 1)
 
 
 async def until(condition):

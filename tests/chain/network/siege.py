@@ -18,14 +18,18 @@ from typing import Any, NamedTuple
 import anyio
 
 from bftkit import Executed, Genesis, SigningKey, Validator, ValidatorConfig
-from tests.chain.network.attacks import ATTACKS
+from tests.chain.network.attacks import ATTACKS, LIGHT_KEYS
 from tests.ports import choose_ports
 
 KEYS = [SigningKey(bytes([index]) * 32) for index in range(1, 6)]
 """Four validators, and a key that they list."""
 
-GENESIS = Genesis("siege", {key.public_key: 1 for key in KEYS[:4]}, block_interval_ms=50)
 REJOIN_S = 10
+
+
+def genesis_for(attack: str) -> Genesis:
+    light = {key.public_key: 1 for key in LIGHT_KEYS if attack.startswith("light")}
+    return Genesis("siege", {key.public_key: 1_000_000 for key in KEYS[:4]} | light, block_interval_ms=50)
 
 
 class Clock:
@@ -50,11 +54,12 @@ class Clock:
         self._heights[self._index] = block.height
 
 
-def run_validator(directory: str, ports: list[int], heights: Any, index: int, public: bool) -> None:
+def run_validator(attack: str, directory: str, ports: list[int], heights: Any, index: int, public: bool) -> None:
     async def main() -> None:
         seeds = [f"127.0.0.1:{port}" for port in ports]
         access = {"allowed_peers": [KEYS[4].public_key], "public": public}
-        config = ValidatorConfig(GENESIS, f"{directory}/{index}", listen=seeds[index], seeds=seeds, workers=0, **access)
+        genesis = genesis_for(attack)
+        config = ValidatorConfig(genesis, f"{directory}/{index}", listen=seeds[index], seeds=seeds, workers=0, **access)
         async with Validator(config, KEYS[index], Clock(heights, index)):
             await anyio.sleep_forever()
 
@@ -64,7 +69,7 @@ def run_validator(directory: str, ports: list[int], heights: Any, index: int, pu
 
 def run_attack(name: str, port: int) -> None:
     os.nice(10)  # a real attacker has its own machine, so this one gets the CPU time that the validators leave
-    ATTACKS[name](port, GENESIS.hash, KEYS[4])
+    ATTACKS[name](port, genesis_for(name).hash, KEYS[4])
 
 
 class Outcome(NamedTuple):
@@ -100,7 +105,7 @@ def besiege(attack: str, seconds: float, *, public: bool) -> Outcome:
 
     with TemporaryDirectory() as directory, ExitStack() as stack:
         ports = list(choose_ports(4))
-        nodes = [start(run_validator, directory, ports, heights, index, public) for index in range(4)]
+        nodes = [start(run_validator, attack, directory, ports, heights, index, public) for index in range(4)]
         for index in range(4):
             wait_for(index, 10)
         mark = time.monotonic(), min(heights)
@@ -113,7 +118,7 @@ def besiege(attack: str, seconds: float, *, public: bool) -> Outcome:
             time.sleep(max(0, mark[0] + part * seconds / 3 - time.monotonic()))
             nodes[index].kill()
             nodes[index].join()
-            start(run_validator, directory, ports, heights, index, public)
+            start(run_validator, attack, directory, ports, heights, index, public)
             rejoined_s.append(wait_for(index, max(heights) + 5))
         time.sleep(max(0, mark[0] + seconds - time.monotonic()))
         assert all(attacker.is_alive() for attacker in attackers)

@@ -1,33 +1,49 @@
 """No peer takes more than its share of the event loop. A slow machine only lowers the measured share."""
 
+import gc
 import math
 import socket
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
+from itertools import pairwise
 
 import anyio
 import pytest
 
 from bftkit.chain.network import budget, connection, tls
 from bftkit.chain.network.address_book import split_address
-from bftkit.chain.network.tls_stream import WANTED
+from bftkit.chain.network.tls_stream import MESSAGE, WANTED
 from tests.chain.network import attacks
-from tests.chain.network.peers import PUBLIC, Node, at, dial, identity, join, rest_of, until
+from tests.chain.network.peers import PUBLIC, Node, at, dial, equal, identity, join, rest_of, until
 from tests.chain.network.siege import besiege
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network, pytest.mark.full]
 
 
-@contextmanager
-def within_share():
-    """Check that the event loop's thread is idle for a part of the block, which without a budget it is not."""
+LONGEST_GAP_S = 0.1
+"""The most CPU time for which an attack may keep another task waiting. One exchange with ffdhe8192 takes as long."""
+
+
+@asynccontextmanager
+async def within_share(share=tls.SHARE):
+    """Check that the event loop's thread is idle for a part of the block, and that other tasks keep running."""
+
+    async def watch():
+        while True:
+            await anyio.sleep(0.01)
+            times.append(time.thread_time())
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(budget, "BURST_S", 0.002)
-        patch.setattr(connection, "WINDOW_BYTES", 8_192)
-        wall, cpu = time.perf_counter(), time.thread_time()
-        yield
-        wall, cpu = time.perf_counter() - wall, time.thread_time() - cpu
-    assert cpu < 2 * tls.SHARE * wall + 0.005
+        patch.setattr(budget, "BURST_S", 0.008)
+        gc.collect()
+        wall, times = time.perf_counter(), [time.thread_time()]
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(watch)
+            yield
+            tasks.cancel_scope.cancel()
+        wall, times = time.perf_counter() - wall, [*times, time.thread_time()]
+    assert times[-1] - times[0] < (share + 0.25) * wall + 0.01
+    assert max(after - before for before, after in pairwise(times)) < LONGEST_GAP_S
 
 
 @pytest.mark.parametrize("indices", [[None] * 16, [1]], ids=["strangers", "validator"])
@@ -41,7 +57,7 @@ async def test_key_updates_take_only_a_share(indices):
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(connection, "DEAD_AFTER_TICKS", math.inf)
         async with Node(0, public=True) as node:
             peers = [await anyio.to_thread.run_sync(prepare, index) for index in indices]
-            with within_share(), anyio.fail_after(60):
+            async with within_share(tls.SHARE + 0.25 * (indices == [1])):
                 await anyio.to_thread.run_sync(lambda: [peer.sendall(data) for peer, data in peers])
                 assert [(await node.receive())[1] for _ in peers] == [b"last"] * len(peers)
 
@@ -51,7 +67,7 @@ async def test_client_hellos_take_only_a_share():
     with ExitStack() as stack:
         async with Node(0, public=True) as node:
             clients = [dial(stack, node, hellos[number >= 40]) for number in range(120)]
-            with within_share():
+            async with within_share():
                 for client in reversed(clients):
                     await anyio.wait_readable(client)
 
@@ -64,7 +80,7 @@ async def test_forged_knocks_take_only_a_share_and_a_validator_behind_them_gets_
         async with Node(0) as node:
             for _ in range(900):
                 dial(stack, node, knock).close()
-            with within_share():
+            async with within_share():
                 await join(stack, node, honest)
 
 
@@ -72,13 +88,78 @@ async def test_requests_for_records_take_only_a_share():
     async with Node(0, public=True) as node:
         node._learn(identity(1).record)
         peer = await anyio.to_thread.run_sync(attacks.join, split_address(node.address)[1], identity())
-        with peer, within_share():
+        with peer:
             data = attacks.frame(PUBLIC[1], WANTED) * 4_000 + attacks.frame(b"last")
-            await anyio.to_thread.run_sync(peer.sendall, data)
-            await node.receive()
+            async with within_share():
+                await anyio.to_thread.run_sync(peer.sendall, data)
+                await node.receive()
 
 
-async def test_whoever_answers_at_a_seed_is_a_stranger_until_it_has_proved_its_key():
+async def test_light_validators_share_a_bounded_time_and_a_correct_one_is_still_heard():
+    light = [identity() for _ in range(24)]
+    with ExitStack() as stack:
+        stack.enter_context(pytest.MonkeyPatch.context()).setattr(connection, "DEAD_AFTER_TICKS", math.inf)
+        async with Node(0) as node:
+            node.set_validators({PUBLIC[0]: 10**9} | equal(who.record.key for who in light))
+            *attackers, correct = [await join(stack, node, who) for who in light]
+            await until(lambda: len(node.peers()) == len(light))
+            for stream in attackers:
+                stream.write(WANTED, *[b""] * 6_000)
+                stream.write(MESSAGE, b"last")
+            async with within_share():
+                correct.write(MESSAGE, b"vote")
+                assert [(await node.receive())[1] for _ in light] == [b"vote", *[b"last"] * len(attackers)]
+
+
+async def test_borrowers_together_work_only_for_the_share_of_their_lender():
+    async def work(borrower):
+        with borrower:
+            end = time.thread_time() + 0.005
+            while time.thread_time() < end:
+                pass
+        worked.append(time.perf_counter())
+        await borrower.wait()
+
+    lender, worked = budget.Budget(0.1), list[float]()
+    async with anyio.create_task_group() as tasks:
+        for _ in range(20):
+            tasks.start_soon(work, budget.Budget(0, lender=lender))
+    assert time.perf_counter() - worked[0] > (20 * 0.005 - 2 * budget.SLICE_S) / 0.1 - 2 * budget.BURST_S
+
+
+async def test_a_slice_ends_between_two_frames():
+    def slow(*_):
+        time.sleep(budget.SLICE_S)
+        seen.append(1)
+
+    seen, node = [], Node(0)
+    node._on_control = slow
+    with ExitStack() as stack:
+        async with node:
+            (await join(stack, node, identity(1))).write(WANTED, *[b""] * 200)
+            while not seen:
+                await anyio.sleep(0)
+            assert len(seen) < 100
+
+
+async def test_a_heavy_validator_a_listed_key_and_a_seed_need_no_loan_in_a_large_set():
+    powers = equal(number.to_bytes(32) for number in range(255)) | {PUBLIC[1]: 255}
+    with ExitStack() as stack:
+        stack.enter_context(pytest.MonkeyPatch.context()).setattr(budget, "MAX_DEBT_S", math.inf)
+        async with Node(6, allowed=[0]) as seed, Node(0, seed, allowed=[7]) as node:
+            node.set_validators(powers)
+            await until(node.peers)
+            for index in (1, 7):
+                await join(stack, node, identity(index))
+            await until(lambda: len(node.peers()) == 3)
+            node._lender.spend(1e6)
+            assert [node._budgets[PUBLIC[index]].share for index in (1, 6, 7)] == [0.5, 0.125, 0.125]
+            node.charge_messages([PUBLIC[6]], 0.05)
+            await seed.send(PUBLIC[0], bytes(100_000))
+            assert (await node.receive())[0] == PUBLIC[6]
+
+
+async def test_the_handshake_with_a_seed_has_a_bounded_length():
     with socket.create_server(("127.0.0.1", 0)) as server:
         async with Node(0, at(f"127.0.0.1:{server.getsockname()[1]}")) as node:
             await anyio.wait_readable(server)

@@ -50,19 +50,26 @@ async def test_a_strangers_claims_do_not_show_in_a_validators_status():
             assert "pruned" not in validator.status().waiting_for
 
 
-async def test_the_turns_for_a_strangers_messages_are_charged_to_the_strangers():
-    def slow_status(peer, status):
-        time.sleep(0.05)
-        seen.append(time.perf_counter())
+@pytest.mark.parametrize("message", [Status(0), FetchBlocks(1)], ids=["turn", "reply"])
+@pytest.mark.parametrize("index", [None, 7], ids=["stranger", "listed"])
+async def test_the_work_for_a_peers_message_is_charged_to_its_budget(index, message):
+    def slow(*_):
+        end = time.thread_time() + 0.1
+        while time.thread_time() < end:
+            pass
+        seen.append(1)
 
-    seen = []
+    seen, charges, who = [], [], identity(index, network=GENESIS.hash)
     with ExitStack() as stack:
-        async with node(0, public=True) as validator:
-            validator._machine._on_status = slow_status
-            stream = await join(stack, validator, identity(network=GENESIS.hash))
-            stream.write(MESSAGE, *[CODEC.encode(Status(0))] * 4)
-            await until(lambda: len(seen) == 4)
-            assert validator._tls._strangers._paid_at > seen[-1] + 0.1
+        async with node(0, public=True, allowed_peers=[PUBLIC[7]]) as validator:
+            budget = validator._tls._budgets[PUBLIC[7]] if index else validator._tls._strangers
+            stream = await join(stack, validator, who)
+            await until(lambda: validator._driver._peers)
+            spend, budget.spend = budget.spend, lambda seconds: charges.append(seconds) or spend(seconds)
+            validator._machine._on_status = validator._store.reply = slow
+            stream.write(MESSAGE, CODEC.encode(message))
+            await until(lambda: seen and not validator._driver._outboxes._outboxes)
+            assert max(charges) > 0.02
 
 
 async def test_idle_strangers_do_not_lock_a_listed_full_node_out(caplog, monkeypatch):

@@ -22,11 +22,11 @@ from bftkit.errors import ConfigurationError, HandshakeRefused
 from tests.chain.network.attacks import CLIENT_HELLO
 from tests.chain.network.peers import (
     KEYS,
-    LIMIT,
     PUBLIC,
     Node,
     at,
     dial,
+    equal,
     forwarder,
     identity,
     is_answered,
@@ -36,12 +36,15 @@ from tests.chain.network.peers import (
     until,
 )
 
+LIMIT = 2 << 20
+
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
 
 def hurry(patch):
     """Shorten the ticks and the delays, and let no peer look dead because of that."""
     patch.setattr(tls, "TICK_S", 0.02)
+    patch.setattr(tls, "MIN_BACKOFF_S", 0.02)
     patch.setattr(tls, "MAX_BACKOFF_S", 0.1)
     patch.setattr(connection, "DEAD_AFTER_TICKS", math.inf)
 
@@ -191,7 +194,8 @@ async def test_a_node_keeps_only_the_newest_record_of_each_validator():
 async def test_simultaneous_dials_leave_one_connection():
     def is_settled():
         ends = [each.stream.socket for node in (a, b) for each in node._connections.values()]
-        return len(ends) == 2 and not a._dialling | b._dialling and ends[0].getsockname() == ends[1].getpeername()
+        is_dialling = any(due_at == math.inf for node in (a, b) for due_at, _ in node._backoff.values())
+        return len(ends) == 2 and not is_dialling and ends[0].getsockname() == ends[1].getpeername()
 
     async with Node(0) as a, Node(1) as b:
         a._learn(b._identity.record)
@@ -319,7 +323,7 @@ async def test_a_former_validator_stays_connected_for_a_while():
         patch.setattr(tls, "FORMER_TICKS", 3)
         async with Node(0) as a, Node(3, a) as b:
             await until(lambda: a.peers() and b.peers())
-            a.set_validators(PUBLIC[:3])
+            a.set_validators(equal(PUBLIC[:3]))
             assert a.peers() == [PUBLIC[3]]
             await until(lambda: not a.peers())
 
@@ -330,7 +334,7 @@ async def test_a_node_that_knows_only_old_validators_reaches_the_new_ones_throug
         async with Node(0) as a, Node(1, a) as b, Node(2, a, validators=0) as behind:
             await until(lambda: PUBLIC[2] in a.peers() and "not-admitted" in b.reports)
             assert behind.peers() == [PUBLIC[0]]
-            behind.set_validators(PUBLIC[:4])
+            behind.set_validators(equal(PUBLIC[:4]))
             await until(lambda: is_mesh([a, b, behind]))
 
 
@@ -397,11 +401,11 @@ async def test_copies_of_a_knock_do_not_keep_its_key_out():
 
 async def test_a_listed_key_gets_in_while_the_strangers_have_no_time_left():
     with ExitStack() as stack:
-        patched(stack).setattr(budget, "MAX_PAUSE_S", math.inf)
+        patched(stack).setattr(budget, "MAX_DEBT_S", math.inf)
         async with Node(0, allowed=[7], public=True) as node:
             stranger = await join(stack, node, who := identity())
             await until(node.peers)
-            node.charge_messages([PUBLIC[1], PUBLIC[7]], 1e6)
+            node.charge_messages([PUBLIC[1], PUBLIC[2]], 1e6)
             stranger.write(MESSAGE, b"first")
             await until(lambda: node._connections[who.record.key].messages)
             node.charge_messages([await sender_of(node)], 1e6)
@@ -458,7 +462,7 @@ async def test_a_send_to_a_peer_that_does_not_read_waits_until_the_connection_en
     async with Node(0) as node, anyio.create_task_group() as tasks:
         stream = await join(stack, node, identity(1))
         await until(node.peers)
-        tasks.start_soon(node.send, PUBLIC[1], bytes(LIMIT))
+        tasks.start_soon(node.send, PUBLIC[1], bytes(9 * LIMIT))
         await until(lambda: not node.try_send(PUBLIC[1], b""))
         stream.socket.close()
 

@@ -6,10 +6,11 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
+from bftkit import Genesis, ValidatorConfig
 from bftkit.chain.network.tls import TlsTransport
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.testing import check_transport
-from tests.chain.network.peers import LIMIT, NETWORK
+from tests.chain.network.peers import equal
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -19,9 +20,9 @@ async def test_the_default_transport_passes_the_check():
 
     @asynccontextmanager
     async def open_transport(key, keys):
-        place = {"storage": MemoryStorage(), "directory": "", "report": print}
-        new = TlsTransport(key, NETWORK, listen="127.0.0.1:0", seeds=seeds[:1], max_message_bytes=LIMIT, **place)
-        new.set_validators(keys)
+        config = ValidatorConfig(Genesis("check", equal(keys)), "unused", listen="127.0.0.1:0", seeds=seeds[:1])
+        new = TlsTransport(key, config, MemoryStorage(), "", print)
+        new.set_validators(equal(keys))
         async with new:
             seeds.append(new.address)
             yield new

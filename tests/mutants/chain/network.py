@@ -6,12 +6,15 @@ from tests.mutants.chain.rows import mutants_of
 
 _BARRIER = test_barrier.test_only_a_full_node_that_stays_without_a_quorum_fails_its_barriers
 _CLIENT = network.test_a_client_cannot_impersonate
+_BORROWERS = budget.test_borrowers_together_work_only_for_the_share_of_their_lender
 _CLOSED = network.test_a_closed_port_sends_a_stranger_no_byte
 _REFUSAL = network.test_both_sides_report_a_refusal
 _BOOK = network.test_a_node_keeps_only_the_newest_record_of_each_validator
 _PLACES = network.test_strangers_take_neither_the_place_of_a_listed_key_nor_many_file_descriptors
 _SEED = network.test_a_shared_seed_that_first_answers_with_the_node_itself_and_then_with_one_partner_gives_a_mesh
 _FORWARDER = network.test_a_seed_that_forwards_to_a_validator_does_not_keep_or_disturb_its_link
+_CHARGED = chain.test_the_work_for_a_peers_message_is_charged_to_its_budget
+_LIGHT = budget.test_light_validators_share_a_bounded_time_and_a_correct_one_is_still_heard
 _NO_TIME = network.test_a_listed_key_gets_in_while_the_strangers_have_no_time_left
 
 # fmt: off
@@ -34,7 +37,7 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          _REFUSAL, 0, {}, ("own-key", "own-key")),
     ],
     "network.tls_stream": [
-        ("a frame is bounded", "TlsStream.next_frame", "(max_message_bytes if", "(1 << 32 if",
+        ("a frame is bounded", "TlsStream.next_frame", "(limit if", "(1 << 32 if",
          network.test_an_oversized_or_unknown_frame_closes_the_connection, (0, network.LIMIT + 1)),
         ("a handshake is bounded", "TlsStream.advance", "self._handshake_bytes >= MAX_HANDSHAKE_BYTES", "False",
          network.test_a_handshake_has_a_bounded_length),
@@ -43,8 +46,8 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
         ("handshakes are bounded", "Budget.take_place", "len(self.handshakes) >= self.places", "False", _PLACES),
         ("a stalled handshake loses its place", "Budget.take_place", "perf_counter() <", "0 <",
          network.test_stalled_handshakes_give_way_to_a_new_stranger),
-        ("reading is charged", "Budget.__exit__", "self._clock() - self._began", "0",
-         budget.test_key_updates_take_only_a_share, [1]),
+        ("reading is charged", "Budget.__exit__", "self._clock() - self._began.pop()", "0", _BORROWERS),
+        ("a loan is charged to the lender", "Budget.wait", "self.lender.spend(SLICE_S)", "pass", _BORROWERS),
     ],
     "network.listener": [
         ("silent sockets are bounded", "accept_knocks", "len(waiting) > budget.places", "False", _PLACES),
@@ -54,20 +57,25 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
     "network.connection": [
         ("unread messages are bounded", "Connection._read", "self.unread_bytes < window", "True",
          network.test_peers_take_turns_and_their_unread_messages_are_bounded),
+        ("a slice ends between two frames", "Connection._read", " and perf_counter() < end", "",
+         budget.test_a_slice_ends_between_two_frames),
         ("reading stops without credit", "Connection.run", "stream.budget.has_credit() and ", "", _NO_TIME),
+    ],
+    "network.outboxes": [
+        ("a peer pays for its replies", "Outboxes._reply", "[serve.peer]", "[]", _CHARGED, 7, chain.FetchBlocks(1)),
     ],
     "network.tls": [
         ("a port is closed by default", "TlsTransport._on_knock", "not self._is_public", "False",
          _CLOSED, "unlisted key"),
         ("an admitted key has its own budget", "TlsTransport._on_knock", "[self._budgets[key], self._strangers]",
          "[self._strangers]", _PLACES),
-        ("a copied knock takes no place of its key", "TlsTransport._on_knock", "self._knocks.get(key, (0, 0))",
-         "(0, 0)", network.test_copies_of_a_knock_do_not_keep_its_key_out),
+        ("a copied knock takes no place of its key", "TlsTransport._on_knock", "> self._budgets[key].knock",
+         "> (0, 0)", network.test_copies_of_a_knock_do_not_keep_its_key_out),
         ("a removed key is disconnected", "TlsTransport._review", "if self._is_public else 0", "",
          network.test_a_listed_key_is_admitted_until_it_is_removed),
         ("a former validator is admitted for a while", "TlsTransport._review", "self._former, [", "[",
          network.test_a_former_validator_stays_connected_for_a_while),
-        ("a node talks to whoever answers at its seeds", "TlsTransport._review",
+        ("a node talks to the nodes at its seeds", "TlsTransport._review",
          " | dialled.intersection(self._seeds.values())", "",
          network.test_a_node_that_knows_only_old_validators_reaches_the_new_ones_through_its_seed),
         ("a seed is dialled again while validators are missing", "TlsTransport._targets", "(lacks_validators and",
@@ -79,8 +87,9 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          network.test_a_forged_record_closes_the_connection),
         ("an earlier run displaces no connection", "TlsTransport._rank", "session.record.serial,", "0,",
          network.test_a_restarted_peer_replaces_its_connection_but_an_earlier_run_does_not),
-        ("strangers pay for their messages", "TlsTransport.charge_messages", "if self._is_public", "if False",
-         chain.test_the_turns_for_a_strangers_messages_are_charged_to_the_strangers),
+        ("a peer pays for its messages", "TlsTransport.charge_messages", "self._budgets.get(key, self._strangers)",
+         "self._strangers", _CHARGED, 7, chain.Status(0)),
+        ("shares follow power", "TlsTransport.set_validators", "power / total", "1 / len(powers)", _LIGHT),
     ],
     "protocol.barrier": [
         ("a full node has time to dial before a barrier fails", "Barriers.obstacle", "self._isolated_ms <=", "0 >",

@@ -1,23 +1,22 @@
 """Bound the share of the event loop's time, and the number of handshakes, that one key or all strangers can take."""
 
-import math
-from collections.abc import Callable
-from time import perf_counter
+from math import inf
+from time import perf_counter, thread_time
 from typing import Final
 
 import anyio
 
 SLICE_S: Final = 0.002
-"""Time after which work for one socket yields to the event loop, in seconds."""
+"""Time after which work for one socket yields to the event loop, and the size of a loan, in seconds."""
 
 SWITCH_S: Final = 0.000_1
 """The charge for suspending and resuming a task, in seconds. The task cannot measure that work of the event loop."""
 
-BURST_S: Final = 0.05
-"""Unused time that a budget saves up, in seconds."""
+BURST_S: Final = 0.2
+"""How long a budget saves up its share, in seconds. Many small budgets therefore save no more than a large one."""
 
-MAX_PAUSE_S: Final = 2.0
-"""The longest wait for credit, in seconds, because a measurement may include a pause of the whole process."""
+MAX_DEBT_S: Final = 0.5
+"""The most work that a budget owes, in seconds, because a measurement may include a pause of the whole process."""
 
 MIN_HANDSHAKE_S: Final = 1.0
 """Time for which a handshake keeps its place against newer ones, in seconds."""
@@ -29,40 +28,50 @@ class Budget:
     Args:
         share: The fraction of the event loop's time that the bucket earns.
         places: The maximum number of inbound handshakes.
-        clock: The clock that measures the work.
+        lender: The budget from which this one borrows when its own time is spent. Borrowers take turns.
     """
 
-    def __init__(self, share: float, places: int, clock: Callable[[], float] = perf_counter) -> None:
-        self.share: float = share
-        self.places: int = places
+    def __init__(self, share: float, places: int = 0, lender: "Budget | None" = None) -> None:
+        self.share, self.places, self.lender = share, places, lender
+        self.knock: tuple[int, int] = 0, 0
+        """The run and the attempt in the newest knock that has taken a place."""
         self.handshakes: dict[anyio.CancelScope, float] = {}
         """The start time of each inbound handshake, oldest first."""
-        self._clock, self._began = clock, 0.0
-        self._paid_at = -math.inf
-        """When all work so far will have been earned."""
-        self._queue = anyio.Lock(fast_acquire=True)
+        self.queue = anyio.Lock(fast_acquire=True)
+        self._clock = thread_time if lender else perf_counter  # one key must not pay for other threads and processes
+        self._began, self._balance, self._updated_at = list[float](), 0.0, perf_counter() - BURST_S
 
     def __enter__(self) -> None:
-        self._began = self._clock()
+        self._began.append(self._clock())
 
     def __exit__(self, *_: object) -> None:
-        self.spend(self._clock() - self._began)
+        self.spend(self._clock() - self._began.pop())
 
-    def spend(self, seconds: float) -> None:
-        """Charge work that has been done."""
-        now = perf_counter()
-        self._paid_at = min(max(self._paid_at, now - BURST_S / self.share) + seconds / self.share, now + MAX_PAUSE_S)
+    def spend(self, seconds: float) -> float:
+        """Charge work that has been done, and return the balance in seconds."""
+        earned = ((now := perf_counter()) - self._updated_at) * self.share
+        saved = min(self._balance + earned, max(BURST_S * self.share, SLICE_S))
+        self._balance, self._updated_at = max(saved - seconds, -MAX_DEBT_S), now
+        return self._balance
 
     def has_credit(self) -> bool:
         """Return whether work may start without `wait`."""
-        return self._paid_at <= perf_counter() and not self._queue.locked()
+        return self.spend(0) >= 0 and not self.queue.locked()
 
     async def wait(self) -> None:
-        """Wait for credit, in the order of arrival."""
-        self.spend(SWITCH_S)
-        if not self.has_credit():
-            async with self._queue:
-                await anyio.sleep(max(0, self._paid_at - perf_counter()))
+        """Wait for credit, in the order of arrival. Credit is earned or borrowed, whichever comes first."""
+        if self.spend(SWITCH_S) < 0 or self.queue.locked():
+            async with self.queue:
+                while (balance := self.spend(0)) < 0:
+                    # Earn a whole slice, because a timer for less costs about as much as it saves.
+                    earned_in_s = (SLICE_S - balance) / self.share if self.share else inf
+                    if self.lender is None:
+                        await anyio.sleep(earned_in_s)
+                        continue
+                    with anyio.move_on_after(earned_in_s):
+                        await self.lender.wait()
+                        self.lender.spend(SLICE_S)
+                        self.spend(-SLICE_S)
 
     def take_place(self) -> anyio.CancelScope | None:
         """Return the scope for another handshake, or None if there is no place. A slow handshake loses its place."""

@@ -15,10 +15,11 @@ from bftkit.chain.event_loop import Signal
 from bftkit.chain.network.budget import SLICE_S
 from bftkit.chain.network.handshake import Session
 from bftkit.chain.network.sockets import while_readable
-from bftkit.chain.network.tls_stream import MESSAGE, SHORT_READ_BYTES, WANTED, TlsStream
+from bftkit.chain.network.tls_stream import MESSAGE, SHORT_READ_BYTES, WANTED
+from bftkit.chain.protocol.messages import MAX_MESSAGE_BYTES
 
 WINDOW_BYTES: Final = 64 << 10
-"""Size of a read, and of the unread messages at which reading stops. For a stranger, both are `SHORT_READ_BYTES`."""
+"""Maximum size of a read, and of the unread messages at which reading stops."""
 
 DEAD_AFTER_TICKS: Final = 8
 """Number of ticks without a received byte after which a connection is closed."""
@@ -29,15 +30,22 @@ _MESSAGE_OVERHEAD: Final = 256  # makes the window bound the number of empty mes
 class Inbox:
     """Takes one message from each connection in turn."""
 
-    def __init__(self, max_message_bytes: int) -> None:
-        self.max_message_bytes: int = max_message_bytes
+    def __init__(self) -> None:
         self.queue: deque[Connection] = deque()
-        self.arrived: Signal = Signal()
+        self._arrived: Signal = Signal()
+
+    def add(self, connection: "Connection", _kind: int, message: bytes) -> None:
+        """Queue a message that has arrived."""
+        if not connection.messages:
+            self.queue.append(connection)
+            self._arrived.notify()
+        connection.messages.append(message)
+        connection.unread_bytes += len(message) + _MESSAGE_OVERHEAD
 
     async def receive(self) -> tuple[bytes, bytes]:
         """Return the next message after its sender's key."""
         while not self.queue:
-            await self.arrived.wait()
+            await self._arrived.wait()
         connection = self.queue.popleft()
         message = connection.messages.popleft()
         connection.unread_bytes -= len(message) + _MESSAGE_OVERHEAD
@@ -58,15 +66,13 @@ class Connection:
     """
 
     def __init__(self, session: Session, inbox: Inbox, on_frame: Callable[["Connection", int, bytes], None]) -> None:
-        self.session: Session = session
-        self.stream: TlsStream = session.stream
-        self.key: bytes = session.record.key
-        self.is_stranger: bool = True
+        self.session, self.stream, self.key = session, session.stream, session.record.key
+        self.window: int = SHORT_READ_BYTES
+        """Size of a read, and of the unread messages at which reading stops. It bounds the work on one credit."""
         self.messages: deque[bytes] = deque()
         """The unread messages. The connection is in the queue of the inbox exactly while it has some."""
-        self._inbox, self._on_control = inbox, on_frame
+        self._inbox, self._on_control, self._lifetime = inbox, on_frame, anyio.CancelScope()
         self.unread_bytes = self._silent_ticks = 0
-        self._lifetime = anyio.CancelScope()
         self._error: Exception | None = None
         self.emptied, self._blocked, self._drained = Signal(), Signal(), Signal()
 
@@ -103,7 +109,7 @@ class Connection:
         Time is counted in ticks, and only while the socket is read, so a pause of this node makes no peer look dead.
         """
         self.try_send(WANTED, b"")
-        self._silent_ticks += not self.messages and self.stream.budget.has_credit()
+        self._silent_ticks += not self.messages and not self.stream.budget.queue.locked()
         if self._silent_ticks > DEAD_AFTER_TICKS:
             self.close()
 
@@ -123,15 +129,13 @@ class Connection:
             await self._drained.wait()
 
     def _write(self, write: Callable[..., None], *arguments: object) -> None:
-        began = perf_counter()
         try:
             if not self._lifetime.cancel_called:
-                write(*arguments)
+                with self.stream.budget:
+                    write(*arguments)
         except OSError:
             self.close()
         (self._blocked if self.stream.unsent else self._drained).notify()
-        if self.is_stranger:
-            self.stream.budget.spend(perf_counter() - began)
 
     async def _drain(self) -> None:
         while True:
@@ -143,15 +147,14 @@ class Connection:
     # --- Receiving ---------------------------------------------------------------------------------------------------
 
     def _read(self) -> bool:
-        """Process frames for one slice of time, and return whether there is room for more."""
-        stream, window = self.stream, SHORT_READ_BYTES if self.is_stranger else WINDOW_BYTES
-        end, size = perf_counter() + SLICE_S, None
+        """Process frames for one slice of time, and return whether only the socket has to be awaited."""
+        stream, window, size, end = self.stream, self.window, self.window, perf_counter() + SLICE_S
         try:
             with stream.budget:
-                while self.unread_bytes < window and not self._lifetime.cancel_called:
-                    if (frame := stream.next_frame(self._inbox.max_message_bytes)) is not None:
-                        self._on_frame(*frame)
-                    elif size is not None and (size < window or perf_counter() > end):
+                while self.unread_bytes < window and not self._lifetime.cancel_called and perf_counter() < end:
+                    if (frame := stream.next_frame(MAX_MESSAGE_BYTES)) is not None:
+                        (self._inbox.add if frame[0] == MESSAGE else self._on_control)(self, *frame)
+                    elif size < window:
                         return True
                     elif size := stream.read(window):
                         self._silent_ticks = 0
@@ -159,13 +162,3 @@ class Connection:
             self._error = error  # `run` raises it, because the event loop would only log it
             self.close()
         return False
-
-    def _on_frame(self, kind: int, payload: bytes) -> None:
-        if kind != MESSAGE:
-            self._on_control(self, kind, payload)
-            return
-        if not self.messages:
-            self._inbox.queue.append(self)
-            self._inbox.arrived.notify()
-        self.messages.append(payload)
-        self.unread_bytes += len(payload) + _MESSAGE_OVERHEAD

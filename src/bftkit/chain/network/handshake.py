@@ -154,11 +154,6 @@ class Identity:
             raise HandshakeRefused("it has this node's key; never run two nodes with one key", "own-key")
 
 
-def read_knock(data: bytes) -> Knock:
-    """Decode a knock, or raise `MalformedMessage`."""
-    return KNOCK.decode(data[2 : 2 + int.from_bytes(data[:2])])
-
-
 def proof_statement(client: NodeRecord, certificate: bytes, nonce: bytes) -> bytes:
     """Return what a client's node key signs, given the digest of the server's certificate and the server's nonce."""
     return encode("handshake", client, certificate, nonce)

@@ -1,6 +1,7 @@
 """Send to each peer in order, without letting a slow one delay the others or fill the memory."""
 
 import math
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -56,6 +57,8 @@ class Outboxes:
         self._transport = transport
         self._try_send: Callable[[bytes, bytes], bool] = getattr(transport, "try_send", lambda peer, data: False)
         """Sends without a task, if the transport can."""
+        self.charge: Callable[[list[bytes], float], None] = getattr(transport, "charge_messages", lambda *_: None)
+        """Passes the CPU time for one message of each of some senders, in seconds, to the default transport."""
         self._store = store
         self._tasks = tasks
         self._report = report
@@ -117,7 +120,13 @@ class Outboxes:
         if serve.piece is not None:
             return CODEC.encode(serve.piece)
         reader = self._readers[None if isinstance(serve.request, FetchSnapshot) else serve.is_validator]
-        return await anyio.to_thread.run_sync(self._store.reply, serve.request, limiter=reader)
+        data, seconds = await anyio.to_thread.run_sync(self._read, serve.request, limiter=reader)
+        self.charge([serve.peer], seconds)  # the thread competes with the event loop for the interpreter
+        return data
+
+    def _read(self, request: Fetch) -> tuple[bytes | None, float]:
+        began = time.thread_time()
+        return self._store.reply(request), time.thread_time() - began
 
     @contextmanager
     def _losing(self, peer: bytes) -> Iterator[None]:

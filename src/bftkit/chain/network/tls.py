@@ -1,13 +1,14 @@
 """The default transport: whom a node admits, whom it dials, and which connections it keeps.
 
-A node admits the validators and the keys that its operator lists, and talks to whoever answers at its seeds. Each of
-these *known* peers has a budget of its own. Any other peer is a *stranger*, as is every socket until it has shown a
-key. All strangers share one budget, and only a public node completes a handshake with one.
+A node admits the validators and the keys that its operator lists, and talks to the nodes that answer at its seeds. Each
+of these *known* peers has a budget of its own. Any other peer is a *stranger*, as is every accepted socket until it has
+shown a key. All strangers share one budget, and only a public node completes a handshake with one.
 """
 
+import math
 import random
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from ipaddress import ip_address
 from socket import socket
@@ -16,15 +17,16 @@ from typing import Final, Self
 import anyio
 from anyio import CancelScope
 
+from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.event_loop import finish_in_thread
 from bftkit.chain.forks import close_in_children, forget
 from bftkit.chain.network.address_book import BOOK, RECORD, NodeRecord, is_wildcard, read_records, split_address
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.connection import WINDOW_BYTES, Connection, Inbox
-from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, Identity, Session, read_knock
+from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK, Identity, Session
 from bftkit.chain.network.listener import accept_knocks
 from bftkit.chain.network.sockets import connect, join_address, open_listener, resolve
-from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, MAX_CONTROL_BYTES, MESSAGE, WANTED
+from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, MAX_CONTROL_BYTES, MESSAGE, SHORT_READ_BYTES, WANTED
 from bftkit.chain.storage.atomic_write import join, replace_file
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.ids import PUBLIC_KEY_BYTES
@@ -36,7 +38,11 @@ BOOK_FILE: Final = "addresses"
 """Name of the file with the records of the validators."""
 
 SHARE: Final = 0.25
-"""The fraction of the event loop's time for all strangers together, and the most for reading from one known peer."""
+"""The fraction of the event loop's time for each of three groups: strangers, listed keys and seeds, and borrowers.
+
+A validator has its fraction of the power. A known peer that has spent its own time borrows, so all Byzantine validators
+together get less than a third of the time and this fraction, whatever their number.
+"""
 
 MAX_STRANGERS: Final = 128
 """Maximum number of strangers' sockets in each of three stages: before the knock, in the handshake, and connected.
@@ -62,6 +68,8 @@ MAX_BACKOFF_S: Final = 4.0
 _Target = bytes | str
 """What a node dials: the key of a validator, or the address of a seed."""
 
+_Report = Callable[[str, str], None]
+
 
 @contextmanager
 def _owned(owned: socket) -> Iterator[None]:
@@ -79,12 +87,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     Args:
         key: The node's long-term key. It signs once, in a worker thread, when the transport starts.
-        network: The hash of the genesis. Peers with another hash are refused.
-        listen: The "host:port" to listen on, in which port 0 selects a free port. With None, the node only dials.
-        advertise: The "host:port" that other nodes dial. The default is the address that the node listens on.
-        seeds: The addresses of some nodes. One that admits this node is enough.
-        public: Whether the node admits every key.
-        max_message_bytes: The size of the largest message that this node receives.
+        config: The genesis, and the settings of the port. Peers with another genesis are refused.
         storage: The storage for the records of the validators.
         directory: An existing directory in the storage.
         report: Is called with a code and a sentence for each problem. It must limit the rate of its log lines.
@@ -93,21 +96,11 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         ConfigurationError: An address is invalid, or, on entry, the node cannot listen.
     """
 
-    def __init__(  # noqa: PLR0913
-        self,
-        key: PrivateKey,
-        network: bytes,
-        *,
-        listen: str | None,
-        advertise: str | None = None,
-        seeds: Sequence[str] = (),
-        public: bool = False,
-        max_message_bytes: int,
-        storage: Storage,
-        directory: str,
-        report: Callable[[str, str], None],
+    def __init__(
+        self, key: PrivateKey, config: ValidatorConfig, storage: Storage, directory: str, report: _Report
     ) -> None:
-        for address in (*seeds, *([advertise] if advertise else [])):
+        listen, advertise = config.listen, config.advertise
+        for address in (*config.seeds, *([advertise] if advertise else [])):
             host, port = split_address(address)
             if is_wildcard(host) or not port:
                 raise ConfigurationError(f"no node can dial {address}: name a specific host and port")
@@ -117,37 +110,37 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             raise ConfigurationError("a node that advertises an address must also listen")
         self.address: str | None = advertise or None
         """The advertised address, or None if the node does not listen. It is known once the transport has started."""
-        self._key, self._network, self._listen, self._report = key, network, listen, report
-        self._storage, self._path, self._is_public = storage, join(directory, BOOK_FILE), public
-        self._seeds: dict[str, bytes | None] = dict.fromkeys(seeds)
+        self._key, self._own, self._network = key, key.public_key, config.genesis.hash
+        self._storage, self._path, self._is_public = storage, join(directory, BOOK_FILE), config.public
+        self._seeds: dict[str, bytes | None] = dict.fromkeys(config.seeds)
         """The key of the other node that has last answered at each seed."""
-        self._validators = self._allowed = self._admitted = frozenset[bytes]()
+        self._validators: dict[bytes, float] = {}
+        """Each validator's fraction of the power."""
+        self._allowed = self._admitted = frozenset(config.allowed_peers)
         self._former: dict[bytes, int] = {}
         """The tick until which each former validator is admitted."""
         self._records: dict[bytes, NodeRecord] = {}
         """The newest record of each other validator."""
         self._strangers = Budget(SHARE, min(MAX_STRANGERS, open_file_limits()[0] // 8))
-        self._budgets: dict[bytes, Budget] = {}
+        self._lender = Budget(SHARE)
+        self._budgets: dict[_Target, Budget] = {}
         """The budget of each known key, which outlasts its connections."""
-        self._knocks: dict[bytes, tuple[int, int]] = {}
-        """The run and the attempt in the newest knock of each admitted key."""
-        self._inbox = Inbox(max_message_bytes)
         self._connections: dict[bytes, Connection] = {}
         """At most one connection for each key, oldest first."""
-        self._dialling: set[_Target] = set()
         self._backoff: dict[_Target, tuple[float, float]] = {}
-        """When a target may be dialled again, and its last delay."""
-        self._changed, self._ticks = anyio.Event(), 0
+        """When a target may be dialled again, which is never during a dial, and its last delay."""
+        self._listen, self._report, self._inbox, self._ticks = listen, report, Inbox(), 0
 
-    def set_validators(self, keys: Sequence[bytes]) -> None:
+    def set_validators(self, powers: Mapping[bytes, int]) -> None:
         """Name the nodes that this node admits and dials. It may be called before the transport starts.
 
         Args:
-            keys: The public keys of the current validators and of the next epoch's.
+            powers: The power of each current validator, and 0 for each other validator of the next epoch.
         """
-        before, self._validators = self._validators, frozenset(keys)
-        self._former |= dict.fromkeys(before - self._validators, self._ticks + FORMER_TICKS)
-        if self._key.public_key in self._validators - before:
+        before, total = self._validators.keys(), sum(powers.values())
+        self._validators = {key: power / total for key, power in powers.items()}
+        self._former |= dict.fromkeys(before - powers.keys(), self._ticks + FORMER_TICKS)
+        if self._own in powers.keys() - before:
             self._backoff.clear()  # the validators that have refused this node now admit it
         self._review()
 
@@ -175,9 +168,9 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         return await self._inbox.receive()
 
     def charge_messages(self, senders: Sequence[bytes], seconds: float) -> None:
-        """Charge the strangers for their part of the time that it took to process one message of each sender."""
-        if self._is_public and (count := sum(key not in self._budgets for key in senders)):
-            self._strangers.spend(seconds * count / len(senders))
+        """Divide the CPU time that it took to process one message of each sender among their budgets."""
+        for key in senders:
+            self._budgets.get(key, self._strangers).spend(seconds / len(senders))
 
     # --- Lifetime ----------------------------------------------------------------------------------------------------
 
@@ -219,7 +212,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             self._report("address-book", f"ignoring the address book {self._path}: {error}")
             records = []
         self._records = {record.key: record for record in records}
-        previous = self._records.pop(self._key.public_key, None)
+        previous = self._records.pop(self._own, None)
         self._review()
         return max(time.time_ns() // 1_000, previous.serial + 1 if previous else 0)
 
@@ -243,58 +236,52 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             if (now := anyio.current_time()) >= next_tick:
                 next_tick, self._ticks = now + TICK_S, self._ticks + 1
                 self._review()
-                if known := [each for each in self._connections.values() if not each.is_stranger]:
+                if known := [each for key, each in self._connections.items() if key in self._budgets]:
                     self._ask_for_records(random.choice(known))
                 for connection in self._connections.values():
                     connection.tick()
-            self._changed = anyio.Event()
             for target in self._targets():
                 due_at, last_s = self._backoff.get(target, (now, 0))
-                if target not in self._dialling and due_at <= now:
-                    self._dialling.add(target)
+                if due_at <= now:
                     last_s *= now < due_at + HANDSHAKE_TIMEOUT_S  # a connection that has lasted resets the delay
+                    self._backoff[target] = math.inf, last_s
                     delay_s = min(max(2 * last_s, MIN_BACKOFF_S), MAX_BACKOFF_S)
                     address = target if isinstance(target, str) else self._records[target].address
                     self._tasks.start_soon(self._dial, target, address, delay_s)
-            wake_at = min([next_tick, *(at for at, _ in self._backoff.values() if at > now)])
-            await anyio.sleep(MIN_BACKOFF_S / 2)
-            with CancelScope(deadline=wake_at):
-                await self._changed.wait()
+            await anyio.sleep(MIN_BACKOFF_S)
 
     # --- Admission ---------------------------------------------------------------------------------------------------
 
     def _review(self) -> None:
         """Derive who is admitted and who is known, give each connection its budget, and close those without a place."""
         self._former = {key: tick for key, tick in self._former.items() if tick > self._ticks}
-        self._admitted = self._validators.union(self._allowed, self._former, [self._key.public_key])
+        self._admitted = self._allowed.union(self._validators, self._former, [self._own])
         dialled = {key for key, connection in self._connections.items() if connection.session.is_outbound}
-        known = self._admitted | dialled.intersection(self._seeds.values())
-        # CPU time, because a known peer must not pay for other threads and processes.
-        self._budgets = {k: self._budgets.get(k) or Budget(SHARE, HANDSHAKES_PER_KEY, time.thread_time) for k in known}
-        # A leader sends its blocks to all n validators, so one of them needs at most 1/n of its time to read them.
-        for budget in self._budgets.values():
-            budget.share = min(SHARE, 1 / max(1, len(self._validators)))
-        self._knocks = {key: knock for key, knock in self._knocks.items() if key in self._admitted}
+        named = self._allowed | dialled.intersection(self._seeds.values())
+        known, old = self._admitted | named, self._budgets
+        self._budgets = {key: old.get(key) or Budget(0, HANDSHAKES_PER_KEY, self._lender) for key in known}
+        for key in known:
+            self._budgets[key].share = max(self._validators.get(key, 0), SHARE / len(named) if key in named else 0)
+        for key, connection in self._connections.items():
+            budget = connection.stream.budget = self._budgets.get(key, self._strangers)
+            connection.window = max(SHORT_READ_BYTES, int(WINDOW_BYTES * min(1, budget.share / SHARE)) * (key in known))
+            self._learn(connection.session.record)
         self._records = {key: record for key, record in self._records.items() if key in self._validators}
         self._backoff = {key: each for key, each in self._backoff.items() if key in self._records or key in self._seeds}
-        for key, connection in self._connections.items():
-            connection.is_stranger, connection.stream.budget = key not in known, self._budgets.get(key, self._strangers)
-            self._learn(connection.session.record)
         strangers = [key for key in reversed(self._connections) if key not in known]
         for key in strangers[self._strangers.places if self._is_public else 0 :]:
             self._connections.pop(key).close()
-        self._changed.set()
 
     def _on_knock(self, client: socket, host: str, data: bytes) -> bool:
         """Start a handshake and return True, or return False to have the socket closed without a reply."""
         with self._reporting(host, is_needed=False), suppress(MalformedMessage):  # a port scanner is not worth a line
-            knock = read_knock(data)
+            knock = KNOCK.decode(data[2 : 2 + int.from_bytes(data[:2])])
             key, budgets = knock.record.key, [self._strangers]
             if key in self._admitted:
                 self._identity.check(knock)
                 # A copied knock cannot take the key's own places. It may also be a late one, so it is not refused.
-                if (number := (knock.record.serial, knock.attempt)) > self._knocks.get(key, (0, 0)):
-                    self._knocks[key], budgets = number, [self._budgets[key], self._strangers]
+                if (number := (knock.record.serial, knock.attempt)) > self._budgets[key].knock:
+                    self._budgets[key].knock, budgets = number, [self._budgets[key], self._strangers]
             elif not self._is_public:
                 raise HandshakeRefused(f"it claims the key {key.hex()}, which is not in allowed_peers", "unlisted-key")
             for budget in budgets:
@@ -321,16 +308,16 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             if record.address and not (key in connected and connected[key].session.is_direct):
                 yield key
         # Behind a name or a load balancer, another node may answer each time, and may know the missing validators.
-        lacks_validators = own.key in self._validators and len(self._validators - connected.keys()) > 1
+        lacks_validators = own.key in self._validators and len(self._validators.keys() - connected) > 1
         for seed, answer in self._seeds.items():
             peer = connected.get(answer or b"")
             if seed != own.address and (peer is None or (lacks_validators and seed != peer.session.record.address)):
                 yield seed
 
     async def _dial(self, target: _Target, address: str, delay_s: float) -> None:
-        own, expected = self._key.public_key, target if isinstance(target, bytes) else b""
+        expected = target if isinstance(target, bytes) else b""
         # It is normal that a full node is refused by the validators that do not list it.
-        is_needed = not expected or own in self._validators or not self._connections
+        is_needed = not expected or self._own in self._validators or not self._connections
         with self._reporting(address, is_needed=is_needed), ExitStack() as stack:
             try:
                 host, port = split_address(address)
@@ -342,9 +329,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 raise OSError(f"the address is unusable: {error}") from error
             finally:
                 self._backoff[target] = anyio.current_time() + delay_s * random.uniform(0.5, 1), delay_s
-                self._dialling.remove(target)
-                self._changed.set()
-            if session.record.key != own:  # all nodes may share their seeds
+            if session.record.key != self._own:  # all nodes may share their seeds
                 if isinstance(target, str):
                     self._seeds[target] = session.record.key
                 await self._run(session)
@@ -362,7 +347,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             self._report("peer-malformed", f"closed the connection to {host}: {error}")
         except OSError as error:
             if is_needed and isinstance(error, ConnectionResetError | BrokenPipeError):
-                hint = f"ask its operator to add {self._key.public_key.hex()} to allowed_peers"
+                hint = f"ask its operator to add {self._own.hex()} to allowed_peers"
                 self._report("not-admitted", f"{host} may not admit this key, or may have another genesis; {hint}")
             elif is_needed:
                 self._report("peer-unreachable", f"cannot connect to {host}: {str(error) or 'timed out'}")
@@ -387,18 +372,16 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             connection.close()
             if self._connections.get(key) is connection:
                 del self._connections[key]
-                self._changed.set()
 
     def _rank(self, session: Session) -> tuple[int, bool, bool]:
         """Order a peer's connections as the peer does: by its run, a signed address, and the lower key's dial."""
-        is_lower = self._key.public_key < session.record.key
-        return session.record.serial, session.is_direct, session.is_outbound == is_lower
+        return session.record.serial, session.is_direct, session.is_outbound == (self._own < session.record.key)
 
     # --- Records -----------------------------------------------------------------------------------------------------
 
     def _ask_for_records(self, connection: Connection) -> None:
         """Ask a peer where the validators listen to which this node is not connected."""
-        if keys := list(self._validators - self._connections.keys() - {self._key.public_key}):
+        if keys := list(self._validators.keys() - self._connections.keys() - {self._own}):
             wanted = b"".join(random.sample(keys, min(len(keys), MAX_CONTROL_BYTES // PUBLIC_KEY_BYTES)))
             connection.try_send(WANTED, wanted)
 
@@ -412,9 +395,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     def _learn(self, record: NodeRecord) -> None:
         """Store a record if it is another validator's newest, or raise `MalformedMessage` if it is forged."""
-        is_wanted = record.key in self._validators and record.key != self._key.public_key
+        is_wanted = record.key in self._validators and record.key != self._own
         if is_wanted and (record.key not in self._records or record.serial > self._records[record.key].serial):
             if not record.is_signed(self._network):
                 raise MalformedMessage("it has sent a record with an invalid signature")
             self._records[record.key] = record
-            self._changed.set()

@@ -19,7 +19,7 @@ MAX_CONTROL_BYTES: Final = 2_048
 """Maximum size of a payload that is not a message."""
 
 SHORT_READ_BYTES: Final = 4_096
-"""Size of a read from a stranger. If it is full of KeyUpdate records, OpenSSL needs a few milliseconds for it."""
+"""Size of a read from a stranger or a light validator. As KeyUpdate records, it takes a few milliseconds."""
 
 MAX_HANDSHAKE_BYTES: Final = 8_192
 """Number of bytes within which a peer must have authenticated itself."""
@@ -39,13 +39,11 @@ class TlsStream:
 
     def __init__(self, client: socket.socket, context: ssl.SSLContext, budget: Budget, knock: bytes = b"") -> None:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket: socket.socket = client
-        self.budget: Budget = budget
+        self.socket, self.budget, self._handshake_bytes = client, budget, 0
         self.unsent: bytearray = bytearray(knock)
         """The encrypted bytes that the kernel has not taken yet."""
         self._received = bytearray()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._handshake_bytes = 0
         self.tls: ssl.SSLObject = context.wrap_bio(self._incoming, self._outgoing, server_side=not knock)
         with suppress(ssl.SSLWantReadError):
             self.tls.do_handshake()  # `read` continues it
@@ -79,7 +77,7 @@ class TlsStream:
                 self._received += record
         return len(data)
 
-    def next_frame(self, max_message_bytes: int) -> tuple[int, bytes] | None:
+    def next_frame(self, limit: int) -> tuple[int, bytes] | None:
         """Remove the next complete frame from the decrypted bytes, and return its kind and its payload.
 
         Raises:
@@ -90,7 +88,7 @@ class TlsStream:
         kind, size = HEADER.unpack_from(received)
         if kind > WANTED:
             raise MalformedMessage(f"unknown frame kind {kind}")
-        if size > (max_message_bytes if kind == MESSAGE else MAX_CONTROL_BYTES):
+        if size > (limit if kind == MESSAGE else MAX_CONTROL_BYTES):
             raise FrameTooLarge(f"a frame of {size:,} bytes exceeds the limit")
         if len(received) < (end := HEADER.size + size):
             return None

@@ -10,9 +10,10 @@ class Transport(Protocol):
     The transport must authenticate each peer's key, and must connect all validators with each other. It may lose,
     repeat or reorder messages. A message has at most 2 MiB.
 
-    Two further methods are optional. The validator calls `set_validators(keys)` with the public keys of the current and
-    the coming validators, at the start and after each change. It calls `try_send(peer, data)` before `send`, to save a
-    task for each message. That method neither waits nor raises, and returns False if `send` is needed.
+    Two further methods are optional. The validator calls `set_validators(powers)` at the start and after each change,
+    with a mapping from the public keys of the current and the coming validators to their current power. It calls
+    `try_send(peer, data)` before `send`, to save a task for each message. That method neither waits nor raises, and
+    returns False if `send` is needed.
 
     `bftkit.testing.check_transport` tests a transport.
     """

@@ -265,8 +265,6 @@ class Driver:
         self._failure: BaseException | None = None
         self._alarm = self._peers_at = 0
         self._peers: tuple[bytes, ...] | None = None
-        self._charge: Callable[[list[bytes], float], None] | None = None
-        """Tells the default transport how long the messages of some senders have taken, in seconds."""
         self._senders: list[bytes] = []
 
     def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
@@ -277,7 +275,7 @@ class Driver:
 
     async def receive(self, transport: Transport) -> None:
         """Take messages from the transport until cancelled."""
-        ingress, self._charge = self._ingress, getattr(transport, "charge_messages", None)
+        ingress = self._ingress
         while True:
             with foreign_cancellation():
                 peer, data = await transport.receive()
@@ -303,11 +301,11 @@ class Driver:
             if peers != self._peers:
                 self._peers = peers
                 inputs.insert(0, events.Connected(peers))
-        senders, began = [each.peer for each in inputs if isinstance(each, events.Received)], time.perf_counter()
+        senders, began = [each.peer for each in inputs if isinstance(each, events.Received)], time.thread_time()
         self._senders = senders or (self._senders if self._ingress.has_work else [])  # work may take several turns
         self._held = self._store.stage(self._ingress.turn(inputs, *now))
-        if self._charge is not None:
-            self._charge(self._senders, time.perf_counter() - began)
+        part = len(senders) / len(inputs) if senders else 1  # the other inputs are this node's own work
+        self._outboxes.charge(self._senders, (time.thread_time() - began) * part)
         if self._store.needs_flush:
             self._is_flushing = True
             self._disk.submit(self._store.flush, self._on_flushed)
