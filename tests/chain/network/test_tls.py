@@ -415,6 +415,17 @@ async def test_a_listed_key_gets_in_while_the_strangers_have_no_time_left():
             assert not node._connections[who.record.key].messages
 
 
+@pytest.mark.parametrize("is_seed", [True, False])
+async def test_a_node_dials_while_the_strangers_have_no_time_left(is_seed):
+    with ExitStack() as stack:
+        patched(stack).setattr(budget, "MAX_DEBT_S", math.inf)
+        async with Node(0, allowed=[7]) as validator, Node(7, *[validator] * is_seed, public=True) as relay:
+            relay.charge_messages([PUBLIC[6]], 1e6)
+            if not is_seed:
+                relay._learn(validator._identity.record)
+            await until(relay.peers)
+
+
 async def sender_of(node) -> bytes:
     return (await node.receive())[0]
 

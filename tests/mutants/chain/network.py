@@ -90,6 +90,8 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
         ("a peer pays for its messages", "TlsTransport.charge_messages", "self._budgets.get(key, self._strangers)",
          "self._strangers", _CHARGED, 7, chain.Status(0)),
         ("shares follow power", "TlsTransport.set_validators", "power / total", "1 / len(powers)", _LIGHT),
+        ("a dial waits behind no stranger", "TlsTransport._dial", "self._budgets.get(target) or Budget(SHARE)",
+         "self._strangers", network.test_a_node_dials_while_the_strangers_have_no_time_left, True),
     ],
     "protocol.barrier": [
         ("a full node has time to dial before a barrier fails", "Barriers.obstacle", "self._isolated_ms <=", "0 >",

@@ -318,13 +318,15 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         expected = target if isinstance(target, bytes) else b""
         # It is normal that a full node is refused by the validators that do not list it.
         is_needed = not expected or self._own in self._validators or not self._connections
+        # A seed has no key yet. Its backoff and the length of a handshake bound what its new budgets can cost.
+        budget = self._budgets.get(target) or Budget(SHARE)
         with self._reporting(address, is_needed=is_needed), ExitStack() as stack:
             try:
                 host, port = split_address(address)
                 client, dialled = await connect([str(ip_address(host))] if expected else await resolve(host), port)
                 stack.enter_context(_owned(client))
                 with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
-                    session = await self._identity.connect(client, self._strangers, dialled, expected)
+                    session = await self._identity.connect(client, budget, dialled, expected)
             except (ValueError, ConfigurationError) as error:
                 raise OSError(f"the address is unusable: {error}") from error
             finally:
