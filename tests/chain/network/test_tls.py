@@ -191,6 +191,19 @@ async def test_a_node_keeps_only_the_newest_record_of_each_validator():
             assert list(node._records.values()) == [records[1]]
 
 
+@pytest.mark.parametrize("is_live", [True, False])
+async def test_a_serial_from_a_fast_clock_does_not_outrank_a_later_run(is_live):
+    later = identity(1, serial=2)
+    with ExitStack() as stack:
+        async with Node(0) as node:
+            node._learn(identity(1, serial=3 if is_live else 1 << 52).record)
+            stream = await join(stack, node, later if is_live else identity(2))
+            stream.write(ADDRESS, RECORD.encode(identity(1, serial=3).record if is_live else later.record))
+            stream.write(MESSAGE, b"")
+            await node.receive()
+            assert node._records[PUBLIC[1]] == later.record
+
+
 async def test_simultaneous_dials_leave_one_connection():
     def is_settled():
         ends = [each.stream.socket for node in (a, b) for each in node._connections.values()]

@@ -15,6 +15,7 @@ _SEED = network.test_a_shared_seed_that_first_answers_with_the_node_itself_and_t
 _FORWARDER = network.test_a_seed_that_forwards_to_a_validator_does_not_keep_or_disturb_its_link
 _CHARGED = chain.test_the_work_for_a_peers_message_is_charged_to_its_budget
 _LIGHT = budget.test_light_validators_share_a_bounded_time_and_a_correct_one_is_still_heard
+_SERIAL = network.test_a_serial_from_a_fast_clock_does_not_outrank_a_later_run
 _NO_TIME = network.test_a_listed_key_gets_in_while_the_strangers_have_no_time_left
 
 # fmt: off
@@ -92,6 +93,8 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
         ("shares follow power", "TlsTransport.set_validators", "power / total", "1 / len(powers)", _LIGHT),
         ("a dial waits behind no stranger", "TlsTransport._dial", "self._budgets.get(target) or Budget(SHARE)",
          "self._strangers", network.test_a_node_dials_while_the_strangers_have_no_time_left, True),
+        ("a handshake beats a serial", "TlsTransport._learn", " and key not in self._connections", "", _SERIAL, True),
+        ("a serial in the future gives way", "TlsTransport._learn", "stored.serial > time", "0 > time", _SERIAL, False),
     ],
     "protocol.barrier": [
         ("a full node has time to dial before a barrier fails", "Barriers.obstacle", "self._isolated_ms <=", "0 >",

@@ -265,7 +265,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         for key, connection in self._connections.items():
             budget = connection.stream.budget = self._budgets.get(key, self._strangers)
             connection.window = max(SHORT_READ_BYTES, int(WINDOW_BYTES * min(1, budget.share / SHARE)) * (key in known))
-            self._learn(connection.session.record)
+            self._records[key] = connection.session.record  # a handshake outranks any serial
         self._records = {key: record for key, record in self._records.items() if key in self._validators}
         self._backoff = {key: each for key, each in self._backoff.items() if key in self._records or key in self._seeds}
         strangers = [key for key in reversed(self._connections) if key not in known]
@@ -396,9 +396,11 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             self._learn(RECORD.decode(data))
 
     def _learn(self, record: NodeRecord) -> None:
-        """Store a record if it is another validator's newest, or raise `MalformedMessage` if it is forged."""
-        is_wanted = record.key in self._validators and record.key != self._own
-        if is_wanted and (record.key not in self._records or record.serial > self._records[record.key].serial):
+        """Store a record if it is an absent validator's newest, or raise `MalformedMessage` if it is forged."""
+        key, stored = record.key, self._records.get(record.key)
+        # A serial in the future has come from a fast clock, and must not outrank the later runs.
+        is_newer = stored is None or record.serial > stored.serial or stored.serial > time.time_ns() // 1_000
+        if is_newer and key in self._validators and key not in self._connections and key != self._own:
             if not record.is_signed(self._network):
                 raise MalformedMessage("it has sent a record with an invalid signature")
             self._records[record.key] = record
