@@ -104,10 +104,23 @@ async def test_a_silent_name_server_delays_no_other_seed_no_thread_and_no_stop()
             assert b._records[PUBLIC[0]].address.startswith("127.0.0.1:")
 
 
-async def test_a_node_whose_own_name_does_not_resolve_still_dials():
-    async with Node(0) as a, Node(1, a, advertise="a..b:1") as b:
-        await until(lambda: is_mesh([a, b]))
-        assert "no-address" in b.reports
+async def test_the_start_waits_for_the_advertised_host_and_then_fails():
+    def late(host, *arguments, **more):
+        if "no-address" not in node.reports:
+            raise socket.gaierror("not yet")
+        return look_up("192.0.2.1", *arguments, **more)
+
+    with ExitStack() as stack:
+        hurry(patch := patched(stack))
+        look_up, node = socket.getaddrinfo, Node(0, advertise="new.test:1")
+        patch.setattr(socket, "getaddrinfo", late)
+        async with node:
+            assert node._identity.record.address == "192.0.2.1:1"
+        patch.setattr(socket, "getaddrinfo", look_up)
+        patch.setattr(tls, "RESOLVE_TIMEOUT_S", 0.05)
+        with pytest.raises(ConfigurationError, match="has not resolved"):
+            async with Node(0, advertise="a..b:1"):
+                pass
 
 
 async def test_a_shared_seed_that_first_answers_with_the_node_itself_and_then_with_one_partner_gives_a_mesh():

@@ -59,7 +59,7 @@ TICK_S: Final = 1.0
 FORMER_TICKS: Final = 20
 """Number of ticks for which a former validator stays admitted, so that it gets the block that has removed it."""
 
-RESOLVE_TIMEOUT_S: Final = 5.0
+RESOLVE_TIMEOUT_S: Final = 60.0
 """How long the start waits for the IP address of the advertised host, in seconds."""
 
 MIN_BACKOFF_S: Final = 0.05
@@ -93,7 +93,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         report: Is called with a code and a sentence for each problem. It must limit the rate of its log lines.
 
     Raises:
-        ConfigurationError: An address is invalid, or, on entry, the node cannot listen.
+        ConfigurationError: An address is invalid, or, on entry, the node cannot listen or resolve `advertise`.
     """
 
     def __init__(
@@ -197,12 +197,14 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         stack.enter_context(_owned(listener))
         host, port = split_address(self.address) if self.address else listener.getsockname()[:2]
         self.address = self.address or f"{listen.rpartition(':')[0]}:{port}"
-        try:
-            with anyio.fail_after(RESOLVE_TIMEOUT_S):
-                return listener, join_address((await resolve(host))[0], port)
-        except (OSError, UnicodeError) as error:
-            self._report("no-address", f"cannot resolve {host}, so this run advertises no address: {error!r}")
-            return listener, ""
+        with anyio.move_on_after(RESOLVE_TIMEOUT_S):
+            while True:  # the name of a new container may appear only after its start
+                try:
+                    return listener, join_address((await resolve(host))[0], port)
+                except (OSError, UnicodeError) as error:
+                    self._report("no-address", f"waiting for the advertised host {host} to resolve: {error!r}")
+                await anyio.sleep(TICK_S)
+        raise ConfigurationError(f"the advertised host {host} has not resolved for {RESOLVE_TIMEOUT_S:g} s")
 
     async def _load(self) -> int:
         """Read the stored records, and return the serial for this run's record."""
