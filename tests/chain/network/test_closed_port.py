@@ -108,6 +108,7 @@ async def test_a_full_node_behind_a_public_one_follows_but_its_barrier_says_why_
     with ExitStack() as stack:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setattr(tls, "MAX_BACKOFF_S", 0.1)
+        patch.setattr(tls, "REFUSED_BACKOFF_S", 0.1)
         patch.setattr(barrier, "DIALLING_MS", 0)
         async with (
             node(0, application=(notary := AsyncNotary()), allowed_peers=[PUBLIC[6]]) as validator,

@@ -364,6 +364,30 @@ async def test_a_node_that_knows_only_old_validators_reaches_the_new_ones_throug
             await until(lambda: is_mesh([a, b, behind]))
 
 
+async def test_a_refused_full_node_dials_rarely_and_quietly_until_it_gets_power():
+    with ExitStack() as stack:
+        hurry(patch := patched(stack))
+        patch.setattr(tls, "MAX_BACKOFF_S", 0.02)
+        async with Node(0, validators=1, allowed=[6]) as validator, Node(6, validator, public=True) as relay:
+            await until(relay.peers)
+            async with Node(7, relay, validators=1, listen=None) as full:
+                await until(lambda: full._backoff.get(PUBLIC[0], (0, 0))[1] > 0.1)
+                assert (validator.reports, full.reports) == ({}, {})
+                full._backoff[PUBLIC[0]] = anyio.current_time() + 1_000, 60
+                for node in (validator, full):
+                    node.set_validators(equal([PUBLIC[0], PUBLIC[7]]))
+                await until(lambda: PUBLIC[0] in full.peers())
+
+
+async def test_a_validator_that_has_missed_the_change_of_all_others_asks_for_a_seed():
+    with ExitStack() as stack:
+        hurry(patched(stack))
+        async with Node(0) as behind, Node(7, validators=8) as new:
+            new._learn(behind._identity.record)
+            await until(lambda: behind.reports)
+            assert "add a current validator to seeds" in behind.reports["unlisted-key"]
+
+
 async def test_a_full_node_reaches_every_validator_that_lists_it():
     async with AsyncExitStack() as stack:
         hurry(patched(stack))

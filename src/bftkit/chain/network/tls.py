@@ -59,11 +59,18 @@ TICK_S: Final = 1.0
 FORMER_TICKS: Final = 20
 """Number of ticks for which a former validator stays admitted, so that it gets the block that has removed it."""
 
+ALONE_TICKS: Final = 5
+"""Number of ticks after its start from which a node takes missing connections for a problem."""
+
 RESOLVE_TIMEOUT_S: Final = 60.0
 """How long the start waits for the IP address of the advertised host, in seconds."""
 
 MIN_BACKOFF_S: Final = 0.05
 MAX_BACKOFF_S: Final = 4.0
+REFUSED_BACKOFF_S: Final = 60.0
+"""The longest delay, in seconds, before a full node that has a peer dials a validator that has refused it."""
+
+_SEED_HINT: Final = "; if the validators have changed while this node was down, add a current validator to seeds"
 
 _Target = bytes | str
 """What a node dials: the key of a validator, or the address of a seed."""
@@ -247,9 +254,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 if due_at <= now:
                     last_s *= now < due_at + HANDSHAKE_TIMEOUT_S  # a connection that has lasted resets the delay
                     self._backoff[target] = math.inf, last_s
-                    delay_s = min(max(2 * last_s, MIN_BACKOFF_S), MAX_BACKOFF_S)
                     address = target if isinstance(target, str) else self._records[target].address
-                    self._tasks.start_soon(self._dial, target, address, delay_s)
+                    self._tasks.start_soon(self._dial, target, address, max(2 * last_s, MIN_BACKOFF_S))
             await anyio.sleep(MIN_BACKOFF_S)
 
     # --- Admission ---------------------------------------------------------------------------------------------------
@@ -285,7 +291,11 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 if (number := (knock.record.serial, knock.attempt)) > self._budgets[key].knock:
                     self._budgets[key].knock, budgets = number, [self._budgets[key], self._strangers]
             elif not self._is_public:
-                raise HandshakeRefused(f"it claims the key {key.hex()}, which is not in allowed_peers", "unlisted-key")
+                power = sum(self._validators.get(each, 0) for each in (self._own, *self._connections))
+                hint = _SEED_HINT if power <= 2 / 3 and self._ticks > ALONE_TICKS else ""
+                if knock.is_addressed and not hint:  # every full node dials every validator, so that is normal
+                    return False
+                raise HandshakeRefused(f"it claims the key {key.hex()}, not in allowed_peers{hint}", "unlisted-key")
             for budget in budgets:
                 if (place := budget.take_place()) is not None:
                     self._tasks.start_soon(self._accept, client, host, knock.record, budget, place)
@@ -319,9 +329,10 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     async def _dial(self, target: _Target, address: str, delay_s: float) -> None:
         expected = target if isinstance(target, bytes) else b""
         # It is normal that a full node is refused by the validators that do not list it.
-        is_needed = not expected or self._own in self._validators or not self._connections
+        is_alone = not self._connections and self._ticks > ALONE_TICKS
+        is_needed = not expected or self._own in self._validators or is_alone
         # A seed has no key yet. Its backoff and the length of a handshake bound what its new budgets can cost.
-        budget = self._budgets.get(target) or Budget(SHARE)
+        budget, longest_s = self._budgets.get(target) or Budget(SHARE), MAX_BACKOFF_S
         with self._reporting(address, is_needed=is_needed), ExitStack() as stack:
             try:
                 host, port = split_address(address)
@@ -331,7 +342,11 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                     session = await self._identity.connect(client, budget, dialled, expected)
             except (ValueError, ConfigurationError) as error:
                 raise OSError(f"the address is unusable: {error}") from error
+            except (ConnectionResetError, BrokenPipeError):
+                longest_s = longest_s if is_needed or self._own in self._validators else REFUSED_BACKOFF_S
+                raise
             finally:
+                delay_s = min(delay_s, longest_s)
                 self._backoff[target] = anyio.current_time() + delay_s * random.uniform(0.5, 1), delay_s
             if session.record.key != self._own:  # all nodes may share their seeds
                 if isinstance(target, str):
