@@ -388,6 +388,19 @@ async def test_a_validator_that_has_missed_the_change_of_all_others_asks_for_a_s
             assert "add a current validator to seeds" in behind.reports["unlisted-key"]
 
 
+async def test_a_relay_lists_its_seed_and_its_listed_keys_before_older_strangers():
+    async with AsyncExitStack() as stack:
+        hurry(patched(stack))
+        seed = await stack.enter_async_context(Node(5))
+        relay = await stack.enter_async_context(Node(6, seed, public=True, allowed=[7]))
+        for who in (stranger := identity(), identity(7)):
+            (await join(stack, relay, who)).write(MESSAGE, b"")
+            await relay.receive()
+        seed.set_allowed_peers([PUBLIC[6]])
+        await until(lambda: len(relay.peers()) == 3)
+        assert relay.peers() == [PUBLIC[5], PUBLIC[7], stranger.record.key]
+
+
 async def test_a_full_node_reaches_every_validator_that_lists_it():
     async with AsyncExitStack() as stack:
         hurry(patched(stack))

@@ -43,6 +43,8 @@ _LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the
 # fmt: off
 MUTANTS = mutants_of("validator", "bftkit.chain", {
     "protocol.machine": [
+        ("a relay gossips to its preferred peers", "Machine._tick", "tick(preferred,", "tick(heard,",
+         gossip.test_a_relay_sends_to_the_peer_that_its_transport_prefers_although_strangers_are_older),
         ("a vote outlasts a restart", "Machine.__init__", "saved.vote)", "None)",
          votes.test_a_vote_is_not_replaced_after_a_crash),
         ("the log is not ahead of the store", "Machine.__init__", "signed > state.height", "False", _LOST, "vote"),

@@ -95,6 +95,8 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          "self._strangers", network.test_a_node_dials_while_the_strangers_have_no_time_left, True),
         ("a handshake beats a serial", "TlsTransport._learn", " and key not in self._connections", "", _SERIAL, True),
         ("a serial in the future gives way", "TlsTransport._learn", "stored.serial > time", "0 > time", _SERIAL, False),
+        ("a relay prefers its seeds", "TlsTransport._review", "(key not in dialled, key not in known)", "0",
+         network.test_a_relay_lists_its_seed_and_its_listed_keys_before_older_strangers),
     ],
     "protocol.barrier": [
         ("a full node has time to dial before a barrier fails", "Barriers.obstacle", "self._isolated_ms <=", "0 >",

@@ -133,7 +133,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._budgets: dict[_Target, Budget] = {}
         """The budget of each known key, which outlasts its connections."""
         self._connections: dict[bytes, Connection] = {}
-        """At most one connection for each key, oldest first."""
+        """At most one connection for each key, in the order of `peers`."""
         self._backoff: dict[_Target, tuple[float, float]] = {}
         """When a target may be dialled again, which is never during a dial, and its last delay."""
         self._listen, self._report, self._inbox, self._ticks = listen, report, Inbox(), 0
@@ -157,7 +157,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._review()
 
     def peers(self) -> list[bytes]:
-        """List the public keys of the connected peers."""
+        """List the connected peers: those that this node has dialled, other known peers, and strangers by age."""
         return list(self._connections)
 
     async def send(self, peer: bytes, data: bytes, /) -> None:
@@ -270,6 +270,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._budgets = {key: old.get(key) or Budget(0, HANDSHAKES_PER_KEY, self._lender) for key in known}
         for key in known:
             self._budgets[key].share = max(self._validators.get(key, 0), SHARE / len(named) if key in named else 0)
+        order = sorted(self._connections, key=lambda key: (key not in dialled, key not in known))
+        self._connections = {key: self._connections[key] for key in order}
         for key, connection in self._connections.items():
             budget = connection.stream.budget = self._budgets.get(key, self._strangers)
             connection.window = max(SHORT_READ_BYTES, int(WINDOW_BYTES * min(1, budget.share / SHARE)) * (key in known))

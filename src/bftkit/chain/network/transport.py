@@ -22,7 +22,7 @@ class Transport(Protocol):
         """List the connected peers. A leader that is not among them is replaced without waiting for its timeout.
 
         Returns:
-            Their public keys.
+            Their public keys, the most trusted first. A full node with many peers prefers those for its transactions.
         """
         ...
 

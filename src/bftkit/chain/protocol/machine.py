@@ -356,7 +356,9 @@ class Machine:
             self.votes.repeat()
         self.barriers.tick(state.validators, is_isolated=self.peers.is_isolated)
         if self.intake is not None and self._gossip is not None:
-            self._gossip.tick(self.peers.heard(), state.validators.indices, is_validator=proposals is not None)
+            heard = dict.fromkeys(self.peers.heard())
+            preferred = {key: None for key in self.peers.connected if key in heard} | heard
+            self._gossip.tick(preferred, state.validators.indices, is_validator=proposals is not None)
             if self.intake.tick():
                 self.proposer.wake()
         if self.first_block > context.genesis.initial_height:

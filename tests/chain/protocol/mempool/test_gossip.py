@@ -4,10 +4,10 @@ from hashlib import sha256
 
 import pytest
 
-from bftkit.chain.protocol.events import Received
+from bftkit.chain.protocol.events import Connected, Received, Tick
 from bftkit.chain.protocol.mempool.gossip import REPEAT_TIMEOUTS
 from bftkit.chain.protocol.mempool.intake import MAX_OTHER_BATCHES
-from bftkit.chain.protocol.messages import CODEC, Acknowledgement, Transactions
+from bftkit.chain.protocol.messages import CODEC, Acknowledgement, Status, Transactions
 from bftkit.testing.simulator.checks import INVALID
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.worlds import EXACT
@@ -31,6 +31,19 @@ def test_a_transaction_of_a_full_node_behind_another_is_proposed():
     world.drops = lambda sender, receiver, _: 5 in (sender, receiver) and 4 not in (sender, receiver)
     world.submit(b"far", 5)
     world.expect("its block", lambda: height_of(world, 5, b"far") == 1, within_ms=2_000)
+
+
+def test_a_relay_sends_to_the_peer_that_its_transport_prefers_although_strangers_are_older():
+    world = started()
+    machine, seed = world.nodes[5].machine, b"s" * 32
+    others = [number.to_bytes(32) for number in range(300)]
+    for _ in range(6):
+        now, wall_ms = machine.context.now + machine.context.tick_ms, machine.context.wall_ms
+        for key in (*others, seed):
+            machine.step(Received(key, CODEC.encode(Status(0))), now, wall_ms)
+        machine.step(Connected((seed, *others)), now, wall_ms)
+        machine.step(Tick(), now, wall_ms)
+    assert seed in machine._gossip._links
 
 
 @pytest.mark.parametrize("lost", [Transactions, Acknowledgement])

@@ -36,7 +36,7 @@ REPEAT_TIMEOUTS = 10
 """The longest interval at which a transaction that is due for a block is offered again. The first ones are shorter."""
 
 MAX_OTHER_RECEIVERS = {True: 8, False: 64}
-"""How many peers without power a full node sends to, by whether it knows a validator. Half are its oldest peers."""
+"""How many peers without power a full node sends to, by whether it knows a validator. Half are its preferred peers."""
 
 
 @dataclass(slots=True)
@@ -71,7 +71,7 @@ class Gossip:
         self._next_batch = self._next_repeat = context.now
 
     def tick(self, peers: Collection[bytes], validators: Container[bytes], *, is_validator: bool) -> None:
-        """Choose the receivers among the peers, which come oldest first, and repeat what may be lost."""
+        """Choose the receivers among the peers, which come in the transport's order, and repeat what may be lost."""
         context, half = self._context, MAX_OTHER_RECEIVERS[any(key in validators for key in peers)] // 2
         others = [] if is_validator else [key for key in peers if key not in validators]
         period = context.now // (REPEAT_TIMEOUTS * context.timeout_ms)
