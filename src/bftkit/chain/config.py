@@ -88,8 +88,11 @@ class ValidatorConfig:
             if not isinstance(given[name], str | None):
                 raise ConfigurationError(f'{name} must be a string, such as "192.0.2.1:26656", not {given[name]!r}')
         keys = given["allowed_peers"]
-        if not isinstance(keys, Collection) or any(type(key) is not bytes or public_key_problem(key) for key in keys):
+        if not isinstance(keys, Collection) or any(type(key) is not bytes for key in keys):
             raise ConfigurationError(f"allowed_peers must be a list of public keys of 32 bytes, not {keys!r:.200}")
+        for key in keys:
+            if problem := public_key_problem(key):
+                raise ConfigurationError(f"allowed_peers cannot contain {key.hex():.200}: {problem}")
         if not isinstance(given["public"], bool):
             raise ConfigurationError(f"public must be true or false, not {given['public']!r}")
         if self.engine is None and self.engine_options is not None:

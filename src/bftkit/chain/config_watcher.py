@@ -67,7 +67,8 @@ class ConfigWatcher:
             known = self._known | {name: values.get(name) for name in live}
             self._apply({name: getattr(edited, name) for name in live} | {"_in_file": known})
             self._known = known
-            text = ", ".join(f"{name} = {getattr(edited, name)!r}" for name in live if name in changed)
+            shown = vars(edited) | {"allowed_peers": [key.hex() for key in edited.allowed_peers]}
+            text = ", ".join(f"{name} = {shown[name]!r}" for name in live if name in changed)
             self._log(logging.INFO, "configured", f"{self._file} now has {text}")
         if others := [name for name in changed if name not in live]:
             self._log(logging.WARNING, "restart-needed", f"a change of {', '.join(others)} needs a restart")

@@ -92,6 +92,7 @@ async def test_idle_strangers_do_not_lock_a_listed_full_node_out(caplog, monkeyp
 
 
 async def test_an_edit_of_the_file_admits_a_candidate_and_an_assignment_disconnects_it(tmp_path, caplog):
+    caplog.set_level("INFO")
     write_genesis(GENESIS, tmp_path / "genesis.toml")
     (file := tmp_path / "node.toml").write_text(text := 'listen = "127.0.0.1:0"\nworkers = 0\n')
     async with Validator(read_config(file), KEYS[0], notary := AsyncNotary()) as validator, node(7, validator) as new:
@@ -100,6 +101,7 @@ async def test_an_edit_of_the_file_admits_a_candidate_and_an_assignment_disconne
         assert new.status().height == 0
         file.write_text(f'{text}allowed_peers = ["{PUBLIC[7].hex()}"]\n')
         await new.wait_for_height(height)
+        assert f"allowed_peers = ['{PUBLIC[7].hex()}']" in caplog.text
         validator.config = replace(validator.config, allowed_peers=())
         assert validator._tls.peers() == []
 
@@ -141,7 +143,8 @@ async def test_a_full_node_behind_a_public_one_submits_transactions():
     [
         ({"allowed_peers": [PUBLIC[0].hex()]}, "allowed_peers must be a list of public keys"),
         ({"allowed_peers": PUBLIC[0]}, "allowed_peers must be a list of public keys"),
-        ({"allowed_peers": [b"short"]}, "allowed_peers must be a list of public keys"),
+        ({"allowed_peers": [b"short"]}, "must be 32 bytes, not 5"),
+        ({"allowed_peers": [bytes(32)]}, "cannot contain 0{64}: .* small order"),
         ({"public": "false"}, "public must be true or false"),
     ],
 )
