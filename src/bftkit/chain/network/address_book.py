@@ -15,10 +15,7 @@ from bftkit.core.ids import MAX_MEMBERS
 from bftkit.errors import ConfigurationError, MalformedMessage
 from bftkit.signatures import verify
 
-MAX_ADDRESS: Final = 260
-"""Maximum length of "host:port", in ASCII characters."""
-
-_ADDRESS: Final = re.compile(r"(\*|[\w.-]+|\[[0-9a-fA-F:.]+\]):\d+", re.ASCII)
+_ADDRESS: Final = re.compile(r"(\*|[\w.-]{1,254}|\[[0-9a-fA-F:.]{2,45}\]):\d{1,5}", re.ASCII)
 
 
 class NodeRecord(WireStruct, frozen=True):
@@ -69,7 +66,7 @@ def split_address(address: str) -> tuple[str, int]:
         ConfigurationError: The address is malformed.
     """
     host, _, port = address.rpartition(":")
-    if len(address) > MAX_ADDRESS or not _ADDRESS.fullmatch(address) or int(port) >= 1 << 16:
+    if not _ADDRESS.fullmatch(address) or int(port) >= 1 << 16:
         raise ConfigurationError(f"invalid address {address!r}: expected host:port, such as 127.0.0.1:7000")
     # "localhost." does not resolve. Other trailing dots are kept, because they disable search domains.
     return "localhost" if host.lower() == "localhost." else host.strip("[]"), int(port)

@@ -6,7 +6,6 @@ import random
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import partial
 from ipaddress import ip_address
 from typing import Final
 
@@ -25,8 +24,8 @@ async def resolve(host: str) -> list[str]:
     """Return a host's IP addresses, IPv4 first. A lookup has a thread of its own, so a slow one delays no other."""
     with suppress(ValueError):
         return [str(ip_address(host))]
-    look_up = partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
-    found = await anyio.to_thread.run_sync(look_up, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+    limiter = anyio.CapacityLimiter(1)
+    found = await anyio.to_thread.run_sync(socket.getaddrinfo, host, None, abandon_on_cancel=True, limiter=limiter)
     return sorted({str(each[4][0]) for each in found}, key=lambda ip: (":" in ip, ip))
 
 
@@ -69,7 +68,8 @@ async def connect(ips: list[str], port: int) -> tuple[socket.socket, str]:
 async def while_readable(client: socket.socket, read: Callable[[], bool]) -> None:
     """Call `read`, which must not raise, whenever a socket is readable, until it returns False.
 
-    Where the event loop allows it, `read` runs as a callback, because a task switch costs more than a short message.
+    It runs as a callback, because a task switch costs more than a short message. If the event loop has no such
+    callbacks, this function returns as soon as the socket is readable, and the caller reads.
     """
     if not is_trio() and (loop := asyncio_loop()) is not None:
         descriptor, done = client.fileno(), anyio.Event()
@@ -85,7 +85,4 @@ async def while_readable(client: socket.socket, read: Callable[[], bool]) -> Non
                 return await done.wait()
             finally:
                 loop.remove_reader(descriptor)
-    while True:
-        await anyio.wait_readable(client)
-        if not read():
-            return None
+    return await anyio.wait_readable(client)

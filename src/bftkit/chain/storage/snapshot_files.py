@@ -4,7 +4,6 @@ import io
 import threading
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
 from hashlib import sha256
@@ -184,18 +183,18 @@ class ChunkFiles:
     def open(self) -> BinaryIO:
         """Return the chunks of the last manifest as one seekable file."""
         paths = [join(self._directory, name) for name in self._names]
-        return io.BufferedReader(_Joined(paths, self._storage.size, self._storage.read), 1 << 18)
+        return io.BufferedReader(_Joined(self._storage, paths), 1 << 18)
 
 
 class _Joined(io.RawIOBase):
     """Reads files as one file."""
 
-    def __init__(self, paths: list[str], size: Callable[[str], int], read: Callable[[str, int, int], bytes]) -> None:
-        self._paths, self._size, self._read, self._position = paths, size, read, 0
+    def __init__(self, storage: Storage, paths: list[str]) -> None:
+        self._storage, self._paths, self._position = storage, paths, 0
 
     @cached_property
     def _starts(self) -> list[int]:
-        return [0, *accumulate(map(self._size, self._paths))]
+        return [0, *accumulate(map(self._storage.size, self._paths))]
 
     def readable(self) -> bool:
         return True
@@ -211,7 +210,7 @@ class _Joined(io.RawIOBase):
         if (index := bisect_right(self._starts, self._position) - 1) == len(self._paths):
             return 0
         length = min(len(buffer), self._starts[index + 1] - self._position)
-        data = self._read(self._paths[index], self._position - self._starts[index], length)
+        data = self._storage.read(self._paths[index], self._position - self._starts[index], length)
         buffer[: len(data)] = data
         self._position += len(data)
         return len(data)
