@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from bftkit.chain.protocol import events, ingress
 from bftkit.chain.protocol.context import MempoolRules
-from bftkit.chain.protocol.ingress import JOB_ITEMS, MAX_QUEUED, MAX_QUEUED_PER_STRANGER, Ingress
+from bftkit.chain.protocol.ingress import JOB_ITEMS, MAX_QUEUED, MAX_QUEUED_WITHOUT_POWER, Ingress
 from bftkit.chain.protocol.mempool.intake import MAX_OTHER_BATCHES
 from bftkit.chain.protocol.mempool.pool import Admission
 from bftkit.chain.protocol.messages import CODEC, MAX_TRANSACTIONS, Acknowledgement, Status, Transactions
@@ -104,7 +104,7 @@ def test_the_batches_of_strangers_are_bounded_and_leave_room_for_validators():
 def test_a_full_channel_slows_validators_down_and_drops_for_strangers():
     rig = Rig()
     rig.turn(*[rig.message(STRANGER, Status(0))] * 100)
-    assert (rig.machine.context.dropped_messages, rig.ingress.is_full) == (100 - MAX_QUEUED_PER_STRANGER, False)
+    assert (rig.machine.context.dropped_messages, rig.ingress.is_full) == (100 - MAX_QUEUED_WITHOUT_POWER, False)
     rig.turn(*(rig.message(1, Status(0, position=number)) for number in range(MAX_QUEUED + JOB_ITEMS)))
     assert rig.ingress.is_full and "the peers must wait" in rig.reports[-1]
     rig.settle()

@@ -245,7 +245,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          attacks.test_checks_that_all_have_one_shard_fit_into_its_channel),
         ("a worker reports only valid signatures", "run_task", "verify(*claim)", "True",
          ingress.test_workers_verify_messages_but_a_forged_one_still_does_not_count),
-        ("a stranger has few messages queued", "Ingress._route", "< MAX_QUEUED_PER_STRANGER", "< 999",
+        ("a peer without power has few messages queued", "Ingress._route", "< MAX_QUEUED_WITHOUT_POWER", "< 999",
          ingress.test_a_full_channel_slows_validators_down_and_drops_for_strangers),
     ],
     "storage.store": [

@@ -47,7 +47,7 @@ MIN_ITEMS = 8
 MAX_QUEUED = 256
 """Number of queued messages from validators at which the transport must wait."""
 
-MAX_QUEUED_PER_STRANGER = 32
+MAX_QUEUED_WITHOUT_POWER = 32
 """Number of queued messages from one peer without power at which its further ones are dropped."""
 
 _CAPACITIES = (2_048,) * 4
@@ -77,7 +77,7 @@ class Ingress:
         self._most_checks = min(QUEUED_CHECKS * max(1, workers), _CAPACITIES[CLIENTS])  # all may have one shard
         self._running: dict[int, list[_Queued]] = {}
         self._bytes = self._of_validators = self._checks = 0
-        self._of_strangers: dict[bytes, int] = {}
+        self._of_others: dict[bytes, int] = {}
         self._batches: set[bytes] = set()
         """The peers whose batch of transactions has been passed on in this turn."""
         self.has_work: bool = False
@@ -141,7 +141,7 @@ class Ingress:
                 self._batches.add(peer)
                 ready.append(event)
                 return
-        elif has_power or self._of_strangers.get(peer, 0) < MAX_QUEUED_PER_STRANGER:
+        elif has_power or self._of_others.get(peer, 0) < MAX_QUEUED_WITHOUT_POWER:
             if not machine.would_decode(peer, event.data):
                 return
             priority = BULK if not has_power else PROPOSALS if has_type(event.data, Proposal) else CONTROL
@@ -154,8 +154,8 @@ class Ingress:
         self._bytes += change * len(event.data)
         if priority != BULK:
             self._of_validators += change
-        elif count := self._of_strangers.pop(event.peer, 0) + change:
-            self._of_strangers[event.peer] = count
+        elif count := self._of_others.pop(event.peer, 0) + change:
+            self._of_others[event.peer] = count
 
     def _has_room_for_checks(self) -> bool:
         intake = self.machine.intake
