@@ -319,7 +319,7 @@ class SlowRecheck(ChainNode):
     """A correct node needs more than a timeout to check its pool again."""
 
     def _perform(self, output, store) -> None:
-        self.call_us = {"admit": 1_500_000} if self.machine.intake and self.machine.intake.is_rechecking else {}
+        self.call_us = {"admit": 1_500_000} if self.machine.intake and self.machine.intake._asked[0] else {}
         super()._perform(output, store)
 
 

@@ -90,9 +90,11 @@ async def test_a_hung_admit_refuses_its_transaction_and_no_other():
 
     mempool = Mempool(bytes, admit, split=lambda payload: [payload])
     async with LocalChain([Pooled()], mempools=[mempool], leader_timeout_ms=50):
+        first, poison, last = [await mempool.submit(each) for each in (b"first", b"poison", b"last")]
         with pytest.raises(TransactionRejected, match="admit has not returned"):
-            await (await mempool.submit(b"poison")).admitted()
-        await (await mempool.submit(b"good")).finalized()
+            await poison.admitted()
+        await first.finalized()
+        await last.finalized()
 
 
 async def test_a_plain_propose_that_blocks_is_reported_while_it_delays_the_node_and_its_stop(monkeypatch, caplog):

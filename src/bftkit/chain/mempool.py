@@ -8,6 +8,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, Generic, TypeVar
 
+from anyio import get_cancelled_exc_class
 from anyio.lowlevel import checkpoint
 
 from bftkit.chain.event_loop import Signal, callback_context, thread_safe_caller
@@ -266,6 +267,8 @@ class MempoolLink:
             for value in values:
                 try:
                     admissions.append(_checked(admit and await admit(value)))
+                except get_cancelled_exc_class():  # the call ends here, and the others are not to blame
+                    return [*admissions, "admit has not returned in time"]
                 except Exception as error:
                     admissions.append(_refusal(error))
             return admissions

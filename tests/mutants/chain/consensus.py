@@ -185,7 +185,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
         ("a term has a grace", "Proposals.is_term_over", " + grace_ms", "", _TERM, TICK, TIMEOUT, True),
     ],
     "protocol.consensus.proposer": [
-        ("only the leader proposes", "Proposer.on_payload", "attempt.place[2] == self._context.key", "True",
+        ("only the leader proposes", "Proposer._conclude", "attempt.place[2] == self._context.key", "True",
          proposer.test_only_the_leader_proposes),
         ("a leader obeys the depth", "Proposer.open_ancestors", ">= self._context.genesis.depth", "> 16",
          proposer.test_a_leader_builds_on_its_own_blocks_up_to_the_depth_above_the_last_commit, 3),

@@ -1,5 +1,7 @@
 """The rules of a chain's validator around consensus, broken on purpose."""
 
+from itertools import takewhile
+
 from bftkit.chain import Executed
 from bftkit.testing.faults.disk_files import CrashMode
 from tests.chain import (
@@ -37,6 +39,7 @@ _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides
 _QUEUED = validator.test_peers_that_take_no_reply_have_few_requests_queued_and_stop_nothing
 _LOST = machine.test_a_block_store_that_has_lost_blocks_is_refused
 _EARLY = machine.test_early_messages_are_bounded_in_number_and_size_and_the_newest_stay
+_GO_ROUND = offers.test_transactions_that_are_good_only_alone_go_round
 _EXECUTED = intake.test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit
 _LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the_chain_has_passed_its_votes
 
@@ -161,40 +164,51 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          pool.test_a_high_priority_behind_a_low_one_evicts_nothing),
         ("a gap holds back", "Lane.ready", " and entry.is_ready", "",
          pool.test_a_transaction_waits_for_a_gap_to_close),
-        ("what was held back is evicted first", "Entry.rank", " and not self.lane.hold_ms", "",
-         pool.test_a_transaction_that_was_held_back_is_evicted_first),
+        ("what propose has refused is evicted first", "Entry.rank", " and self.lane.refused_in is None", "",
+         pool.test_a_transaction_that_propose_has_refused_is_evicted_first),
+        ("what has failed gets another turn", "Pool._place", "(lane.problem and not is_held)", "False",
+         offers.test_transactions_that_have_failed_for_a_while_fill_one_block_afterwards),
         ("a hold ends", "Pool.end_holds", "<= now", "< 0", offers.test_an_omitted_transaction_is_offered_again, "time"),
         ("a recheck has a bounded size", "Pool.stale", " or size <= 0", "",
          offers.test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time),
     ],
     "protocol.mempool.offers": [
-        ("an offer has those that waited longest", "Offers.make", "if shares and", "if False and",
-         offers.test_a_stream_of_new_omitted_transactions_starves_nothing, True, 480),
+        ("an omission starts turns", "Offers._give_turns", "while self._head():", "while False:",
+         offers.test_junk_behind_a_paying_transaction_clogs_nothing, b"stop", 490),
+        ("the head of the queue goes to the back", "Offers._extend", "_rotate(pool.queue, served)", "pass",
+         _GO_ROUND, takewhile, 3, 0),
+        ("a turn sweeps others along", "Offers._extend", "_rotate(pool.sweep, ", "(", _GO_ROUND, filter, 250, 0),
+        ("a slow search owes a turn", "Offers._best", "if self._owes_turn", "if False", _GO_ROUND, takewhile, 3, 250),
+        ("not every block starts with a turn", "Offers._find_block", "not has_paid_turn and ", "",
+         offers.test_a_slow_propose_leaves_every_other_block_to_the_priorities),
         ("holds grow", "Offers._hold", "2 * lane.hold_ms", "0",
          offers.test_an_omitted_transaction_is_offered_ever_less_often),
-        ("the end of an offer is not judged", "Offers._judge", "entries.index(taken[-1]) if taken else None", "None",
-         offers.test_a_limit_on_gas_neither_drops_nor_reorders, [3] * 100),
-        ("a short offer is repeated", "Offers._judge", "return is_short", "return False",
+        ("nothing behind a taken one is judged", "Offers._offer_best", "index(taken[0])", "index(taken[-1])",
+         offers.test_a_transaction_in_the_leftover_gas_demotes_no_other),
+        ("a short offer is repeated", "Offers._offer_best", "offer.is_full or len(taken) >= self._allowed", "True",
          offers.test_a_limit_on_gas_neither_drops_nor_reorders, [3, 3, 200, 94]),
-        ("waiting is no omission", "Offers._judge", "if is_harmless and", "if False and",
+        ("waiting is no omission", "Offers._offer_best", "not _may_be_waiting(offer)", "True",
          offers.test_propose_may_wait_for_a_fuller_block),
-        ("each is tried alone", "Offers._judge", "pool.untried[lane] = None", "pass",
-         offers.test_a_transaction_for_which_propose_omits_the_others_too_starves_nothing, "gives up", {}),
-        ("an offer follows what is taken", "Offers._judge", " if is_used else wanted", "",
+        ("an offer follows what is taken", "Offers._offer_best", "max(MIN_WINDOW, ", "max(self._window, ",
          offers.test_the_recheck_after_a_block_is_bounded_and_reaches_all),
-        ("a repeated omission makes no block", "Offers.on_payload", "all(each.lane.hold_ms for each in entries)", "0",
-         offers.test_a_payload_that_never_has_its_transaction_makes_one_block_and_then_it_expires, offers.OMITTED),
-        ("many failures suspend the ranks", "Offers.make", "> MAX_CULPRITS", "< 0",
-         offers.test_a_stream_of_poisonous_transactions_that_outruns_the_search_starves_nothing),
-        ("a failed offer is halved", "Offers.on_failure", "len(entries) // 2", "len(entries) - 1",
-         offers.test_many_poisonous_transactions_cost_about_one_call_each),
+        ("a repeated omission makes no block", "Offers._offer_best", " and is_new", "",
+         offers.test_a_payload_that_never_has_its_transaction_makes_one_block_at_most_and_then_it_expires,
+         b"with a\nseparator"),
+        ("an empty offer precedes any blame", "Offers._find_block", " or (yield Offer).problem", "",
+         offers.test_a_fault_of_the_application_is_blamed_on_no_transaction),
+        ("a search gives way to other work", "Offers._give_turns", "if self.is_late:", "if False:",
+         offers.test_a_long_search_does_not_hold_up_a_required_block),
+        ("a required block after a lost view is empty", "Offers._find_block", " or self._is_required", "",
+         offers.test_a_required_block_after_a_lost_view_has_no_transaction),
+        ("ranks count for nothing after a lost view", "Offers._best", "< MIN_WINDOW", "< 0",
+         offers.test_a_stream_of_transactions_that_only_the_other_validators_refuse_stops_no_chain, "pbft"),
     ],
     "protocol.consensus.proposer": [
         ("a follower validates its work", "Proposer.on_verdict", "problem is not None", "False",
          offers.test_a_poisonous_transaction_is_isolated_at_once_and_deposes_no_leader, "refused"),
-        ("a search gives way to other work", "Proposer._fail", "not self._retry(attempt)", "self._retry(attempt) > 1",
-         offers.test_a_long_search_does_not_hold_up_a_required_block),
-        ("a late offer has failed", "Proposer._be_late", "self._learn_failure(attempt, problem, is_costly=True)", "",
+        ("a search builds only on valid payloads", "Proposer.on_payload", "offer.needs_verdict", "False",
+         offers.test_a_poisonous_transaction_is_found_although_a_later_offer_fails_first),
+        ("a late offer has failed", "Proposer._be_late", "self._lose_view(attempt, problem)", "",
          offers.test_a_transaction_for_which_propose_hangs_stops_no_chain, {}),
         ("a refused offer has failed", "Proposer.on_doubt", "attempt.doubters[peer] = None", "pass",
          offers.test_only_a_third_of_the_power_can_blame_an_offer, (1, 2)),

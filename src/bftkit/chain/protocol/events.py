@@ -260,7 +260,10 @@ class Commit(msgspec.Struct, frozen=True, tag="commit"):
 
 
 class Admit(msgspec.Struct, frozen=True, tag="admit"):
-    """Run the mempool's stateful check on each value, and return an `Admission`, a refusal or an error."""
+    """Run the mempool's stateful check on each value, and return an `Admission`, a refusal or an error.
+
+    The answer of a cancelled call may end with the value whose check has not returned.
+    """
 
     values: list[Any]
 

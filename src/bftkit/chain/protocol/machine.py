@@ -696,7 +696,7 @@ class Machine:
             what = "it" if block.payload else "its empty payload, which a block for a swap or evidence may have"
             problem = None if value else str(error or f"the application does not accept {what}")
             self.proposals.judge(block, problem)
-            self.proposer.on_verdict(self.proposals, block, problem)
+            self.proposer.on_verdict(self.state, self.proposals, block, problem)
 
     def _on_executed(self, block: Block, result: BlockResult) -> None:
         if self.intake is not None:

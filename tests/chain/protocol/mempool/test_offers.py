@@ -1,8 +1,9 @@
 """No transaction that passes `admit` keeps others out of blocks, or stops a chain."""
 
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
-from itertools import count
+from itertools import count, takewhile
 
 import pytest
 
@@ -64,9 +65,9 @@ class Leader(Rig):
         block = self.open[-1]
         self.outputs = [each for each in self.outputs if not hasattr(each, "peers")]
         self.decide(block)
+        self.final += split(block.payload)
         self.cast(block, 1, 2)
         self.wait(50)
-        self.final += split(block.payload)
         return split(block.payload)
 
 
@@ -115,7 +116,7 @@ def test_omitted_transactions_starve_nothing_and_depose_no_leader(number, length
 
 
 @pytest.mark.parametrize("junk", [OMITTED, b"with a\nseparator"])
-def test_a_payload_that_never_has_its_transaction_makes_one_block_and_then_it_expires(junk):
+def test_a_payload_that_never_has_its_transaction_makes_one_block_at_most_and_then_it_expires(junk):
     world = world_with()
     for node in world.nodes:
         node.ledger.propose = lambda context: (
@@ -123,7 +124,8 @@ def test_a_payload_that_never_has_its_transaction_makes_one_block_and_then_it_ex
         )
     submit(world, junk)
     world.run_coarsely(101_000, 250)
-    assert (world.checks.height, suspicions(world), reason(world, junk)) == (1, [], "it has expired: propose omits it")
+    assert world.checks.height == (junk != OMITTED)
+    assert (suspicions(world), reason(world, junk)) == ([], "it has expired: propose omits it")
 
 
 @pytest.mark.parametrize("bait", [False, True], ids=["alone", "behind one that is taken"])
@@ -163,6 +165,94 @@ def test_a_limit_on_gas_neither_drops_nor_reorders(most):
         most[:] = most[1:] or most
         rig.finish()
     assert rig.final == transactions
+
+
+def paying(rig: Leader, blocks: int, attack) -> list[list[bytes]]:
+    """Return some blocks. The attacker's transactions for each one and an honest one arrive before its first offer."""
+    made = []
+    rig.change_view(leader=1)
+    for number in range(blocks):
+        rig.submit(*attack(number), HONEST[number])
+        rig.change_view(leader=0)
+        rig.wait(50)
+        rig.change_view(leader=1)
+        made.append(rig.finish())
+    return made
+
+
+def coin(transaction: bytes) -> bytes:
+    return transaction if transaction in HONEST else transaction.split()[0]
+
+
+@pytest.mark.parametrize("fault", ["skips", "stops", "refuses"])
+def test_double_spends_of_a_paying_transaction_starve_nothing(fault):
+    def propose(context):
+        firsts = {coin(each): each for each in context.transactions[::-1]}
+        keep = filter if fault == "skips" else takewhile
+        return join(keep(lambda each: fault == "refuses" or firsts[coin(each)] == each, context.transactions))
+
+    def admit_unspent(values):
+        spent = {coin(each) for each in rig.final}
+        return ["spent" if coin(each) in spent else admit([each])[0] for each in values]
+
+    rig = Leader(propose=propose, max_payload_bytes=100_000)
+    rig.ledger.admit = admit_unspent
+    rig.ledger.accepts = lambda block: len(set(map(coin, split(block.payload)))) == len(split(block.payload))
+    paying(rig, 6, lambda number: [b"%d %d" % (number, each) for each in range(300)])
+    assert set(HONEST[:4]) <= set(rig.final)
+
+
+def test_a_transaction_in_the_leftover_gas_demotes_no_other():
+    def propose(context):
+        honest = [each for each in context.transactions if each.startswith(b"honest")]
+        return join(honest[:3] + [each for each in context.transactions if each not in honest])
+
+    backlog = [b"honest %d" % number for number in range(10, 40)]
+    rig = Leader(propose=propose)
+    rig.ledger.admit = lambda values: [Admission(priority=int(each in backlog)) for each in values]
+    paying(rig, 10, lambda number: [*backlog * (number == 0), b"tiny %d" % number])
+    assert [each for each in rig.final if each.startswith(b"honest")] == backlog
+    assert all(each.rank()[0] for each in rig.machine.intake.pool.entries.values())
+
+
+@pytest.mark.parametrize("junk", [OMITTED, POISONOUS, b"stop"])
+@pytest.mark.parametrize("length", [20, 490])
+def test_junk_behind_a_paying_transaction_clogs_nothing(junk, length):
+    def propose(context):
+        before = takewhile(lambda each: not each.startswith(b"stop"), context.transactions)
+        return usual(replace(context, transactions=tuple(before)))
+
+    rig, junks = Leader(), [(junk + b"%d" % each).ljust(length) for each in range(200)]
+    usual, rig.ledger.propose = rig.ledger.propose, propose
+    rig.ledger.admit = lambda values: [Admission(priority=(each[0] == 36) + (each not in HONEST)) for each in values]
+    blocks = paying(rig, 4, lambda number: [b"$%d" % number, *junks * (number == 0)])
+    assert all({b"$%d" % number, HONEST[number]} == set(block) for number, block in enumerate(blocks))
+
+
+@pytest.mark.parametrize(("limit", "number", "call_ms"), [(filter, 250, 0), (takewhile, 3, 0), (takewhile, 3, TICK)])
+def test_transactions_that_are_good_only_alone_go_round(limit, number, call_ms):
+    """Each needs the gas of a whole block, of which a better one always takes a part."""
+
+    def propose(context):
+        rig.now += call_ms
+        return join(limit(lambda each: each == context.transactions[0] or each not in heavy, context.transactions))
+
+    rig, heavy = Leader(), [b"heavy %d" % each for each in range(number)]
+    rig.ledger.propose = propose
+    rig.ledger.admit = lambda values: [Admission(priority=(each[0] == 36) + (each not in HONEST)) for each in values]
+    paying(rig, 7, lambda number: [b"$%d" % number, *heavy * (number == 0)])
+    assert HONEST[0] in rig.final
+
+
+def test_a_slow_propose_leaves_every_other_block_to_the_priorities():
+    def propose(context):
+        rig.now += TICK
+        return join(context.transactions[:1])
+
+    rig = Leader()
+    rig.ledger.propose = propose
+    blocks = paying(rig, 6, lambda number: [*HONEST * (number == 0), b"$%d" % number])
+    assert [block[0] in HONEST for block in blocks] == [False, True] * 3
 
 
 def test_propose_may_wait_for_a_fuller_block():
@@ -236,6 +326,37 @@ def test_the_submitter_of_a_poisonous_transaction_learns_why():
     assert rig.outcome(POISONOUS).reason == "it has expired: a block with it has failed: a transaction is poisonous"
 
 
+def test_a_fault_of_the_application_is_blamed_on_no_transaction():
+    def away(context):
+        raise ApplicationError("the database is away")
+
+    rig = Leader(*HONEST, propose=away)
+    rig.wait(5 * TIMEOUT)
+    assert len(rig.of_kind(Propose)) <= 2 * (5 * TIMEOUT // TICK + 1)
+    assert not any(each.lane.hold_ms for each in rig.machine.intake.pool.entries.values())
+    del rig.ledger.propose
+    rig.wait(TICK)
+    assert rig.finish() == HONEST
+
+
+def test_transactions_that_have_failed_for_a_while_fill_one_block_afterwards():
+    rig = Leader()
+    rig.ledger.accepts = lambda block: False
+    rig.submit(*HONEST)
+    rig.ledger.accepts = lambda block: True
+    rig.wait(2 * TICK)
+    assert rig.finish() == HONEST
+
+
+def test_a_poisonous_transaction_is_found_although_a_later_offer_fails_first():
+    rig = Leader(b"bad", OMITTED, *HONEST)
+    rig.change_view(leader=1)
+    poison(rig.ledger, "refused")
+    rig.ledger.propose = lambda context: join(each for each in context.transactions if each != OMITTED)
+    rig.change_view(leader=0)
+    assert sorted(rig.finish()) == HONEST
+
+
 def test_many_poisonous_transactions_cost_about_one_call_each():
     rig = Leader(*(POISONOUS + b"%d" % number for number in range(200)), *HONEST)
     assert len(rig.of_kind(Propose)) < 260 and rig.finish()[0] == HONEST[0]
@@ -282,6 +403,21 @@ def test_a_transaction_that_only_the_other_validators_refuse_stops_no_chain(engi
     expect_honest(world, 40_000)
 
 
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff", "raft"])
+def test_a_stream_of_transactions_that_only_the_other_validators_refuse_stops_no_chain(engine):
+    world, numbers = world_with(engine, empty_block_interval_ms=500), count()
+    for node in world.nodes:
+        node.ledger.accepts = partial(lambda key, block: block.proposer == key or b"bad" not in block.payload, node.key)
+    submit(world, b"bad", *HONEST)
+    for period in range(4):
+        height = world.checks.height
+        for _ in range(60):
+            submit(world, b"bad %d" % next(numbers))
+            world.run(250)
+        assert world.checks.height > height, period
+    assert set(HONEST) <= set(final(world))
+
+
 @pytest.mark.parametrize("doubters", [(1,), (1, 2)])
 def test_only_a_third_of_the_power_can_blame_an_offer(doubters):
     rig = Leader(*HONEST)
@@ -289,6 +425,18 @@ def test_only_a_third_of_the_power_can_blame_an_offer(doubters):
         rig.hear(peer, FetchVoucher(rig.open[0].hash))
     rig.change_view(leader=0)
     assert list(rig.of_kind(Propose)[-1].context.transactions) == (HONEST if len(doubters) == 1 else HONEST[1:2])
+
+
+def test_a_required_block_after_a_lost_view_has_no_transaction():
+    rig = Leader(empty_block_interval_ms=0)
+    rig.submit(*HONEST)
+    rig.finish()
+    for peer in (1, 2):
+        rig.hear(peer, FetchVoucher(rig.open[0].hash))
+    rig.outputs = []
+    rig.change_view(leader=0)
+    rig.wait(50)
+    assert [rig.finish() for _ in range(3)] == [[b""], HONEST[1:2], HONEST[2:4]]
 
 
 @pytest.mark.parametrize("rules", [{}, {"empty_block_interval_ms": 500}], ids=str)
@@ -329,6 +477,14 @@ def test_a_removed_transaction_returns_only_by_submission():
     assert not rig.outcome(b"one").reason
 
 
+def test_a_restored_snapshot_ends_all_receipts_because_its_blocks_may_have_the_transactions():
+    rig = Rig()
+    rig.settle(Submitted(b"one"))
+    rig.machine.intake.on_restored()
+    rig.turn()
+    assert rig.outcome(b"one").reason.endswith("may be final") and not rig.machine.intake.pool.entries
+
+
 def test_an_expired_transaction_is_not_gossiped_back_but_may_be_submitted_elsewhere_later():
     rig, sizes = Rig(), []
     for pause_ms in (0, 600_000, 60_000):
@@ -355,6 +511,15 @@ def test_the_recheck_after_a_block_is_bounded_and_reaches_all():
         assert len(rig.admitted) <= 4 * MIN_WINDOW
         rechecked.update(rig.admitted)
     assert rechecked >= {each.data for each in rig.machine.intake.pool.entries.values()}
+
+
+def test_a_cancelled_recheck_drops_only_the_transaction_that_has_hung():
+    rig = Rig()
+    rig.settle(*map(Submitted, HONEST))
+    rig.machine.proposals = None  # as on a full node, which makes no offers
+    rig.ledger.admit = lambda values: [Admission(), "it hangs"]
+    rig.grow()
+    assert [each.data for each in rig.machine.intake.pool.entries.values()] == HONEST[:1] + HONEST[2:]
 
 
 def test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time():

@@ -128,11 +128,11 @@ def test_a_high_priority_behind_a_low_one_evicts_nothing():
     assert list(rig.dropped) == ["a2"]
 
 
-def test_a_transaction_that_was_held_back_is_evicted_first():
+def test_a_transaction_that_propose_has_refused_is_evicted_first():
     rig = Rig(room=2)
     rig.add("poor")
     rig.add("junk", priority=9)
-    rig.pool.hold(rig.pool.entries[b"junk"].lane, 0, 1, "")
+    rig.pool.refuse(rig.pool.entries[b"junk"].lane)
     rig.add("new")
     assert list(rig.dropped) == ["junk"]
 

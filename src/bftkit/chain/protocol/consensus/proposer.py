@@ -44,6 +44,7 @@ class _Attempt:
     started_at: int
     is_over: bool = False
     """Whether the call has returned, or was cancelled."""
+    payload: bytes | None = None
     doubters: dict[bytes, None] = field(default_factory=dict)
     """The validators that have received the block, and have not accepted it within a tick."""
 
@@ -83,14 +84,12 @@ class Proposer:
         self._attempt: _Attempt | None = None
         self._published: dict[bytes, _Attempt] = {}
         """This leader's blocks that are not ordered, by their hashes."""
-        self._trial: tuple[Block, list[Entry]] | None = None
-        """The block that this follower would propose, and its transactions, until `validate` has judged it."""
-        self._retrying_since: int | None = None
-        """When the first of the calls began that have followed each other without a pause."""
-        self._offers_nothing = False
-        """Whether the next call gets no transactions, so that failing ones do not hold up the other work."""
+        self._trial: Block | None = None
+        """The block that the last call has yielded, if `validate` must judge it before anything follows from it."""
+        self._searching: _Place | None = None
+        """The block for which the mempool is making further offers."""
         self._is_woken = False
-        """Whether work has arrived during the last call of `propose`."""
+        """Whether work has arrived since the first call of `propose` for this block."""
 
     @property
     def has_work(self) -> bool:
@@ -177,7 +176,7 @@ class Proposer:
             return None
         pending, attempt = ancestors[executed - state.height :], self._attempt
         if self._trial and attempt and not self._is_obsolete(attempt, proposals):
-            return Validate(self._trial[0], pending)
+            return Validate(self._trial, pending)
         self._trial = None
         required, interval_ms = self._is_required(state, ancestors), state.parameters.block_interval_ms
         earliest_ms = state.earliest_time_ms(ancestors)
@@ -192,12 +191,12 @@ class Proposer:
             call_at = max(self._ask_at, self._turn_at(state) + context.tick_ms)
         if not (is_wanted and context.has_come(call_at) and context.is_timely(earliest_ms)):
             return None
-        offer = Offer(is_partial=self._offers_nothing)
-        if self._mempool is not None and not self._offers_nothing:
-            if isinstance(made := self._mempool[0].offer(pending), Admit):
-                return made
-            offer = made
-        self._offers_nothing = False
+        if self._searching != _place_of(proposals):
+            self._searching, self._is_woken = _place_of(proposals), False
+            if self._mempool is not None:
+                self._mempool[0].offers.begin(leads=ordering.leader == context.key, is_required=required)
+        if isinstance(offer := self._mempool[0].offer(pending) if self._mempool else Offer(), Admit):
+            return offer
         draft = ProposalContext(
             state.height + len(ancestors) + 1,
             max(self._peers.time_ms(), earliest_ms),
@@ -211,7 +210,7 @@ class Proposer:
             partial(state.is_certified, context.genesis),
         )
         requests = self._swaps.granted(state, ancestors)
-        self._attempt, self._is_woken = _Attempt(_place_of(proposals), draft, requests, offer, context.now), False
+        self._attempt = _Attempt(_place_of(proposals), draft, requests, offer, context.now)
         return Propose(draft)
 
     def should_cancel(self, proposals: Proposals | None, timeout_ms: int) -> bool:
@@ -231,7 +230,7 @@ class Proposer:
     def _be_late(self, attempt: _Attempt, consequence: str = "") -> None:
         attempt.is_over, problem = True, f"propose has not returned in {self._context.now - attempt.started_at:,} ms"
         self._context.outputs.append(Report("slow-proposal", problem + consequence))
-        self._learn_failure(attempt, problem, is_costly=True)
+        self._lose_view(attempt, problem)
 
     def _is_obsolete(self, attempt: _Attempt, proposals: Proposals) -> bool:
         leads = proposals.ordering.leader == self._context.key
@@ -244,42 +243,44 @@ class Proposer:
         attempt = self._attempt
         if attempt is None or attempt.is_over:
             return
-        attempt.is_over, offer = True, attempt.offer
+        attempt.is_over = True
         if isinstance(contents := str(error) if error else self._contents(attempt, payload), str):
             self._context.outputs.append(Report("proposal-failed", contents))
             self._fail(attempt, contents)
-            return
-        leads, is_idle = attempt.place[2] == self._context.key, payload is None and not attempt.context.required
-        taken, is_void = list[Entry](), False
-        if self._mempool is not None:
-            taken, is_void = self._mempool[0].offers.on_payload(offer, contents, leads=leads)
-        if proposals is None or self._is_obsolete(attempt, proposals):
-            return
-        if is_idle and not offer.is_partial:
-            self.may_have_work, self._work, self._retrying_since = False, None, None
-            if self._is_woken:
-                self.wake()
-        elif is_idle or (offer.entries and not taken and not leads):
-            # Only a call without the omitted transactions shows whether a block is due.
-            self._offers_nothing = not self._retry(attempt)
-        elif not (leads and is_void and self._retry(attempt)):
-            data = payload if isinstance(payload, bytes) else b""
-            if taken and not leads:
-                self._trial = self._block(state, proposals, attempt, data), taken
-                return
-            self._note_work(proposals, taken)
-            if leads:
-                self._sign(proposals, self._block(state, proposals, attempt, data))
+        elif proposals is not None and not self._is_obsolete(attempt, proposals):
+            attempt.payload, offer = payload if isinstance(payload, bytes) else None, attempt.offer
+            offer.contents = contents
+            offer.taken = [each for each in offer.entries if contents and each.data and each.data in contents]
+            if offer.taken and offer.needs_verdict:
+                self._trial = self._block(state, proposals, attempt)
+            else:
+                self._conclude(state, proposals, attempt)
 
-    def on_verdict(self, proposals: Proposals, block: Block, problem: str | None) -> None:
+    def on_verdict(self, state: ChainState, proposals: Proposals, block: Block, problem: str | None) -> None:
         """Take what `validate` has said. Transactions that no leader can propose must not make a block due."""
-        if self._trial and block is self._trial[0] and (attempt := self._attempt):
-            taken, self._trial = self._trial[1], None
+        if block is self._trial and (attempt := self._attempt):
+            self._trial = None
             if problem is not None:
                 self._fail(attempt, problem)
             elif not self._is_obsolete(attempt, proposals):
-                self._retrying_since = None
-                self._note_work(proposals, taken)
+                self._conclude(state, proposals, attempt)
+
+    def _conclude(self, state: ChainState, proposals: Proposals, attempt: _Attempt) -> None:
+        """Go on with the search, or use its payload."""
+        offers = self._mempool[0].offers if self._mempool else None
+        if offers and not offers.on_outcome(attempt.offer):
+            return  # the next call comes before the pool admits anything, so no stream keeps ahead of the search
+        if attempt.payload is not None or attempt.context.required:
+            self._note_work(proposals, attempt.offer.taken)
+            if attempt.place[2] == self._context.key:
+                self._sign(proposals, self._block(state, proposals, attempt))
+        elif offers and offers.was_cut_short:
+            self._retry_at = self._ask_at = self._context.now + 1  # the other calls get a turn
+        else:
+            self.may_have_work, self._work = False, None
+            if self._is_woken:
+                self.wake()
+        self._searching = self._searching if proposals.draft else None
 
     def _contents(self, attempt: _Attempt, payload: object) -> set[bytes] | str | None:
         """Return the transactions in what `propose` has returned, or why that is unusable."""
@@ -292,29 +293,19 @@ class Proposer:
         contents = self._mempool[0].contents(payload) if self._mempool and attempt.offer.entries else []
         return contents if isinstance(contents, str) else set(contents)
 
-    def _retry(self, attempt: _Attempt) -> bool:
-        """Call `propose` again before the pool admits anything, so that no stream can keep ahead of the offers.
-
-        Returns:
-            False after a tick of such calls. The other calls then get a turn.
-        """
-        now, since = self._context.now, self._retrying_since or attempt.started_at
-        is_prompt = now < since + self._context.tick_ms
-        self._retrying_since = since if is_prompt else None
-        self._retry_at = self._ask_at = now if is_prompt else now + 1
-        return is_prompt
-
     def _fail(self, attempt: _Attempt, problem: str) -> None:
-        """Try again: at once with a smaller offer, or else after a tick."""
-        self._learn_failure(attempt, problem, is_costly=False)
-        if attempt.offer.entries:
-            self._offers_nothing = not self._retry(attempt)
+        """Try again: at once with another offer, or else after a tick."""
+        attempt.offer.problem = problem
+        if self._mempool is not None and not self._mempool[0].offers.on_outcome(attempt.offer):
+            self._retry_at = self._ask_at = self._context.now
         else:
             self._retry_at = self._ask_at = self._context.now + self._context.tick_ms
+            self._searching = None
 
-    def _learn_failure(self, attempt: _Attempt, problem: str, *, is_costly: bool) -> None:
+    def _lose_view(self, attempt: _Attempt, problem: str) -> None:
+        self._searching = None
         if self._mempool is not None:
-            self._mempool[0].offers.on_failure(attempt.offer, problem, is_costly=is_costly)
+            self._mempool[0].offers.on_lost_view(attempt.offer, problem)
 
     def _note_work(self, proposals: Proposals, entries: list[Entry]) -> None:
         """Make a block due, and make sure that the leader knows the transactions, and later all validators."""
@@ -331,9 +322,9 @@ class Proposer:
 
     # --- The leader's block ----------------------------------------------------------------------------------------
 
-    def _block(self, state: ChainState, proposals: Proposals, attempt: _Attempt, payload: bytes) -> Block:
+    def _block(self, state: ChainState, proposals: Proposals, attempt: _Attempt) -> Block:
         context, draft = self._context, attempt.context
-        body = payload, draft.last_certificate, draft.evidence, attempt.requests
+        body = attempt.payload or b"", draft.last_certificate, draft.evidence, attempt.requests
         header = Header(
             context.genesis.chain_id,
             draft.height,
@@ -366,7 +357,9 @@ class Proposer:
             if candidate.is_accepted:
                 proposals.send(state.validators.keys, candidate)
                 proposals.ordering.offer(candidate.block.header)
-                self._published[proposals.draft], self._retrying_since = self._attempt, None
+                self._published[proposals.draft], self._searching = self._attempt, None
+                if self._mempool is not None:
+                    self._mempool[0].offers.on_published()
                 self._built_at = candidate.arrived_at
             elif candidate.judged_at is None:
                 return False
@@ -387,5 +380,5 @@ class Proposer:
         self._published = {key: each for key, each in attempts.items() if each.place[:3] == view}
         for attempt in (each for key, each in attempts.items() if key not in self._published):
             if attempt.place[0] == state.epoch and state.validators.includes_correct(attempt.doubters):
-                self._learn_failure(attempt, "the other validators have not accepted it", is_costly=True)
+                self._lose_view(attempt, "the other validators have not accepted it")
                 break  # the later blocks have only failed with this one

@@ -35,7 +35,7 @@ RECHECK_BYTES = 8 << 10
 """How much the transactions of a routine recheck may count towards the pool's size, on average."""
 
 MAX_ROUNDS = 4
-"""Number of rechecks for one offer, each of which may refuse transactions, after which the offer is cut short."""
+"""Number of rechecks for one offer, each of which may refuse transactions, after which it omits the stale ones."""
 
 _PORTIONS = {True: 32, False: 4}  # transactions in one turn of a source with power, and of another
 _DUPLICATES_PER_CHECK = 8  # they cost about as much
@@ -107,6 +107,8 @@ class Intake:
         """The number of stale transactions for the next stateful check."""
         self._ticked_version = self._openings = 0
         self._asked: tuple[list[Entry], list[Entry]] = [], []
+        self._unanswered: list[Entry] = []
+        """The new transactions that a cancelled stateful check has not reached."""
 
     @property
     def max_length(self) -> int:
@@ -225,8 +227,9 @@ class Intake:
         if not (self._has_news or self._rechecks):
             return None
         old = self.pool.stale(self._rechecks, self._rechecks * RECHECK_BYTES)
-        self._rechecks, self._has_news = 0, False
-        return self._ask(old, self._release_in_turns())
+        new, self._unanswered = self._unanswered, []
+        self._rechecks, self._has_news = 0, bool(new)
+        return self._ask(old, new or self._release_in_turns())
 
     def _ask(self, old: list[Entry], new: list[Entry]) -> Admit | None:
         self._asked = sorted(old, key=attrgetter("arrival")), new
@@ -234,11 +237,6 @@ class Intake:
         if not values:
             self._acknowledge()
         return Admit(values) if values else None
-
-    @property
-    def is_rechecking(self) -> bool:
-        """Whether the running call checks the pool again after a block."""
-        return bool(self._asked[0])
 
     def _release_in_turns(self) -> list[Entry]:
         entries: list[Entry] = []
@@ -281,10 +279,14 @@ class Intake:
         if fault := next((each for each in answers if isinstance(each, ApplicationError)), None):
             context.outputs.append(Report("admit-failed", f"refused a transaction: {fault}"))
         admissions = [each if isinstance(each, Admission) else str(each) for each in answers]
-        if old:
-            self.pool.recheck(old, admissions[: len(old)])
+        old, answered = old[: len(admissions)], max(0, len(admissions) - len(old))
+        new, self._unanswered = new[:answered], self._unanswered + new[answered:]
+        self._has_news |= bool(self._unanswered)
+        self.pool.recheck(old, admissions[: len(old)])
         for entry, admission in zip(new, admissions[len(old) :], strict=True):
             del self._pending[entry.hash]
+            if entry.hash in self._final:
+                continue  # it has waited for another call, and a block has come first
             if isinstance(admission, str):
                 self._on_dropped(entry.hash, admission)
             elif reason := self._why_removed(entry.hash):
@@ -334,8 +336,9 @@ class Intake:
             if self._rounds < MAX_ROUNDS and (call := self._ask(stale, [])):
                 self._rounds += 1
                 return call
-            count = offer.entries.index(stale[0])
-            offer = Offer(offer.entries[:count], min(count, offer.best), is_partial=True)
+            first = {entry.lane: entry.position for entry in reversed(stale)}
+            offer.entries = [each for each in offer.entries if each.position < first.get(each.lane, each.position + 1)]
+            offer.is_full, offer.has_more = False, True
         self._rounds = 0
         return offer
 
@@ -361,11 +364,14 @@ class Intake:
         self.pool.version += 1
 
     def on_restored(self) -> None:
-        """Check the pool again, because a snapshot has replaced the state. An executed block is not committed."""
+        """Drop all transactions, because the blocks that a snapshot has replaced may have any of them."""
+        reason = "this node has skipped blocks by restoring a snapshot, so the transaction may be final"
         for digest in self._executed:
-            if self._final.get(digest) == 0:
+            if self._final.get(digest) == 0:  # the block is not committed
                 del self._final[digest]
-                self._tell(digest, reason="this node has restored a snapshot, which may contain the transaction")
+                self._on_dropped(digest, reason)
+        for entry in list(self.pool.entries.values()):
+            self.pool.remove(entry, reason)
         self._executed = []
         self.on_committed(0)
 
@@ -416,6 +422,4 @@ def _obstacle(entry: Entry) -> str:
         return "an earlier sequence number of its sender has not arrived"
     if entry.lane.problem:
         return f"a block with it has failed: {entry.lane.problem}"
-    return (
-        "no leader has proposed it" if entry.lane.passed_in is None and not entry.lane.hold_ms else "propose omits it"
-    )
+    return "no leader has proposed it" if entry.lane.refused_in is None else "propose omits it"

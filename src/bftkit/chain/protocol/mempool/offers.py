@@ -1,173 +1,308 @@
-"""What `propose` is offered, and what the pool learns from the outcome.
+"""The search for a block: what each call of `propose` is offered, and what the pool learns from the outcome.
 
-An offer starts with the best transactions: twice as many as `propose` has recently dealt with. If it has left any out,
-those that have waited longest for an offer follow, so that no stream of better ones can hide them. Only the outcomes of
-this node's own offers count:
+The first offer has the best transactions, and is usually the only one. If `propose` omits any or fails, the pool cannot
+see whether the block is full or a transaction is bad. So senders get turns from a queue, which new ones join at the
+back. In its turn, a transaction is offered alone, and then directly after those that have been taken:
 
-* A transaction is *taken* if `split` finds it in the payload.
-* It is *passed over* if a later one is taken, or none is. Its sender is then held back, each time twice as long. The
-  transactions after the last one that is taken are not judged, because the block may be full.
-* If none is taken, one may have spoiled it for all. So each is *tried* once without the others.
-* The offer *fails* if it yields no block that the validators accept. The next one is half as long, until a single
-  transaction fails, whose sender is held back.
+* If it is refused alone, its sender is held back, each time twice as long.
+* Otherwise it misses the block only because of transactions that the block has, and keeps its rank.
+
+A search lasts about a tick at most, and the payload of its last call is the block. Only this node's own offers count.
 """
 
-from collections.abc import Iterable
+from collections import OrderedDict
+from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
+from typing import TypeVar
 
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.mempool.pool import FRAMING_BYTES, MAX_SKIPPED, Entry, Lane, Pool
+from bftkit.chain.protocol.mempool.pool import FRAMING_BYTES, Entry, Lane, Pool
 
 MIN_WINDOW = 64
-"""The fewest of the best transactions in an offer, and the most of those that have waited longest."""
+"""The fewest of the best transactions in an offer, and the number of senders that are swept along in a turn."""
 
 HOLD_TIMEOUTS = 16
 """The longest hold, in leader timeouts. After a failure that has cost a view, it is the shortest."""
-
-MAX_CULPRITS = 8
-"""Number of recent single failures beyond which halving does not pay, and a rank means nothing.
-
-Offers then grow from one transaction, in the order of waiting.
-"""
 
 _ALL = 1 << 30
 
 
 @dataclass(slots=True)
 class Offer:
-    """The transactions for one call of `propose`."""
+    """The transactions for one call of `propose`, and then its outcome."""
 
     entries: list[Entry] = field(default_factory=list)
-    best: int = 0
-    """How many of them are there because of their rank. It is 0 if they are being tried."""
     is_full: bool = False
-    """Whether a transaction was left out for lack of room."""
-    is_partial: bool = False
-    """Whether another offer would have other transactions."""
+    """Whether one of the best transactions was left out for lack of room."""
+    has_more: bool = False
+    """Whether one may have been left out because of their number."""
+    needs_verdict: bool = False
+    """Whether `validate` must accept the payload before the search builds on it."""
+    contents: set[bytes] | None = None
+    """The transactions in the payload, or None if there is no payload."""
+    taken: list[Entry] = field(default_factory=list)
+    """The entries that are among the contents."""
+    problem: str = ""
+    """Why the call has failed, or `validate` has refused its payload."""
+
+
+_T = TypeVar("_T")
+_Calls = Generator[Callable[[], Offer], Offer, _T]
+"""A part of a search. It yields how to make the next offer, because a recheck may come first, and gets the outcome."""
 
 
 class Offers:
-    """What the next offer has."""
+    """The current search, and what earlier ones have shown."""
 
     def __init__(self, context: Context, pool: Pool) -> None:
         self._context, self._pool = context, pool
-        self._window = self._limit = _ALL
-        """The number of the best transactions in an offer, and the number of all after a failure."""
-        self._taken_bytes: int | None = None
-        """What `propose` has taken of the last offer, unless that was everything."""
-        self._failures = 0, 0
-        """The number of recent single failures, and the version of the state at the last."""
-        self._trying = 0
-        """The number of untried transactions in the next offer, or 0 for an ordinary one."""
-        self._exhausted_at: tuple[int, int] | None = None
-        """The pool's arrivals and openings when nothing was taken of all that it had."""
+        self._window = _ALL
+        """The number of the best transactions in an offer: twice as many as `propose` has recently taken."""
+        self._limit = _ALL
+        """The number of all transactions in an offer. A lost view sets it to 0, and each harmless offer doubles it."""
+        self._owes_turn = False
+        """Whether the last search has had no time for a turn. The next offer then starts with the head of the queue."""
+        self._pending: set[bytes] = set()
+        self.begin(leads=False, is_required=False)
+
+    def begin(self, *, leads: bool, is_required: bool) -> None:
+        """Start a search. A follower's ends when it has found work, because it only needs to know that there is any."""
+        self._leads, self._is_required = leads, is_required
+        self._deadline = self._context.now + self._context.tick_ms
+        self._start(is_wary=not leads)
+
+    def _start(self, *, is_wary: bool) -> None:
+        self._is_wary = is_wary
+        """Whether each payload needs a verdict."""
+        self._sweeps = not is_wary
+        """Whether a turn brings further senders along, which stops when they have spoiled an offer."""
+        self._served: set[Lane] = set()
+        """The senders that need no further turn."""
+        self._size, self._calls, self._last = 1, 0, Offer()
+        self._search = self._find_block()
+        self._make = next(self._search)
 
     @property
-    def _culprits(self) -> int:
-        """The number of single failures, which each block halves."""
-        return self._failures[0] >> self._pool.version - self._failures[1]
+    def is_late(self) -> bool:
+        """Whether the search has used up its time."""
+        return self._context.now >= self._deadline
+
+    @property
+    def was_cut_short(self) -> bool:
+        """Whether another search might find what this one has had no time for."""
+        return self.is_late and self._calls > 1
 
     def make(self, pending: set[bytes]) -> Offer:
         """Return the next offer, without the transactions whose hashes are `pending`."""
-        room, pool = self._context.max_payload_bytes, self._pool
-        if self._trying and (entries := _first(pool.untried, room, self._trying, pending)):
-            return Offer(entries, is_partial=True)
-        shares = self._taken_bytes is not None and self._limit >= self._window
-        share = min(room, max(room // 2 + FRAMING_BYTES, 2 * (self._taken_bytes or 0))) if shares else room
-        entries, is_full, has_more = pool.best(share, min(self._window, self._limit), pending)
-        if not entries:
-            entries = _first(pool.untried, room, 1, pending)
-            return Offer(entries, is_partial=bool(entries))
-        if self._culprits > MAX_CULPRITS:
-            entries = _first(pool.turns, room, len(entries), pending) or entries
-        offer = Offer(entries, len(entries), is_full, is_full or has_more)
-        if shares and offer.is_partial:
-            entries += _first(pool.turns, room - _length(entries), MIN_WINDOW, pending | {e.hash for e in entries})
+        self._pending = pending
+        offer = self._make()
+        offer.needs_verdict |= self._is_wary
         return offer
 
-    def on_payload(self, offer: Offer, contents: set[bytes] | None, *, leads: bool) -> tuple[list[Entry], bool]:
-        """Learn from the transactions in a payload, or from None.
+    def on_outcome(self, offer: Offer) -> bool:
+        """Learn from an outcome, and return whether the search ends with it.
+
+        If `validate` then refuses the block, call this again with the problem.
+        """
+        if offer.problem:
+            offer.contents, offer.taken = None, []
+            if offer.entries and self._calls and not offer.needs_verdict:
+                self._start(is_wary=True)  # any earlier payload may have been unacceptable too
+                return False
+            if not self._calls:
+                self._is_wary, self._sweeps = True, False
+        self._calls, self._last = self._calls + 1, offer
+        try:
+            self._make = self._search.send(offer)
+        except StopIteration:
+            return True
+        return bool(offer.taken) and not self._leads
+
+    def on_published(self) -> None:
+        """Allow longer offers again."""
+        self._limit = min(max(1, 2 * self._limit), _ALL)
+
+    def on_lost_view(self, offer: Offer, problem: str) -> None:
+        """Suspect the first transaction, and start from none, because a search would cost a view for each call."""
+        if offer.entries:
+            self._limit = 0
+            if offer.entries[0].data:
+                self._pool.refuse(lane := offer.entries[0].lane)
+                hold_ms = max(2 * lane.hold_ms, HOLD_TIMEOUTS * self._context.timeout_ms)
+                self._pool.hold(lane, self._context.now, hold_ms, problem)
+
+    # --- The search --------------------------------------------------------------------------------------------------
+
+    def _find_block(self) -> _Calls[None]:
+        if self._leads and not self._limit:
+            if (yield Offer).contents is not None or self._is_required:
+                return  # no transaction can make this block fail
+            self._limit = 1
+        has_paid_turn = self._owes_turn
+        best, fallback = yield from self._offer_best()
+        self._served = {each.lane for each in best.taken}
+        if best.problem:
+            if not best.entries or (yield Offer).problem:
+                return  # no transaction is to blame
+            self._pool.reopen(each.lane for each in best.entries)
+        elif best.taken == best.entries and (best.is_full or len(best.taken) >= self._allowed):
+            return
+        elif best.taken and self.is_late:
+            self._owes_turn = not has_paid_turn and bool(self._head())
+            return
+        kept = yield from self._give_turns(best)
+        entries = kept.taken or fallback
+        is_current = self._last is kept and not kept.problem and (kept.taken or kept.entries == entries)
+        if not is_current and (yield partial(self._after, entries, [])).problem and entries:
+            yield Offer
+
+    def _offer_best(self) -> _Calls[tuple[Offer, list[Entry]]]:
+        """Offer the best transactions, and again while `propose` takes all or none, and the pool has more.
 
         Returns:
-            The entries that are taken, and whether another offer should replace the payload. It should if `propose` has
-            had room for more of the best ones, or has taken nothing while others wait, or for the second time.
+            The last offer, and its entries if they deserve a block although none is taken: `propose` may transform
+            transactions, so that `split` finds none. That is believed once for each transaction.
         """
-        entries = offer.entries
-        taken = [each for each in entries if contents and each.data and each.data in contents]
-        is_void = not taken and bool(entries) and all(each.lane.hold_ms for each in entries)
-        if offer.best:
-            is_void |= self._judge(offer, taken, is_none=contents is None)
-        elif entries:
-            self._on_tried(entries, is_taken=bool(taken))
-        if entries and (leads or not taken):  # the other validators never judge a follower's payload
-            self._limit = min(2 * self._limit, _ALL)
-        return taken, is_void or (bool(entries) and offer.is_partial and not contents)
-
-    def _judge(self, offer: Offer, taken: list[Entry], *, is_none: bool) -> bool:
-        """Hold back what is passed over, size the next offer, and return whether this one had too few of the best."""
-        pool, entries, served = self._pool, offer.entries, {each.lane for each in taken}
-        passed = [each for each in entries[: entries.index(taken[-1]) if taken else None] if each.lane not in served]
-        is_short = len(taken) > offer.best and taken[offer.best - 1] is entries[offer.best - 1] and not offer.is_full
-        # At one height, an omission is free if it costs nothing: `propose` may be waiting for a fuller block.
-        is_harmless = not offer.is_full and (taken or is_none)
-        for lane in dict.fromkeys(each.lane for each in passed if each.data):
-            if is_harmless and not lane.hold_ms and lane.passed_in in (None, pool.version):
-                lane.passed_in = pool.version
+        pool = self._pool
+        while True:
+            offer = yield self._best
+            _rotate(pool.queue, [*islice(pool.queue, 1)] if self._owes_turn else [])
+            self._owes_turn = False
+            if offer.problem:
+                return offer, []
+            entries, taken, is_partial = offer.entries, offer.taken, offer.is_full or offer.has_more
+            is_new = not all(each.lane.hold_ms for each in entries)
+            fallback = entries if self._leads and offer.contents and is_new else []
+            # An omission after a transaction that is taken may be for lack of gas, and proves nothing.
+            omitted = entries[: entries.index(taken[0])] if taken else entries
+            for lane in dict.fromkeys(each.lane for each in omitted if each.data):
+                if not _may_be_waiting(offer) or lane.hold_ms or lane.refused_in not in (None, pool.version):
+                    self._hold(lane, is_refused=bool(taken))
+            if taken == entries:
+                self._window = max(self._window, 2 * len(taken))
+                is_settled = offer.is_full or len(taken) >= self._allowed
             else:
-                self._hold(lane)
-            lane.is_tried |= len(entries) == 1
-            if not (taken or lane.is_tried) and lane.ready(0):
-                pool.untried[lane] = None
-        pool.rotate(entries)
-        wanted = max(MIN_WINDOW, 2 * (len(taken) + len(passed)))
-        is_used = is_short or len(taken) == len(entries) or (is_none and not offer.is_partial)
-        self._window = max(self._window, wanted) if is_used else wanted
-        self._taken_bytes = None if is_used else _length(taken)
-        self._exhausted_at = None if taken or offer.is_partial else (pool.arrivals, pool.openings)
-        self._trying = int(not taken and bool(pool.untried))
-        offer.is_partial |= bool(self._trying)
-        return is_short
+                is_settled = bool(taken or fallback)
+                if taken or is_partial:
+                    self._window = max(MIN_WINDOW, 2 * len(taken or entries))
+            if entries and not taken:
+                self._limit = min(2 * self._limit, _ALL)
+            if is_settled or not (entries and is_partial) or self.is_late:
+                return offer, fallback
 
-    def _on_tried(self, entries: list[Entry], *, is_taken: bool) -> None:
-        """Try twice as many after a success. After a single one, an ordinary offer follows if it has anything new."""
-        pool, self._trying = self._pool, 2 * len(entries) if is_taken else 1
-        if len(entries) == 1 and not is_taken:
-            entries[0].lane.is_tried = True
-            pool.untried.pop(entries[0].lane, None)
-            self._trying = int(self._exhausted_at == (pool.arrivals, pool.openings))
+    def _give_turns(self, best: Offer) -> _Calls[Offer]:
+        """Give turns until the block seems full, and return the offer with the most complete payload."""
+        kept = best
+        while self._head():
+            alone = yield lambda: Offer(self._head(), needs_verdict=True)
+            if alone.taken:
+                self._pool.reopen([alone.taken[0].lane], is_taken=True)
+                if self.is_late and not kept.taken:
+                    return alone
+                kept, is_full = yield from self._extend(kept)
+                if is_full:
+                    return kept
+            elif alone.entries and alone.entries[0].data:
+                self._served.add(lane := alone.entries[0].lane)
+                if _may_be_waiting(best) and not (alone.problem or lane.problem):
+                    self._pool.refuse(lane)
+                else:
+                    self._hold(lane, alone.problem, is_refused=True)
+            if self.is_late:
+                break
+        if kept is best and best.taken and self._sweeps and (best.is_full or best.has_more):
+            kept, _ = yield from self._extend(kept)
+        return kept
 
-    def on_failure(self, offer: Offer, problem: str, *, is_costly: bool) -> None:
-        """Offer less. If each attempt costs a view, halving is too slow: start from one, and suspect the first."""
-        if not (entries := offer.entries):
-            return
-        self._limit, self._trying = 1 if is_costly else max(1, len(entries) // 2), int(not offer.best)
-        if (is_costly or len(entries) == 1) and entries[0].data:
-            self._failures = self._culprits + 1, self._pool.version
-            self._hold(entries[0].lane, problem, is_costly=is_costly)
-            if self._culprits <= MAX_CULPRITS and not is_costly:
-                self._limit = _ALL
+    def _extend(self, kept: Offer) -> _Calls[tuple[Offer, bool]]:
+        """Add senders from the queue to what is taken, twice as many each time, while `propose` takes them all.
 
-    def _hold(self, lane: Lane, problem: str = "", *, is_costly: bool = False) -> None:
-        ticks = self._culprits if problem else 1  # or the first ones would return before the last are found
-        hold_ms, bound_ms = (
-            max(2 * lane.hold_ms, ticks * self._context.tick_ms),
-            HOLD_TIMEOUTS * self._context.timeout_ms,
-        )
-        self._pool.hold(lane, self._context.now, (max if is_costly else min)(hold_ms, bound_ms), problem)
+        Returns:
+            The offer with the most complete payload, and whether the search should end with it.
+        """
+        pool = self._pool
+        while True:
+            head, swept = [*islice(pool.queue, 1)], [*islice(pool.sweep, MIN_WINDOW if self._sweeps else 0)]
+            offer = yield partial(self._after, kept.taken, [*islice(pool.queue, self._size), *swept])
+            if not offer.taken:
+                if self._size == 1 and not swept:  # otherwise another sender may be the cause
+                    self._served.update(head)
+                self._size, self._sweeps = 1, False
+                return kept, False
+            self._served.update(served := head + [each.lane for each in offer.taken])
+            _rotate(pool.queue, served)
+            _rotate(pool.sweep, swept[:1] + [each.lane for each in offer.entries])
+            is_longer, was_wide = len(offer.taken) > len(kept.taken), self._sweeps or self._size >= MIN_WINDOW
+            kept, self._size = offer, min(2 * self._size, _ALL)
+            if self.is_late or (was_wide and not is_longer) or len(offer.taken) >= self._allowed:
+                return kept, True
+            if not is_longer or offer.taken != offer.entries:
+                return kept, False
 
+    def _hold(self, lane: Lane, problem: str = "", *, is_refused: bool) -> None:
+        context = self._context
+        if is_refused:
+            self._pool.refuse(lane)
+        hold_ms = min(max(2 * lane.hold_ms, context.tick_ms), HOLD_TIMEOUTS * context.timeout_ms)
+        self._pool.hold(lane, context.now, hold_ms, problem)
 
-def _first(lanes: Iterable[Lane], room: int, count: int, left_out: set[bytes]) -> list[Entry]:
-    """Return the first ready transactions of some senders that fit into a number of bytes."""
-    entries: list[Entry] = []
-    for lane in islice(lanes, count + MAX_SKIPPED):
-        for entry in lane:
-            if entry.hash not in left_out:
-                if len(entries) == count or len(entry.data) + FRAMING_BYTES > room:
-                    break
+    # --- The offers --------------------------------------------------------------------------------------------------
+
+    @property
+    def _allowed(self) -> int:
+        return max(1, self._limit)
+
+    def _best(self) -> Offer:
+        pool = self._pool
+        if self._limit < MIN_WINDOW:  # a stream of new transactions with high priorities must not cost each view
+            offer = self._after([], pool.sweep)
+            offer.has_more = len(offer.entries) == self._allowed
+            return offer
+        head = self._head() if self._owes_turn else []
+        room, left_out = self._context.max_payload_bytes - _length(head), self._pending | {each.hash for each in head}
+        entries, is_full, has_more = pool.best(room, min(self._window, self._limit), left_out)
+        return Offer(head + entries, is_full, has_more)
+
+    def _head(self) -> list[Entry]:
+        """Return the transaction whose turn it is, if any. Senders that need no turn go to the back."""
+        queue = self._pool.queue
+        for _ in range(len(queue)):
+            lane = next(iter(queue))
+            if lane not in self._served and (entry := _first(lane, self._pending)):
+                return [entry]
+            queue.move_to_end(lane)
+        return []
+
+    def _after(self, kept: list[Entry], lanes: Iterable[Lane]) -> Offer:
+        """Return an offer with some entries, and then the next transaction of each sender, as far as there is room."""
+        entries = [each for each in kept if each.data]
+        left_out = self._pending | {each.hash for each in entries}
+        room = self._context.max_payload_bytes - _length(entries)
+        for lane in lanes:
+            if len(entries) >= self._allowed:
+                break
+            if (entry := _first(lane, left_out)) and len(entry.data) + FRAMING_BYTES <= room:
+                left_out.add(entry.hash)
                 room -= len(entry.data) + FRAMING_BYTES
                 entries.append(entry)
-    return entries
+        return Offer(entries)
+
+
+def _may_be_waiting(offer: Offer) -> bool:
+    """Return whether `propose` may be waiting for a fuller block. That costs no hold until the state changes."""
+    return offer.contents is None and not offer.is_full and not offer.problem
+
+
+def _first(lane: Lane, left_out: set[bytes]) -> Entry | None:
+    return next((each for each in lane if each.hash not in left_out), None)
+
+
+def _rotate(order: OrderedDict[Lane, None], lanes: list[Lane]) -> None:
+    for lane in lanes:
+        if lane in order:
+            order.move_to_end(lane)
 
 
 def _length(entries: list[Entry]) -> int:

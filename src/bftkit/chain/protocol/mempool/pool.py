@@ -1,8 +1,8 @@
 """The admitted transactions: the order in which they are proposed, and which of them leave a full pool.
 
 A transaction is *ready* unless a lower sequence number of its sender is missing. The worst transaction is one that is
-not ready or has been held back, then one with the lowest priority up to it in its sender's order, then one from the
-largest source, and then the newest.
+not ready or that `propose` has refused, then one with the lowest priority up to it in its sender's order, then one from
+the largest source, and then the newest.
 
 No work for a block is proportional to the size of the pool. The heaps keep outdated items, which are skipped, and are
 rebuilt when those are the majority.
@@ -101,7 +101,7 @@ class Entry:
 
     def rank(self) -> tuple[bool, int, int, "Entry"]:
         """Return a key by which the worst entry comes first."""
-        return self.is_ready and not self.lane.hold_ms, self.floor, -self.arrival, self
+        return self.is_ready and self.lane.refused_in is None, self.floor, -self.arrival, self
 
 
 _Ticket = tuple[int, int, "Lane", int]
@@ -123,11 +123,9 @@ class Lane:
     gap: int = 0
     """The first missing sequence number from `expected` on."""
     ticket: _Ticket | None = None
-    """The place of the first entry, unless that is not ready or is held back."""
-    passed_in: int | None = None
-    """The version of the state in which `propose` has first passed over the first entry."""
-    is_tried: bool = False
-    """Whether the first entry has been offered alone."""
+    """The place of the first entry, unless that is not ready, is held back or has failed."""
+    refused_in: int | None = None
+    """The version of the state in which `propose` has refused the first entry, and not because of another."""
     hold_ms: int = 0
     """The length of the last hold."""
     held_until: int | None = None
@@ -204,10 +202,10 @@ class Pool:
         self.sources: dict[bytes, Source] = {}
         self._lanes: dict[Hashable, Lane] = {}
         self._tickets: list[_Ticket] = []
-        self.turns: OrderedDict[Lane, None] = OrderedDict()
-        """The lanes with a ticket, by the time of their last offer."""
-        self.untried: OrderedDict[Lane, None] = OrderedDict()
-        """The lanes that may have been passed over only because of their company."""
+        self.queue: OrderedDict[Lane, None] = OrderedDict()
+        """The ready lanes that wait for a turn: those that are not refused, or whose hold after a failure is over."""
+        self.sweep: OrderedDict[Lane, None] = OrderedDict()
+        """The lanes with a ticket. They go round many at a time, which is enough if `propose` skips what it omits."""
         self._holds: list[tuple[int, int, Lane]] = []
         """A heap of the times at which holds end."""
         self._checks: OrderedDict[Entry, None] = OrderedDict()
@@ -274,9 +272,7 @@ class Pool:
         lane = entry.lane
         del self.entries[entry.hash], self._checks[entry], lane.entries[entry.position]
         if lane.order[0] == entry.position:
-            lane.passed_in, lane.hold_ms, lane.held_until, lane.problem = None, 0, None, ""
-            lane.is_tried = False
-            self.untried.pop(lane, None)
+            lane.refused_in, lane.hold_ms, lane.held_until, lane.problem = None, 0, None, ""
         del lane.order[bisect_left(lane.order, entry.position)]
         if not reason and lane.expected == entry.position:
             lane.expected = entry.position + 1
@@ -331,18 +327,21 @@ class Pool:
     # --- The order of offers -----------------------------------------------------------------------------------------
 
     def _place(self, lane: Lane) -> None:
-        """Bring a lane's ticket up to date."""
-        if (first := lane.ready(0)) is None or lane.problem:
-            self.untried.pop(lane, None)
-        if first is None or lane.held_until is not None:
+        """Bring a lane's ticket and its place in the queue up to date."""
+        first, is_held = lane.ready(0), lane.held_until is not None
+        if first is None or not (lane.refused_in is None or (lane.problem and not is_held)):
+            self.queue.pop(lane, None)
+        elif lane not in self.queue:
+            self.queue[lane], self.openings = None, self.openings + 1
+        if first is None or is_held or lane.problem:
             lane.ticket = None
-            self.turns.pop(lane, None)
+            self.sweep.pop(lane, None)
         elif (ticket := (-first.priority, first.arrival, lane, 0)) != lane.ticket:
             self.openings += lane.ticket is None
-            lane.ticket, self.turns[lane] = ticket, None
+            lane.ticket, self.sweep[lane] = ticket, None
             heappush(self._tickets, ticket)
-            if len(self._tickets) > 4 * len(self.turns):
-                self._tickets = sorted([each.ticket for each in self.turns if each.ticket])
+            if len(self._tickets) > 4 * len(self.sweep):
+                self._tickets = sorted([each.ticket for each in self.sweep if each.ticket])
 
     def best(self, room: int, count: int, pending: Container[bytes] = ()) -> tuple[list[Entry], bool, bool]:
         """Look at `count` ready transactions that are not held back: by priority, arrival and each sender's order.
@@ -371,20 +370,27 @@ class Pool:
                 heappush(successors, (-successor.priority, successor.arrival, lane, index + 1))
         for ticket in drawn:
             heappush(tickets, ticket)
-        return entries, is_full, bool(successors) or len(drawn) < len(self.turns)
+        return entries, is_full, bool(successors) or len(drawn) < len(self.sweep)
 
-    def rotate(self, offered: Iterable[Entry]) -> None:
-        """Let other senders come before those of an offer in `turns`."""
-        for entry in offered:
-            if entry.lane.ticket:
-                self.turns.move_to_end(entry.lane)
-
-    def hold(self, lane: Lane, now: int, hold_ms: int, problem: str) -> None:
-        """Keep a lane out of offers for a while, or until its first transaction has left."""
-        is_new, lane.hold_ms, lane.held_until, lane.problem = not lane.hold_ms, hold_ms, now + hold_ms, problem
+    def refuse(self, lane: Lane) -> None:
+        """Take a lane out of the queue, and evict it first."""
+        is_new, lane.refused_in = lane.refused_in is None, self.version
         self._place(lane)
         for entry in lane.entries.values() if is_new else ():
             self._rank_again(entry)
+
+    def reopen(self, lanes: Iterable[Lane], *, is_taken: bool = False) -> None:
+        """Put lanes into the queue again. If `propose` has taken them, also give them back their places in offers."""
+        for lane in lanes:
+            lane.refused_in = None
+            if is_taken:
+                lane.held_until, lane.problem = None, ""
+            self._place(lane)
+
+    def hold(self, lane: Lane, now: int, hold_ms: int, problem: str) -> None:
+        """Keep a lane out of the best for a while, or until its first transaction has left."""
+        lane.hold_ms, lane.held_until, lane.problem = hold_ms, now + hold_ms, problem
+        self._place(lane)
         heappush(self._holds, (now + hold_ms, lane.entries[lane.order[0]].arrival, lane))
         if len(self._holds) > 4 * len(self._lanes):
             self._holds = sorted({each for each in self._holds if each[0] == each[2].held_until})
