@@ -155,7 +155,7 @@ def test_no_block_exceeds_the_block_size(engine):
     assert 14_000 < max(sizes) <= 28_000
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_forty_thousand_payloads_a_second_cross_five_regions():
     plan = replace(FULL, engine="pbft", validators=4, network=FIVE_REGIONS, outstanding=None, envelope=1_000)
     found = simulate_run(

@@ -116,6 +116,20 @@ def behind(size: int, count: int = 1, powers=(1, 1, 1, 1)) -> Wired:
     return world
 
 
+def test_the_pieces_of_a_block_fill_a_long_link():
+    class Distant(Wired):
+        def _send(self, instance, peers, data):
+            self.environment.events.after(125_000, super()._send, instance, peers, data)
+
+    world = Distant((1, 1, 1, 1), size=4 * MIB, count=8, timeout_ms=10_000, term_ms=100_000, depth=1)
+    world.bottleneck = BOTTLENECKS["link"]
+    world.start()
+    world.expect_blocks(3)
+    began_ms = world.now_ms
+    world.expect_blocks(4)
+    assert (world.now_ms - began_ms) / 4 < 7 * 125 + 1.3 * 336  # the message delays, and the time on the wire
+
+
 @pytest.mark.parametrize(
     ("size", "count", "mbit_s"),
     [

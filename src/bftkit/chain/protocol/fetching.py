@@ -6,8 +6,9 @@ and which peers may have it. Four rules decide what is requested:
 
 * The order of the sources is drawn by power, anew in each leader timeout. So Byzantine validators can waste only a
   bounded part of the time, and nothing has to be learned about them.
-* A window bounds the requests in flight. It shrinks when replies wait in a queue and grows when they do not, as in
-  LEDBAT (RFC 6817), so that votes and heartbeats never wait behind many pieces.
+* A window bounds the requests in flight. It grows while replies wait in no queue, as in LEDBAT (RFC 6817), so that
+  votes and heartbeats never wait behind many pieces. It shrinks when the queue has lasted for a round trip, as in CoDel
+  (RFC 8289): the first requests for a block always queue, although they may not fill a long link.
 * A request moves only to an *idle* source, and only when it has waited much longer than that source takes for a reply.
   On a slow link no source is idle, so nothing is sent twice. A slow peer cannot prolong the wait, because its own
   speed does not count.
@@ -72,7 +73,8 @@ class Fetcher:
         self._links: dict[bytes, _Link] = {}
         self._asked: dict[Request, tuple[_Link, int]] = {}
         """The peer that has each wanted request now, and how often the request has moved to a validator."""
-        self._window: float = MIN_WINDOW
+        self._window, self._prompt_at = MIN_WINDOW, 0
+        """The number of requests that may be in flight, and when a reply has last come without waiting in a queue."""
         self._reply_ms = 0
         """The last peer's `reply_ms`, which stands for that of a peer that has not replied yet."""
         self.pieces: dict[bytes, bytes] = {}
@@ -104,7 +106,7 @@ class Fetcher:
         self._asked = {each: before[each] for each, _ in wants if each in before and each in before[each][0].owed}
         for request, sources in wants:
             if (asked := self._asked.get(request)) is None:
-                if len(self._asked) < int(self._window) and (able := self._able(request, sources)):
+                if len(self._asked) < self._window and (able := self._able(request, sources)):
                     self._ask(min(able, key=self._load), request, 0)
             elif context.has_come((since := asked[0].owed[request]) + (context.tick_ms << asked[1])):
                 for peer in self._able(request, sources):
@@ -162,10 +164,11 @@ class Fetcher:
         link.progress_at = context.now
         self._reply_ms = link.reply_ms = max(took_ms, before_ms // 2)
         link.fastest_ms = min(link.fastest_ms, took_ms)
-        if took_ms > link.fastest_ms + QUEUE_MS or lost_at is not None:
+        if took_ms <= link.fastest_ms + QUEUE_MS and lost_at is None:
+            self._prompt_at = context.now
+            self._window = min(MAX_REQUESTS, self._window + (len(self._asked) >= self._window))
+        elif context.now > self._prompt_at + link.fastest_ms or lost_at is not None:
             self._window = max(MIN_WINDOW, self._window - 1)
-        elif len(self._asked) >= int(self._window):
-            self._window = min(MAX_REQUESTS, self._window + 1 / self._window)  # by one in each round trip
 
     def on_heard(self, peer: bytes) -> None:
         """Note a message of a peer that would have queued behind its replies."""
