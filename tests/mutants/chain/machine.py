@@ -39,6 +39,7 @@ _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides
 _QUEUED = validator.test_peers_that_take_no_reply_have_few_requests_queued_and_stop_nothing
 _LOST = machine.test_a_block_store_that_has_lost_blocks_is_refused
 _EARLY = machine.test_early_messages_are_bounded_in_number_and_size_and_the_newest_stay
+_SWEEPS = offers.test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads
 _GO_ROUND = offers.test_transactions_that_are_good_only_alone_go_round
 _EXECUTED = intake.test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit
 _LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the_chain_has_passed_its_votes
@@ -177,9 +178,15 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          offers.test_junk_behind_a_paying_transaction_clogs_nothing, b"stop", 490),
         ("the head of the queue goes to the back", "Offers._extend", "_rotate(pool.queue, served)", "pass",
          _GO_ROUND, takewhile, 3, 0),
-        ("a turn sweeps others along", "Offers._extend", "_rotate(pool.sweep, ", "(", _GO_ROUND, filter, 250, 0),
+        ("a turn sweeps others along", "Offers._on_swept", "_rotate(", "(", _GO_ROUND, filter, 250, 0),
+        ("sweeps keep pace with time", "Offers.begin", "if leads:", "if False:", _SWEEPS, 0),
+        ("a slow search has a sweep", "Offers._best", "self._is_slow and", "False and", _SWEEPS, TICK),
+        ("a sweep brings successors", "Offers._after", "kept[-MIN_WINDOW:]", "()",
+         offers.test_a_sender_that_a_sweep_has_found_gets_all_its_transactions_into_the_block),
+        ("a successor ends no hold", "Pool.add", "lane.order[0] == entry.position and ", "",
+         offers.test_a_later_transaction_of_its_sender_ends_no_hold),
         ("a slow search owes a turn", "Offers._best", "if self._owes_turn", "if False", _GO_ROUND, takewhile, 3, 250),
-        ("not every block starts with a turn", "Offers._find_block", "not has_paid_turn and ", "",
+        ("not every block starts with a turn", "Offers._find_block", " and not has_paid_turn", "",
          offers.test_a_slow_propose_leaves_every_other_block_to_the_priorities),
         ("holds grow", "Offers._hold", "2 * lane.hold_ms", "0",
          offers.test_an_omitted_transaction_is_offered_ever_less_often),

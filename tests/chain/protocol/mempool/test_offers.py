@@ -11,7 +11,7 @@ from bftkit import ApplicationError
 from bftkit.chain import Admission
 from bftkit.chain.protocol.events import Propose, Removed, Submitted, Woken
 from bftkit.chain.protocol.mempool.intake import RECHECK_BYTES
-from bftkit.chain.protocol.mempool.offers import MIN_WINDOW
+from bftkit.chain.protocol.mempool.offers import MIN_WINDOW, SWEEP_TIMEOUTS
 from bftkit.chain.protocol.messages import FetchVoucher, Proposal, Transactions
 from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, split
 from bftkit.testing.simulator.node import ChainNode
@@ -242,6 +242,46 @@ def test_transactions_that_are_good_only_alone_go_round(limit, number, call_ms):
     rig.ledger.admit = lambda values: [Admission(priority=(each[0] == 36) + (each not in HONEST)) for each in values]
     paying(rig, 7, lambda number: [b"$%d" % number, *heavy * (number == 0)])
     assert HONEST[0] in rig.final
+
+
+@pytest.mark.parametrize("call_ms", [0, TICK])
+def test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads(call_ms):
+    def propose(context):
+        rig.now += call_ms
+        return join(each for each in context.transactions if each == context.transactions[0] or each not in heavy)
+
+    def attack(number):
+        rig.now += SWEEP_TIMEOUTS * TIMEOUT // 2
+        return [b"$%d" % number, *heavy * (number == 0)]
+
+    rig, heavy = Leader(max_payload_bytes=100_000), [b"heavy %d" % each for each in range(500)]
+    rig.ledger.propose = propose
+    rig.ledger.admit = lambda values: [Admission(priority=(each[0] == 36) + (each not in HONEST)) for each in values]
+    paying(rig, 5, attack)
+    assert HONEST[1] in rig.final
+
+
+def test_a_sender_that_a_sweep_has_found_gets_all_its_transactions_into_the_block():
+    def place(each):
+        return Admission(sender=each[:6] if each in HONEST else None, priority=(each[0] == 36) + (each not in HONEST))
+
+    def propose(context):
+        return join(each for each in context.transactions if each == context.transactions[0] or each not in heavy)
+
+    rig, heavy = Leader(max_payload_bytes=100_000), [b"heavy %d" % each for each in range(100)]
+    rig.ledger.admit, rig.ledger.propose = lambda values: list(map(place, values)), propose
+    blocks = paying(rig, 4, lambda number: [b"$%d" % number, *(heavy, HONEST[1:], [], [])[number]])
+    assert any(block[1:] == HONEST[1:] for block in blocks)
+
+
+def test_a_later_transaction_of_its_sender_ends_no_hold():
+    rig = Leader(propose=lambda context: None)
+    rig.ledger.admit = lambda values: [Admission(sender=each[:1]) for each in values]
+    rig.submit(*((b"%d" % each + OMITTED).ljust(400) for each in range(3)))
+    lanes = [each.lane for each in rig.machine.intake.pool.entries.values() if each.lane.held_until]
+    rig.change_view(leader=1)
+    rig.submit(*(b"%d" % each + OMITTED for each in range(3)))
+    assert lanes and all(lane.held_until and len(lane.entries) == 2 for lane in lanes)
 
 
 def test_a_slow_propose_leaves_every_other_block_to_the_priorities():

@@ -7,6 +7,9 @@ back. In its turn, a transaction is offered alone, and then directly after those
 * If it is refused alone, its sender is held back, each time twice as long.
 * Otherwise it misses the block only because of transactions that the block has, and keeps its rank.
 
+Turns are slow, and a `propose` that skips what it cannot take does not need them. So a turn also *sweeps* many other
+senders along, at a pace that covers the whole pool in a fixed time, however seldom this node leads.
+
 A search lasts about a tick at most, and the payload of its last call is the block. Only this node's own offers count.
 """
 
@@ -21,7 +24,13 @@ from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.mempool.pool import FRAMING_BYTES, Entry, Lane, Pool
 
 MIN_WINDOW = 64
-"""The fewest of the best transactions in an offer, and the number of senders that are swept along in a turn."""
+"""The fewest of the best transactions in an offer, and the fewest senders in a sweep."""
+
+MAX_SWEPT = 256
+"""The most senders that one offer sweeps along. Each needs a recheck."""
+
+SWEEP_TIMEOUTS = 64
+"""The time in which the sweeps cover all senders, in leader timeouts."""
 
 HOLD_TIMEOUTS = 16
 """The longest hold, in leader timeouts. After a failure that has cost a view, it is the shortest."""
@@ -38,6 +47,8 @@ class Offer:
     """Whether one of the best transactions was left out for lack of room."""
     has_more: bool = False
     """Whether one may have been left out because of their number."""
+    swept: list[Lane] = field(default_factory=list)
+    """The senders that have had their place in a sweep."""
     needs_verdict: bool = False
     """Whether `validate` must accept the payload before the search builds on it."""
     contents: set[bytes] | None = None
@@ -62,8 +73,10 @@ class Offers:
         """The number of the best transactions in an offer: twice as many as `propose` has recently taken."""
         self._limit = _ALL
         """The number of all transactions in an offer. A lost view sets it to 0, and each harmless offer doubles it."""
-        self._owes_turn = False
-        """Whether the last search has had no time for a turn. The next offer then starts with the head of the queue."""
+        self._is_slow = self._owes_turn = False
+        """Whether the last search has had time for one offer only. The next offer has a sweep, and perhaps a turn."""
+        self._unswept, self._led_at = 0, context.now
+        """The number of senders by which the sweeps are behind, and when that was last counted."""
         self._pending: set[bytes] = set()
         self.begin(leads=False, is_required=False)
 
@@ -71,6 +84,10 @@ class Offers:
         """Start a search. A follower's ends when it has found work, because it only needs to know that there is any."""
         self._leads, self._is_required = leads, is_required
         self._deadline = self._context.now + self._context.tick_ms
+        if leads:
+            senders, period_ms = len(self._pool.sweep), SWEEP_TIMEOUTS * self._context.timeout_ms
+            self._unswept = min(senders, self._unswept + senders * (self._context.now - self._led_at) // period_ms)
+            self._led_at = self._context.now
         self._start(is_wary=not leads)
 
     def _start(self, *, is_wary: bool) -> None:
@@ -150,7 +167,8 @@ class Offers:
         elif best.taken == best.entries and (best.is_full or len(best.taken) >= self._allowed):
             return
         elif best.taken and self.is_late:
-            self._owes_turn = not has_paid_turn and bool(self._head())
+            self._is_slow = bool(self._head()) or best.is_full or best.has_more
+            self._owes_turn = self._is_slow and not has_paid_turn
             return
         kept = yield from self._give_turns(best)
         entries = kept.taken or fallback
@@ -169,7 +187,8 @@ class Offers:
         while True:
             offer = yield self._best
             _rotate(pool.queue, [*islice(pool.queue, 1)] if self._owes_turn else [])
-            self._owes_turn = False
+            self._is_slow = self._owes_turn = False
+            self._on_swept(offer)
             if offer.problem:
                 return offer, []
             entries, taken, is_partial = offer.entries, offer.taken, offer.is_full or offer.has_more
@@ -212,34 +231,43 @@ class Offers:
                     self._hold(lane, alone.problem, is_refused=True)
             if self.is_late:
                 break
-        if kept is best and best.taken and self._sweeps and (best.is_full or best.has_more):
+        if kept is best and self._sweeps and (best.is_full or best.has_more):
             kept, _ = yield from self._extend(kept)
         return kept
 
     def _extend(self, kept: Offer) -> _Calls[tuple[Offer, bool]]:
-        """Add senders from the queue to what is taken, twice as many each time, while `propose` takes them all.
+        """Add senders to what is taken: a sweep, and from the queue twice as many each time while all are taken.
 
         Returns:
             The offer with the most complete payload, and whether the search should end with it.
         """
         pool = self._pool
         while True:
-            head, swept = [*islice(pool.queue, 1)], [*islice(pool.sweep, MIN_WINDOW if self._sweeps else 0)]
-            offer = yield partial(self._after, kept.taken, [*islice(pool.queue, self._size), *swept])
+            head, lanes = [*islice(pool.queue, 1)], [*islice(pool.queue, self._size)]
+            offer = yield partial(self._after, kept.taken, lanes, sweeps=self._sweeps)
+            self._on_swept(offer)
             if not offer.taken:
-                if self._size == 1 and not swept:  # otherwise another sender may be the cause
+                if self._size == 1 and not self._sweeps:  # otherwise another sender may be the cause
                     self._served.update(head)
                 self._size, self._sweeps = 1, False
                 return kept, False
             self._served.update(served := head + [each.lane for each in offer.taken])
             _rotate(pool.queue, served)
-            _rotate(pool.sweep, swept[:1] + [each.lane for each in offer.entries])
-            is_longer, was_wide = len(offer.taken) > len(kept.taken), self._sweeps or self._size >= MIN_WINDOW
-            kept, self._size = offer, min(2 * self._size, _ALL)
-            if self.is_late or (was_wide and not is_longer) or len(offer.taken) >= self._allowed:
+            is_longer, kept = len(offer.taken) > len(kept.taken), offer
+            if self.is_late or len(offer.taken) >= self._allowed:
                 return kept, True
+            if self._sweeps:
+                has_room = 2 * _length(offer.taken) < self._context.max_payload_bytes
+                if not (is_longer or (self._unswept and offer.swept and has_room)):
+                    return kept, True
+                continue
+            was_wide, self._size = self._size >= MIN_WINDOW, min(2 * self._size, _ALL)
             if not is_longer or offer.taken != offer.entries:
-                return kept, False
+                return kept, was_wide and not is_longer
+
+    def _on_swept(self, offer: Offer) -> None:
+        _rotate(self._pool.sweep, offer.swept)
+        self._unswept = max(0, self._unswept - len(offer.swept))
 
     def _hold(self, lane: Lane, problem: str = "", *, is_refused: bool) -> None:
         context = self._context
@@ -257,13 +285,16 @@ class Offers:
     def _best(self) -> Offer:
         pool = self._pool
         if self._limit < MIN_WINDOW:  # a stream of new transactions with high priorities must not cost each view
-            offer = self._after([], pool.sweep)
+            offer = self._after([], islice(pool.sweep, MAX_SWEPT))
             offer.has_more = len(offer.entries) == self._allowed
             return offer
         head = self._head() if self._owes_turn else []
-        room, left_out = self._context.max_payload_bytes - _length(head), self._pending | {each.hash for each in head}
+        sweeps, left_out = self._is_slow and self._sweeps, self._pending | {each.hash for each in head}
+        room = self._context.max_payload_bytes * (3 if sweeps else 4) // 4 - _length(head)
         entries, is_full, has_more = pool.best(room, min(self._window, self._limit), left_out)
-        return Offer(head + entries, is_full, has_more)
+        offer = self._after(head + entries, [], sweeps=True) if sweeps else Offer(head + entries)
+        offer.is_full, offer.has_more = is_full, has_more
+        return offer
 
     def _head(self) -> list[Entry]:
         """Return the transaction whose turn it is, if any. Senders that need no turn go to the back."""
@@ -275,19 +306,33 @@ class Offers:
             queue.move_to_end(lane)
         return []
 
-    def _after(self, kept: list[Entry], lanes: Iterable[Lane]) -> Offer:
+    def _after(self, kept: list[Entry], lanes: Iterable[Lane], *, sweeps: bool = False) -> Offer:
         """Return an offer with some entries, and then the next transaction of each sender, as far as there is room."""
-        entries = [each for each in kept if each.data]
-        left_out = self._pending | {each.hash for each in entries}
-        room = self._context.max_payload_bytes - _length(entries)
+        offer = Offer([each for each in kept if each.data])
+        left_out = self._pending | {each.hash for each in offer.entries}
+        room = self._context.max_payload_bytes - _length(offer.entries)
+
+        def add(lane: Lane) -> bool:
+            """Return False if a transaction of the sender has not fitted."""
+            nonlocal room
+            if (entry := _first(lane, left_out)) is None:
+                return True
+            if len(entry.data) + FRAMING_BYTES > room or len(offer.entries) >= self._allowed:
+                return False
+            left_out.add(entry.hash)
+            room -= len(entry.data) + FRAMING_BYTES
+            offer.entries.append(entry)
+            return True
+
         for lane in lanes:
-            if len(entries) >= self._allowed:
-                break
-            if (entry := _first(lane, left_out)) and len(entry.data) + FRAMING_BYTES <= room:
-                left_out.add(entry.hash)
-                room -= len(entry.data) + FRAMING_BYTES
-                entries.append(entry)
-        return Offer(entries)
+            add(lane)
+        if sweeps:
+            swept = [*islice(self._pool.sweep, min(max(self._unswept, MIN_WINDOW), MAX_SWEPT))]
+            # The first one goes to the back even if it has not fitted, or long transactions would block the sweep.
+            offer.swept = [lane for lane in swept if add(lane) or lane is swept[0]]
+            for lane in dict.fromkeys(each.lane for each in kept[-MIN_WINDOW:]):
+                add(lane)  # a sender that a sweep has found may have more
+        return offer
 
 
 def _may_be_waiting(offer: Offer) -> bool:

@@ -238,7 +238,8 @@ class Pool:
         if gap is not None:  # a replacement leaves its successors as they are, until their next recheck
             lane.gap = gap
         lane.expect(admission.next_sequence)
-        lane.held_until = lane.held_until if lane.problem else None  # `propose` may take this one
+        if lane.order[0] == entry.position and not lane.problem:
+            lane.held_until = None  # `propose` may take this one
         self._place(lane)
         if entry.source not in self.sources and len(self.sources) >= MAX_SOURCES and not has_power:
             entry.source = b""
