@@ -154,7 +154,7 @@ async def test_a_heavy_validator_a_listed_key_and_a_seed_need_no_loan_in_a_large
             await until(lambda: len(node.peers()) == 3)
             node._lender.spend(1e6)
             assert [node._budgets[PUBLIC[index]].share for index in (1, 6, 7)] == [0.5, 0.125, 0.125]
-            node.charge_messages([PUBLIC[6]], 0.05)
+            node.charge(PUBLIC[6], 0.05)
             await seed.send(PUBLIC[0], bytes(100_000))
             assert (await node.receive())[0] == PUBLIC[6]
 

@@ -468,10 +468,10 @@ async def test_a_listed_key_gets_in_while_the_strangers_have_no_time_left():
         async with Node(0, allowed=[7], public=True) as node:
             stranger = await join(stack, node, who := identity())
             await until(node.peers)
-            node.charge_messages([PUBLIC[1], PUBLIC[2]], 1e6)
+            node.charge(PUBLIC[1], 1e6)
             stranger.write(MESSAGE, b"first")
             await until(lambda: node._connections[who.record.key].messages)
-            node.charge_messages([await sender_of(node)], 1e6)
+            node.charge(await sender_of(node), 1e6)
             stranger.write(MESSAGE, b"second")
             (await join(stack, node, identity(7))).write(MESSAGE, b"")
             assert await sender_of(node) == PUBLIC[7]
@@ -483,7 +483,7 @@ async def test_a_node_dials_while_the_strangers_have_no_time_left(is_seed):
     with ExitStack() as stack:
         patched(stack).setattr(budget, "MAX_DEBT_S", math.inf)
         async with Node(0, allowed=[7]) as validator, Node(7, *[validator] * is_seed, public=True) as relay:
-            relay.charge_messages([PUBLIC[6]], 1e6)
+            relay.charge(PUBLIC[6], 1e6)
             if not is_seed:
                 relay._learn(validator._identity.record)
             await until(relay.peers)

@@ -1,5 +1,6 @@
 """The path of messages and transactions into one validator, turn by turn."""
 
+from collections import Counter
 from hashlib import sha256
 
 from msgspec.structs import replace
@@ -9,7 +10,7 @@ from bftkit.chain.protocol.context import MempoolRules
 from bftkit.chain.protocol.ingress import JOB_ITEMS, MAX_QUEUED, MAX_QUEUED_WITHOUT_POWER, Ingress
 from bftkit.chain.protocol.mempool.intake import MAX_OTHER_BATCHES
 from bftkit.chain.protocol.mempool.pool import Admission
-from bftkit.chain.protocol.messages import CODEC, MAX_TRANSACTIONS, Acknowledgement, Status, Transactions
+from bftkit.chain.protocol.messages import CODEC, MAX_TRANSACTIONS, Acknowledgement, Certified, Status, Transactions
 from bftkit.testing.simulator.ledger import check, split
 from tests.chain.lone import WALL, Lone
 
@@ -186,3 +187,43 @@ def test_a_submitter_learns_of_an_unusable_length_and_of_a_gap_that_stays():
     rig.now += 1_000 * MempoolRules.lifetime_s
     rig.turn()
     assert "earlier sequence number" in rig.outcome(b"second").reason
+
+
+# --- Who pays for the work ---
+
+
+def metered(rig: Rig, work: list) -> Counter:
+    """Return a counter of the items of `work` that are charged to each peer from now on."""
+    charged = Counter[bytes | None]()
+
+    def charge(peer):
+        charged[peer] += len(work)
+        work.clear()
+
+    rig.machine.context.charge = charge
+    return charged
+
+
+def test_a_peer_pays_for_the_checks_of_its_invalid_transactions_only():
+    rig = Rig()
+    charged = metered(rig, rig.checked)
+    rig.settle(rig.message(1, batch(100, b"invalid")), rig.message(2, batch(70)), rig.message(3, Status(0)))
+    assert +charged == {rig.keys[1]: 100, None: 70}
+
+
+def test_the_sender_of_forged_early_certificates_pays_for_one_signature():
+    rig, forgeries = Rig(powers=(40, 40, 40, 1)), []
+    first, second = rig.branch(2)
+    genuine, context = rig.certificate(second, (0, 1, 2, 3)), rig.machine.context
+    for number in range(10):
+        votes = tuple((key, bytes([number]) * 64 if key != rig.keys[3] else vote) for key, vote in genuine.votes)
+        rig.settle(rig.message(3, Certified(replace(genuine, votes=votes))))
+
+    def verify(key, data, signature):
+        forgeries.extend([key] * (data == genuine.result.signed_bytes()))
+        return usual(key, data, signature)
+
+    usual, context.verify, charged = context.verify, verify, metered(rig, forgeries)
+    rig.serve(first)
+    rig.turn()
+    assert +charged == {rig.keys[3]: 1}

@@ -63,7 +63,7 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
         ("reading stops without credit", "Connection.run", "stream.budget.has_credit() and ", "", _NO_TIME),
     ],
     "network.outboxes": [
-        ("a peer pays for its replies", "Outboxes._reply", "[serve.peer]", "[]", _CHARGED, 7, chain.FetchBlocks(1)),
+        ("a peer pays for its replies", "Outboxes._reply", "serve.peer", "b''", _CHARGED, 7, chain.FetchBlocks(1)),
     ],
     "network.tls": [
         ("a port is closed by default", "TlsTransport._on_knock", "not self._is_public", "False",
@@ -88,7 +88,7 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          network.test_a_forged_record_closes_the_connection),
         ("an earlier run displaces no connection", "TlsTransport._rank", "session.record.serial,", "0,",
          network.test_a_restarted_peer_replaces_its_connection_but_an_earlier_run_does_not),
-        ("a peer pays for its messages", "TlsTransport.charge_messages", "self._budgets.get(key, self._strangers)",
+        ("a peer pays for its messages", "TlsTransport.charge", "self._budgets.get(peer, self._strangers)",
          "self._strangers", _CHARGED, 7, chain.Status(0)),
         ("shares follow power", "TlsTransport.set_validators", "power / total", "1 / len(powers)", _LIGHT),
         ("a dial waits behind no stranger", "TlsTransport._dial", "self._budgets.get(target) or Budget(SHARE)",

@@ -57,7 +57,7 @@ class Outboxes:
         self._transport = transport
         self._try_send: Callable[[bytes, bytes], bool] = getattr(transport, "try_send", lambda peer, data: False)
         """Sends without a task, if the transport can."""
-        self.charge: Callable[[list[bytes], float], None] = getattr(transport, "charge_messages", lambda *_: None)
+        self.charge: Callable[[bytes, float], None] = getattr(transport, "charge", lambda *_: None)
         """Passes the CPU time for one message of each of some senders, in seconds, to the default transport."""
         self._store = store
         self._tasks = tasks
@@ -121,7 +121,7 @@ class Outboxes:
             return CODEC.encode(serve.piece)
         reader = self._readers[None if isinstance(serve.request, FetchSnapshot) else serve.is_validator]
         data, seconds = await anyio.to_thread.run_sync(self._read, serve.request, limiter=reader)
-        self.charge([serve.peer], seconds)  # the thread competes with the event loop for the interpreter
+        self.charge(serve.peer, seconds)  # the thread competes with the event loop for the interpreter
         return data
 
     def _read(self, request: Fetch) -> tuple[bytes | None, float]:

@@ -8,7 +8,7 @@ shown a key. All strangers share one budget, and only a public node completes a 
 import math
 import random
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from ipaddress import ip_address
 from socket import socket
@@ -174,10 +174,9 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """Wait for the next message, and return it after its sender's authenticated key. Peers take turns."""
         return await self._inbox.receive()
 
-    def charge_messages(self, senders: Sequence[bytes], seconds: float) -> None:
-        """Divide the CPU time that it took to process one message of each sender among their budgets."""
-        for key in senders:
-            self._budgets.get(key, self._strangers).spend(seconds / len(senders))
+    def charge(self, peer: bytes, seconds: float) -> None:
+        """Charge the CPU time of work that a peer has caused to its budget."""
+        self._budgets.get(peer, self._strangers).spend(seconds)
 
     # --- Lifetime ----------------------------------------------------------------------------------------------------
 

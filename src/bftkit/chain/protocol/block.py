@@ -201,7 +201,10 @@ def certificate_problem(
     if not validators.is_quorum(signers, result.next_validators):
         return "its signers do not hold enough of the power"
     data = result.signed_bytes()
-    forged = next((key for key, signature in certificate.votes if not verify(key, data, signature)), None)
+    # A forgery needs the names of heavy validators, and may begin with the valid votes of many light ones.
+    powers = validators.powers
+    votes = sorted(certificate.votes, key=lambda vote: -powers[vote[0]])
+    forged = next((key for key, signature in votes if not verify(key, data, signature)), None)
     return None if forged is None else f"the signature of {short(forged)} is invalid"
 
 

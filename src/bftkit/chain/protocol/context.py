@@ -104,6 +104,8 @@ class Context:
     can_export: bool = False
     """Whether the application exports snapshots."""
     can_restore: bool = False
+    charge: Callable[[bytes | None], None] = lambda peer: None
+    """Tells the driver which peer has caused the work since the last call, if any. The driver measures that work."""
     inline_bytes: int = INLINE_BYTES
     """Only the simulator uses other values for this and the next two."""
     collect_above: int = COLLECT_ABOVE

@@ -102,6 +102,7 @@ class Ingress:
         for event in inputs:
             if isinstance(event, Received):
                 self._route(event, ready)
+                context.charge(event.peer)
             elif isinstance(event, Worked):
                 self._finish(event.shard, self._running.pop(event.shard), event.results, ready)
             elif not isinstance(event, Submitted):
@@ -125,8 +126,10 @@ class Ingress:
 
     def _step(self, ready: list[Input]) -> list[Output]:
         machine, outputs = self.machine, list[Output]()
+        machine.context.charge(None)
         for event in ready:
             outputs += machine.step(event, machine.context.now, machine.context.wall_ms)
+            machine.context.charge(event.peer if isinstance(event, Received) else None)
             if outputs and isinstance(outputs[-1], Halt):
                 break
         ready.clear()
@@ -212,7 +215,10 @@ class Ingress:
                 self._count(item[0], item[1], -1)
                 ready.append(item[1])
             elif intake is not None:
-                intake.on_checked(item, result or intake.verdict_of(item.hash) or run_check(intake.check, item.data))
+                verdict = result or intake.verdict_of(item.hash) or run_check(intake.check, item.data)
+                intake.on_checked(item, verdict)
+                # A correct peer relays valid transactions of any origin, and paying for them would delay its votes.
+                self.machine.context.charge(item.source if verdict[1] else None)
         if isinstance(items[-1], Entry) and not ready:
             ready.append(Tick())
 

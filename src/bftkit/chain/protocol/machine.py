@@ -245,7 +245,7 @@ class Machine:
             if self.proposals is not None and self._advance(self.proposals):
                 continue
             if self._replays:
-                self._dispatch(*self._replays.popleft())
+                self._replay(*self._replays.popleft())
             elif not (self._attach() or self._pass_barriers() or self._watch() or self._call_application()):
                 break
         self._time_call()
@@ -503,6 +503,17 @@ class Machine:
             kept.append((height, size, message))
             while len(kept) > MAX_EARLY_MESSAGES or sum([size for _, size, _ in kept]) > 2 * MAX_MESSAGE_BYTES:
                 del kept[0]
+
+    def _replay(self, peer: bytes, size: int, message: Message) -> None:
+        """Handle an early message at its sender's cost. After an invalid one, the sender's others are dropped."""
+        context, known = self.context, len(self.context.outputs)
+        context.charge(None)
+        self._dispatch(peer, size, message)
+        if self.proposals is not None:
+            self.proposals.ordering.run()
+        context.charge(peer)
+        if any(isinstance(each, Report) and each.peer == peer for each in context.outputs[known:]):
+            self._replays = deque(each for each in self._replays if each[0] != peer)
 
     def _on_gossip(self, peer: bytes, message: Transactions | Acknowledgement) -> None:
         if isinstance(message, Acknowledgement):

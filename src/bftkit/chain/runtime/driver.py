@@ -265,7 +265,8 @@ class Driver:
         self._failure: BaseException | None = None
         self._alarm = self._peers_at = 0
         self._peers: tuple[bytes, ...] | None = None
-        self._senders: list[bytes] = []
+        self._charged_at = 0.0
+        ingress.machine.context.charge = self._charge
 
     def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
         """Queue an input for the next turn."""
@@ -301,11 +302,8 @@ class Driver:
             if peers != self._peers:
                 self._peers = peers
                 inputs.insert(0, events.Connected(peers))
-        senders, began = [each.peer for each in inputs if isinstance(each, events.Received)], time.thread_time()
-        self._senders = senders or (self._senders if self._ingress.has_work else [])  # work may take several turns
+        self._charged_at = time.thread_time()
         self._held = self._store.stage(self._ingress.turn(inputs, *now))
-        part = len(senders) / len(inputs) if senders else 1  # the other inputs are this node's own work
-        self._outboxes.charge(self._senders, (time.thread_time() - began) * part)
         if self._store.needs_flush:
             self._is_flushing = True
             self._disk.submit(self._store.flush, self._on_flushed)
@@ -316,6 +314,11 @@ class Driver:
         if context.deadline < self._alarm or not self.turns.is_delayed:
             self._alarm = context.deadline
             self.turns.schedule_after(max(1, context.deadline - now[0]) / 1_000)
+
+    def _charge(self, peer: bytes | None) -> None:
+        began, self._charged_at = self._charged_at, time.thread_time()
+        if peer is not None and peer != self._ingress.machine.context.key:
+            self._outboxes.charge(peer, self._charged_at - began)
 
     def _perform_held(self) -> None:
         outputs, self._held = self._held, []
