@@ -11,7 +11,7 @@ from bftkit.testing.simulator.schedule import ChainSchedule
 from tests.mutants.chain.progress import MUTANTS
 from tests.mutants.runner import applied
 
-MOST_SEEDS = 40
+MOST_SEEDS = 150
 
 # Each rule has the role that attacks it. Seeds without that role are skipped, only to save time.
 ROLES = {
