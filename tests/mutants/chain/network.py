@@ -48,7 +48,7 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
         ("a stalled handshake loses its place", "Budget.take_place", "perf_counter() <", "0 <",
          network.test_stalled_handshakes_give_way_to_a_new_stranger),
         ("reading is charged", "Budget.__exit__", "self._clock() - self._began.pop()", "0", _BORROWERS),
-        ("a loan is charged to the lender", "Budget.wait", "self.lender.spend(SLICE_S)", "pass", _BORROWERS),
+        ("a loan is charged to the lender", "Budget.wait", "self._lender.spend(SLICE_S)", "pass", _BORROWERS),
     ],
     "network.listener": [
         ("silent sockets are bounded", "accept_knocks", "len(waiting) > budget.places", "False", _PLACES),

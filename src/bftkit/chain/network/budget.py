@@ -32,12 +32,14 @@ class Budget:
     """
 
     def __init__(self, share: float, places: int = 0, lender: "Budget | None" = None) -> None:
-        self.share, self.places, self.lender = share, places, lender
+        self.share: float = share
+        self.places: int = places
+        self._lender = lender
         self.knock: tuple[int, int] = 0, 0
         """The run and the attempt in the newest knock that has taken a place."""
         self.handshakes: dict[anyio.CancelScope, float] = {}
         """The start time of each inbound handshake, oldest first."""
-        self.queue = anyio.Lock(fast_acquire=True)
+        self.queue: anyio.Lock = anyio.Lock(fast_acquire=True)
         self._clock = thread_time if lender else perf_counter  # one key must not pay for other threads and processes
         self._began, self._balance, self._updated_at = list[float](), 0.0, perf_counter() - BURST_S
 
@@ -65,12 +67,12 @@ class Budget:
                 while (balance := self.spend(0)) < 0:
                     # Earn a whole slice, because a timer for less costs about as much as it saves.
                     earned_in_s = (SLICE_S - balance) / self.share if self.share else inf
-                    if self.lender is None:
+                    if self._lender is None:
                         await anyio.sleep(earned_in_s)
                         continue
                     with anyio.move_on_after(earned_in_s):
-                        await self.lender.wait()
-                        self.lender.spend(SLICE_S)
+                        await self._lender.wait()
+                        self._lender.spend(SLICE_S)
                         self.spend(-SLICE_S)
 
     def take_place(self) -> anyio.CancelScope | None:

@@ -15,7 +15,7 @@ from bftkit.chain.event_loop import Signal
 from bftkit.chain.network.budget import SLICE_S
 from bftkit.chain.network.handshake import Session
 from bftkit.chain.network.sockets import while_readable
-from bftkit.chain.network.tls_stream import MESSAGE, SHORT_READ_BYTES, WANTED
+from bftkit.chain.network.tls_stream import MESSAGE, SHORT_READ_BYTES, WANTED, TlsStream
 from bftkit.chain.protocol.messages import MAX_MESSAGE_BYTES
 
 WINDOW_BYTES: Final = 64 << 10
@@ -66,7 +66,9 @@ class Connection:
     """
 
     def __init__(self, session: Session, inbox: Inbox, on_frame: Callable[["Connection", int, bytes], None]) -> None:
-        self.session, self.stream, self.key = session, session.stream, session.record.key
+        self.session: Session = session
+        self.stream: TlsStream = session.stream
+        self.key: bytes = session.record.key
         self.window: int = SHORT_READ_BYTES
         """Size of a read, and of the unread messages at which reading stops. It bounds the work on one credit."""
         self.messages: deque[bytes] = deque()
@@ -74,7 +76,8 @@ class Connection:
         self._inbox, self._on_control, self._lifetime = inbox, on_frame, anyio.CancelScope()
         self.unread_bytes = self._silent_ticks = 0
         self._error: Exception | None = None
-        self.emptied, self._blocked, self._drained = Signal(), Signal(), Signal()
+        self.emptied: Signal = Signal()
+        self._blocked, self._drained = Signal(), Signal()
 
     async def run(self) -> None:
         """Read frames until the connection is lost or closed.

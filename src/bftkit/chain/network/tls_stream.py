@@ -39,10 +39,11 @@ class TlsStream:
 
     def __init__(self, client: socket.socket, context: ssl.SSLContext, budget: Budget, knock: bytes = b"") -> None:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket, self.budget, self._handshake_bytes = client, budget, 0
+        self.socket: socket.socket = client
+        self.budget: Budget = budget
         self.unsent: bytearray = bytearray(knock)
         """The encrypted bytes that the kernel has not taken yet."""
-        self._received = bytearray()
+        self._received, self._handshake_bytes = bytearray(), 0
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls: ssl.SSLObject = context.wrap_bio(self._incoming, self._outgoing, server_side=not knock)
         with suppress(ssl.SSLWantReadError):
