@@ -539,12 +539,15 @@ class Validator(anyio.AsyncContextManagerMixin):
             self._has_passed.notify()
         elif isinstance(output, events.Work):
             function = partial(work, self._link.intake.check if self._link else len, output.scope)
-            self._workers.submit(output.shard, function, output.tasks, partial(self._on_worked, output.shard))
+            self._workers.submit(output.shard, function, output.tasks, partial(self._on_worked, output))
         elif self._link is not None:
             self._link.on_outcome(output)
 
-    def _on_worked(self, shard: int, results: list[Any]) -> None:
-        self._driver.submit(events.Worked(shard, results))
+    def _on_worked(self, job: events.Work, results: list[tuple[Any, float]]) -> None:
+        for task, (_, seconds) in zip(job.tasks, results, strict=False):
+            if isinstance(task, events.Received):  # the votes of other peers have waited for it
+                self._outboxes.charge(task.peer, seconds)
+        self._driver.submit(events.Worked(job.shard, [result for result, _ in results]))
 
     def _stop(self) -> None:
         self._is_running, self._has_stopped = False, True

@@ -3,6 +3,7 @@
 import time
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import count
 
 import anyio
 import pytest
@@ -12,8 +13,9 @@ from bftkit import Genesis, Validator, ValidatorConfig
 from bftkit.chain import read_config, write_genesis
 from bftkit.chain.network import tls
 from bftkit.chain.network.tls_stream import MESSAGE
-from bftkit.chain.protocol import barrier
+from bftkit.chain.protocol import barrier, events
 from bftkit.chain.protocol.messages import CODEC, FetchBlocks, Status
+from bftkit.chain.runtime import work
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.errors import ConfigurationError, NoQuorum
 from tests.chain.network.attacks import CLIENT_HELLO, EXPENSIVE_HELLO
@@ -70,6 +72,18 @@ async def test_the_work_for_a_peers_message_is_charged_to_its_budget(index, mess
             stream.write(MESSAGE, CODEC.encode(message))
             await until(lambda: seen and not validator._driver._outboxes._outboxes)
             assert max(charges) > 0.02
+
+
+async def test_the_time_of_a_worker_is_charged_to_the_sender():
+    async with node(0) as validator:
+        charges, scope = [], events.Scope(GENESIS.hash, 0, 0, "pbft", b"", ())
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(work, "thread_time", count(step=2).__next__)
+            patch.setattr(validator._workers, "submit", lambda _, run, items, done: done(list(map(run, items))))
+            patch.setattr(validator._outboxes, "charge", lambda *charge: charges.append(charge))
+            patch.setattr(validator._driver, "submit", lambda event: None)
+            validator._perform(events.Work(0, scope, [events.Received(PUBLIC[7], CODEC.encode(Status(0))), None]))
+        assert charges == [(PUBLIC[7], 2)]
 
 
 async def test_idle_strangers_do_not_lock_a_listed_full_node_out(caplog, monkeypatch):

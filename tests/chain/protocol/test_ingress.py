@@ -204,11 +204,12 @@ def metered(rig: Rig, work: list) -> Counter:
     return charged
 
 
-def test_a_peer_pays_for_the_checks_of_its_invalid_transactions_only():
+def test_only_a_validators_valid_transactions_are_checked_for_free():
     rig = Rig()
     charged = metered(rig, rig.checked)
     rig.settle(rig.message(1, batch(100, b"invalid")), rig.message(2, batch(70)), rig.message(3, Status(0)))
-    assert +charged == {rig.keys[1]: 100, None: 70}
+    rig.settle(rig.message(STRANGER, batch(30, b"other")))
+    assert +charged == {rig.keys[1]: 100, None: 70, rig.keys[STRANGER]: 30}
 
 
 def test_the_sender_of_forged_early_certificates_pays_for_one_signature():

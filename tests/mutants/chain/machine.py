@@ -41,6 +41,7 @@ _LOST = machine.test_a_block_store_that_has_lost_blocks_is_refused
 _EARLY = machine.test_early_messages_are_bounded_in_number_and_size_and_the_newest_stay
 _SWEEPS = offers.test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads
 _EARLY = ingress.test_the_sender_of_forged_early_certificates_pays_for_one_signature
+_CHECKS = ingress.test_only_a_validators_valid_transactions_are_checked_for_free
 _GO_ROUND = offers.test_transactions_that_are_good_only_alone_go_round
 _EXECUTED = intake.test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit
 _LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the_chain_has_passed_its_votes
@@ -186,6 +187,10 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
         ("a slow search has a sweep", "Offers._best", "self._is_slow and", "False and", _SWEEPS, TICK),
         ("a sweep brings successors", "Offers._after", "kept[-MIN_WINDOW:]", "()",
          offers.test_a_sender_that_a_sweep_has_found_gets_all_its_transactions_into_the_block),
+        ("a half-empty offer gets a sweep", "Offers._is_filled", "best.has_more and", "False and",
+         offers.test_long_transactions_that_do_not_fit_hide_no_short_one),
+        ("a sweep respects priorities", "_ranked", "max(omitted) > min(taken)", "False",
+         offers.test_a_sweep_gives_the_gas_to_the_highest_priority),
         ("a successor ends no hold", "Pool.add", "lane.order[0] == entry.position and ", "",
          offers.test_a_later_transaction_of_its_sender_ends_no_hold),
         ("a slow search owes a turn", "Offers._best", "if self._owes_turn", "if False", _GO_ROUND, takewhile, 3, 250),
@@ -265,8 +270,9 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          gossip.test_a_transaction_outlives_the_pools_of_all_validators),
     ],
     "protocol.ingress": [
-        ("a failed check is charged to its source", "Ingress._finish", "item.source if verdict[1] else None", "None",
-         ingress.test_a_peer_pays_for_the_checks_of_its_invalid_transactions_only),
+        ("a failed check is charged to its source", "Ingress._finish", "not verdict[1] and ", "", _CHECKS),
+        ("a peer without power pays for all checks", "Ingress._finish", "self.machine.has_power(item.source)", "True",
+         _CHECKS),
         ("queued checks fit one channel", "Ingress.__init__", "_CAPACITIES[CLIENTS]", "10**6",
          attacks.test_checks_that_all_have_one_shard_fit_into_its_channel),
         ("a worker reports only valid signatures", "run_task", "verify(*claim)", "True",

@@ -62,6 +62,10 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          budget.test_a_slice_ends_between_two_frames),
         ("reading stops without credit", "Connection.run", "stream.budget.has_credit() and ", "", _NO_TIME),
     ],
+    "validator": [
+        ("a peer pays for a worker's time", "Validator._on_worked", "self._outboxes.charge(", "(",
+         chain.test_the_time_of_a_worker_is_charged_to_the_sender),
+    ],
     "network.outboxes": [
         ("a peer pays for its replies", "Outboxes._reply", "serve.peer", "b''", _CHARGED, 7, chain.FetchBlocks(1)),
     ],

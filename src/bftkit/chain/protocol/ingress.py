@@ -217,8 +217,9 @@ class Ingress:
             elif intake is not None:
                 verdict = result or intake.verdict_of(item.hash) or run_check(intake.check, item.data)
                 intake.on_checked(item, verdict)
-                # A correct peer relays valid transactions of any origin, and paying for them would delay its votes.
-                self.machine.context.charge(item.source if verdict[1] else None)
+                # A correct validator relays valid transactions of any origin, and paying would delay its votes.
+                is_free = not verdict[1] and self.machine.has_power(item.source)
+                self.machine.context.charge(None if is_free else item.source)
         if isinstance(items[-1], Entry) and not ready:
             ready.append(Tick())
 

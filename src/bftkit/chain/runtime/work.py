@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import cache
+from time import thread_time
 from typing import Any
 
 from bftkit.chain.protocol.events import Received, Scope
@@ -12,6 +13,7 @@ from bftkit.signatures import SignatureVerifier
 _verifier, _find_engine = cache(SignatureVerifier), cache(load_engine)
 
 
-def work(check: Callable[[bytes], Any], scope: Scope, task: Received | bytes | None) -> Any:
-    """Run one task, with this process's engines and its cache of signatures."""
-    return run_task(_find_engine, _verifier().verify, check, scope, task)
+def work(check: Callable[[bytes], Any], scope: Scope, task: Received | bytes | None) -> tuple[Any, float]:
+    """Run one task with this process's engines and cache of signatures, and return its result and CPU seconds."""
+    began = thread_time()
+    return run_task(_find_engine, _verifier().verify, check, scope, task), thread_time() - began

@@ -274,6 +274,30 @@ def test_a_sender_that_a_sweep_has_found_gets_all_its_transactions_into_the_bloc
     assert any(block[1:] == HONEST[1:] for block in blocks)
 
 
+def test_long_transactions_that_do_not_fit_hide_no_short_one():
+    rig, junk = Leader(), [(b"junk %d" % each).ljust(500) for each in range(70)]
+    rig.ledger.admit = lambda values: [Admission(priority=(each[0] == 36) + (each not in HONEST)) for each in values]
+    paying(rig, 4, lambda number: [(b"$%d" % number).ljust(500), *junk * (number == 0)])
+    assert HONEST[0] in rig.final
+
+
+def test_a_sweep_gives_the_gas_to_the_highest_priority():
+    """Besides the paying transaction, a block has gas for one more, but never for a heavy one."""
+
+    def propose(context):
+        first, *others = context.transactions or [b""]
+        return join([first, *[each for each in others if each not in heavy][:1]]) if first else None
+
+    def place(each):
+        return Admission(priority={b"$": 4, b"H": 3, b"h": 2, b"c": 1}[each[:1]])
+
+    heavy, cheap = [b"Heavy %d" % each for each in range(70)], [b"cheap %d" % each for each in range(50)]
+    rig = Leader(propose=propose, max_payload_bytes=100_000)
+    rig.ledger.admit = lambda values: list(map(place, values))
+    paying(rig, 8, lambda number: [b"$%d" % number, *(cheap + heavy) * (number == 0)])
+    assert HONEST[1] in rig.final
+
+
 def test_a_later_transaction_of_its_sender_ends_no_hold():
     rig = Leader(propose=lambda context: None)
     rig.ledger.admit = lambda values: [Admission(sender=each[:1]) for each in values]

@@ -164,7 +164,7 @@ class Offers:
             if not best.entries or (yield Offer).problem:
                 return  # no transaction is to blame
             self._pool.reopen(each.lane for each in best.entries)
-        elif best.taken == best.entries and (best.is_full or len(best.taken) >= self._allowed):
+        elif best.taken == best.entries and (self._is_filled(best) or len(best.taken) >= self._allowed):
             return
         elif best.taken and self.is_late:
             self._is_slow = bool(self._head()) or best.is_full or best.has_more
@@ -220,7 +220,7 @@ class Offers:
                 self._pool.reopen([alone.taken[0].lane], is_taken=True)
                 if self.is_late and not kept.taken:
                     return alone
-                kept, is_full = yield from self._extend(kept)
+                kept, is_full = yield from self._extend(kept, set(best.taken))
                 if is_full:
                     return kept
             elif alone.entries and alone.entries[0].data:
@@ -232,11 +232,13 @@ class Offers:
             if self.is_late:
                 break
         if kept is best and self._sweeps and (best.is_full or best.has_more):
-            kept, _ = yield from self._extend(kept)
+            kept, _ = yield from self._extend(kept, set(best.taken))
         return kept
 
-    def _extend(self, kept: Offer) -> _Calls[tuple[Offer, bool]]:
+    def _extend(self, kept: Offer, settled: set[Entry]) -> _Calls[tuple[Offer, bool]]:
         """Add senders to what is taken: a sweep, and from the queue twice as many each time while all are taken.
+
+        The entries that are not `settled` may lose their places to higher priorities.
 
         Returns:
             The offer with the most complete payload, and whether the search should end with it.
@@ -254,16 +256,26 @@ class Offers:
             self._served.update(served := head + [each.lane for each in offer.taken])
             _rotate(pool.queue, served)
             is_longer, kept = len(offer.taken) > len(kept.taken), offer
+            if self._sweeps and (ranked := _ranked(offer, settled)):
+                other = yield partial(self._after, ranked, [])
+                kept = offer if set(other.taken) <= set(offer.taken) else other
             if self.is_late or len(offer.taken) >= self._allowed:
                 return kept, True
             if self._sweeps:
-                has_room = 2 * _length(offer.taken) < self._context.max_payload_bytes
-                if not (is_longer or (self._unswept and offer.swept and has_room)):
+                if not (is_longer or (self._unswept and offer.swept and self._has_room(offer))):
                     return kept, True
                 continue
             was_wide, self._size = self._size >= MIN_WINDOW, min(2 * self._size, _ALL)
             if not is_longer or offer.taken != offer.entries:
                 return kept, was_wide and not is_longer
+
+    def _has_room(self, offer: Offer) -> bool:
+        """Return whether what is taken leaves an eighth of the payload."""
+        return 8 * _length(offer.taken) < 7 * self._context.max_payload_bytes
+
+    def _is_filled(self, best: Offer) -> bool:
+        """Return whether there is no room for more. Many long transactions may hide short ones that fit."""
+        return best.is_full and not (best.has_more and self._has_room(best))
 
     def _on_swept(self, offer: Offer) -> None:
         _rotate(self._pool.sweep, offer.swept)
@@ -310,12 +322,12 @@ class Offers:
         """Return an offer with some entries, and then the next transaction of each sender, as far as there is room."""
         offer = Offer([each for each in kept if each.data])
         left_out = self._pending | {each.hash for each in offer.entries}
-        room = self._context.max_payload_bytes - _length(offer.entries)
+        room = free = self._context.max_payload_bytes - _length(offer.entries)
 
         def add(lane: Lane) -> bool:
-            """Return False if a transaction of the sender has not fitted."""
+            """Return False if other added transactions have left no room for that of the sender."""
             nonlocal room
-            if (entry := _first(lane, left_out)) is None:
+            if (entry := _first(lane, left_out)) is None or len(entry.data) + FRAMING_BYTES > free:
                 return True
             if len(entry.data) + FRAMING_BYTES > room or len(offer.entries) >= self._allowed:
                 return False
@@ -338,6 +350,20 @@ class Offers:
 def _may_be_waiting(offer: Offer) -> bool:
     """Return whether `propose` may be waiting for a fuller block. That costs no hold until the state changes."""
     return offer.contents is None and not offer.is_full and not offer.problem
+
+
+def _ranked(offer: Offer, settled: set[Entry]) -> list[Entry]:
+    """Return the entries with the added ones by priority, if one of those may have taken the gas of a better one."""
+    ranks: dict[Entry, int] = {}
+    floors: dict[Lane, int] = {}
+    for entry in offer.entries:
+        if entry not in settled:  # a sender's transactions keep their order
+            ranks[entry] = floors[entry.lane] = min(entry.priority, floors.get(entry.lane, entry.priority))
+    taken = [ranks[each] for each in offer.taken if each in ranks]
+    omitted = [rank for each, rank in ranks.items() if each.data not in (offer.contents or ())]
+    if not (taken and omitted and max(omitted) > min(taken)):
+        return []
+    return [each for each in offer.entries if each in settled] + sorted(ranks, key=lambda each: -ranks[each])
 
 
 def _first(lane: Lane, left_out: set[bytes]) -> Entry | None:
