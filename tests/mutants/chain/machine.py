@@ -40,7 +40,7 @@ _QUEUED = validator.test_peers_that_take_no_reply_have_few_requests_queued_and_s
 _LOST = machine.test_a_block_store_that_has_lost_blocks_is_refused
 _EARLY = machine.test_early_messages_are_bounded_in_number_and_size_and_the_newest_stay
 _SWEEPS = offers.test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads
-_EARLY = ingress.test_the_sender_of_forged_early_certificates_pays_for_one_signature
+_FORGED = ingress.test_the_sender_of_forged_early_certificates_pays_for_one_signature
 _CHECKS = ingress.test_only_a_validators_valid_transactions_are_checked_for_free
 _GO_ROUND = offers.test_transactions_that_are_good_only_alone_go_round
 _EXECUTED = intake.test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit
@@ -49,8 +49,8 @@ _LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the
 # fmt: off
 MUTANTS = mutants_of("validator", "bftkit.chain", {
     "protocol.machine": [
-        ("an early message is charged to its sender", "Machine._replay", "context.charge(peer)", "pass", _EARLY),
-        ("an invalid early message is its sender's last", "Machine._replay", "each[0] != peer", "True", _EARLY),
+        ("an early message is charged to its sender", "Machine._replay", "context.charge(peer)", "pass", _FORGED),
+        ("an invalid early message is its sender's last", "Machine._replay", "each[0] != peer", "True", _FORGED),
         ("a relay gossips to its preferred peers", "Machine._tick", "tick(preferred,", "tick(heard,",
          gossip.test_a_relay_sends_to_the_peer_that_its_transport_prefers_although_strangers_are_older),
         ("a vote outlasts a restart", "Machine.__init__", "saved.vote)", "None)",

@@ -61,7 +61,7 @@ MUTANTS = mutants_of("patient attacks", "bftkit.chain.protocol", {
     ],
     "machine": [
         ("the wait counts from the oldest open block", "Machine._tick", "state.height >= self._awaited_height",
-         "state.height >= self._awaited_height or state.height != self._ticked_height",
+         "state.height >= self._awaited_height or state.height != self.catch_up._ticked_height",
          attacks.test_a_collector_cannot_stretch_its_term_by_releasing_certificates_slowly),
         ("only a new chain's term waits for a quorum", "Machine._grace_ms", " * is_new", "",
          attacks.test_a_leader_cannot_prolong_its_term_by_reconnecting),

@@ -203,7 +203,7 @@ def certificate_problem(
     data = result.signed_bytes()
     # A forgery needs the names of heavy validators, and may begin with the valid votes of many light ones.
     powers = validators.powers
-    votes = sorted(certificate.votes, key=lambda vote: -powers[vote[0]])
+    votes = sorted(certificate.votes, key=lambda vote: -powers.get(vote[0], 0))
     forged = next((key for key, signature in votes if not verify(key, data, signature)), None)
     return None if forged is None else f"the signature of {short(forged)} is invalid"
 
