@@ -58,7 +58,7 @@ class Outboxes:
         self._try_send: Callable[[bytes, bytes], bool] = getattr(transport, "try_send", lambda peer, data: False)
         """Sends without a task, if the transport can."""
         self.charge: Callable[[bytes, float], None] = getattr(transport, "charge", lambda *_: None)
-        """Passes the CPU time for one message of each of some senders, in seconds, to the default transport."""
+        """Passes the CPU time that a peer has caused, in seconds, to the default transport."""
         self._store = store
         self._tasks = tasks
         self._report = report

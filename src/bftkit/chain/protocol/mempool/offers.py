@@ -58,6 +58,11 @@ class Offer:
     problem: str = ""
     """Why the call has failed, or `validate` has refused its payload."""
 
+    @property
+    def is_partial(self) -> bool:
+        """Whether the pool may have ready transactions that the offer lacks."""
+        return self.is_full or self.has_more
+
 
 _T = TypeVar("_T")
 _Calls = Generator[Callable[[], Offer], Offer, _T]
@@ -167,7 +172,7 @@ class Offers:
         elif best.taken == best.entries and (self._is_filled(best) or len(best.taken) >= self._allowed):
             return
         elif best.taken and self.is_late:
-            self._is_slow = bool(self._head()) or best.is_full or best.has_more
+            self._is_slow = bool(self._head()) or best.is_partial
             self._owes_turn = self._is_slow and not has_paid_turn
             return
         kept = yield from self._give_turns(best)
@@ -186,12 +191,13 @@ class Offers:
         pool = self._pool
         while True:
             offer = yield self._best
-            _rotate(pool.queue, [*islice(pool.queue, 1)] if self._owes_turn else [])
+            if self._owes_turn:
+                _rotate(pool.queue, [*islice(pool.queue, 1)])
             self._is_slow = self._owes_turn = False
             self._on_swept(offer)
             if offer.problem:
                 return offer, []
-            entries, taken, is_partial = offer.entries, offer.taken, offer.is_full or offer.has_more
+            entries, taken = offer.entries, offer.taken
             is_new = not all(each.lane.hold_ms for each in entries)
             fallback = entries if self._leads and offer.contents and is_new else []
             # An omission after a transaction that is taken may be for lack of gas, and proves nothing.
@@ -204,11 +210,11 @@ class Offers:
                 is_settled = offer.is_full or len(taken) >= self._allowed
             else:
                 is_settled = bool(taken or fallback)
-                if taken or is_partial:
+                if taken or offer.is_partial:
                     self._window = max(MIN_WINDOW, 2 * len(taken or entries))
             if entries and not taken:
                 self._limit = min(2 * self._limit, _ALL)
-            if is_settled or not (entries and is_partial) or self.is_late:
+            if is_settled or not (entries and offer.is_partial) or self.is_late:
                 return offer, fallback
 
     def _give_turns(self, best: Offer) -> _Calls[Offer]:
@@ -231,7 +237,7 @@ class Offers:
                     self._hold(lane, alone.problem, is_refused=True)
             if self.is_late:
                 break
-        if kept is best and self._sweeps and (best.is_full or best.has_more):
+        if kept is best and self._sweeps and best.is_partial:
             kept, _ = yield from self._extend(kept, set(best.taken))
         return kept
 
