@@ -4,6 +4,7 @@ import io
 import json
 from base64 import b64decode, b64encode
 from contextlib import closing
+from itertools import pairwise
 
 import anyio
 import msgspec
@@ -137,6 +138,8 @@ async def test_parameters_limit_the_bytes_and_the_gas_of_a_block(tmp_path, versi
             await node.rpc("broadcast_tx_async", tx=transaction)
         released.set()
         await node.commit(b"1=end")
+        asked = [(each.height, each.time.seconds, *each.txs) for each in node.application.calls("prepare_proposal")]
+        assert all(one != other for one, other in pairwise(asked))
         found = (await node.rpc("tx_search", query="tx.height>3"))["txs"]
         assert len({each["height"] for each in found}) == len(found) == 4
         assert [each.type for each in node.application.calls("check_tx") if each.tx == b"6=b"][:2] == [0, 1]

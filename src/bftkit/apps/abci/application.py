@@ -85,6 +85,8 @@ class AbciApplication:
         self.known: State | None = None
         """The state after the last committed block, or None before the handshake or the end of state sync."""
         self._stored_height = self._retain_height = 0
+        self._prepared: tuple[object, list[bytes]] | None = None
+        """What `PrepareProposal` was last asked, with the time in seconds, and its answer."""
         self.is_stopping: anyio.Event = anyio.Event()
         """Ends the call that waits at the halt height. The validator's stop would otherwise wait for it."""
 
@@ -162,20 +164,29 @@ class AbciApplication:
         await self._stop_at_halt_height()
         transactions = await self._reap(context.transactions)
         if self.version == "0.38" and (transactions or context.required):
-            limit = self._state.parameters.max_transaction_bytes
-            response = await self.connections.consensus.call(
-                "prepare_proposal",
-                max_tx_bytes=limit,
-                txs=transactions,
-                local_last_commit=self._commit_info(context.last_certificate),
-                **await self._describe(context),
-            )
-            # ABCI cannot tell the application about the limit on the number, so exceeding it is not a fault.
-            if not self._fits(transactions := list(response.txs[:MAX_BLOCK_TRANSACTIONS])):
-                raise ApplicationError(
-                    f"PrepareProposal has returned more than {limit:,} bytes with each transaction's tag and length"
-                )
+            # If the gas is used up, many offers for one block differ only in transactions that do not fit.
+            second = context.time_ms // 1_000
+            question = context.height, second, context.last_certificate, context.evidence, transactions
+            if self._prepared is None or self._prepared[0] != question:
+                self._prepared = question, await self._prepare(context, transactions)
+            transactions = self._prepared[1]
         return Transactions(txs=transactions).SerializeToString() if transactions else None
+
+    async def _prepare(self, context: ProposalContext, transactions: list[bytes]) -> list[bytes]:
+        limit = self._state.parameters.max_transaction_bytes
+        response = await self.connections.consensus.call(
+            "prepare_proposal",
+            max_tx_bytes=limit,
+            txs=transactions,
+            local_last_commit=self._commit_info(context.last_certificate),
+            **await self._describe(context),
+        )
+        # ABCI cannot tell the application about the limit on the number, so exceeding it is not a fault.
+        if not self._fits(prepared := list(response.txs[:MAX_BLOCK_TRANSACTIONS])):
+            raise ApplicationError(
+                f"PrepareProposal has returned more than {limit:,} bytes with each transaction's tag and length"
+            )
+        return prepared
 
     async def validate(self, block: Block, _: Sequence[Block]) -> bool:
         """Check the block's form and size, and in 0.38 call `ProcessProposal`."""
