@@ -39,6 +39,8 @@ _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides
 _QUEUED = validator.test_peers_that_take_no_reply_have_few_requests_queued_and_stop_nothing
 _LOST = machine.test_a_block_store_that_has_lost_blocks_is_refused
 _EARLY = machine.test_early_messages_are_bounded_in_number_and_size_and_the_newest_stay
+_WIDE = offers.test_a_slow_propose_gets_wide_sweeps
+_STOPS = offers.test_the_turns_cover_the_pool_in_time_if_propose_stops_at_what_does_not_fit
 _SWEEPS = offers.test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads
 _FORGED = ingress.test_the_sender_of_forged_early_certificates_pays_for_one_signature
 _CHECKS = ingress.test_only_a_validators_valid_transactions_are_checked_for_free
@@ -184,8 +186,14 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          _GO_ROUND, takewhile, 3, 0),
         ("a turn sweeps others along", "Offers._on_swept", "_rotate(", "(", _GO_ROUND, filter, 250, 0),
         ("sweeps keep pace with time", "Offers.begin", "if leads:", "if False:", _SWEEPS, 0),
+        ("quick sweeps grow", "Offers._fit_width", "swept >= self._width", "False", _WIDE, TICK // 2),
+        ("slow sweeps shrink", "Offers._fit_width", "swept * allowed_ms // took_ms", "_ALL",
+         offers.test_a_sweep_is_no_wider_than_the_time_allows),
+        ("turns keep pace with time", "Offers._extend", "self._unserved and", "False and", _STOPS, 0),
+        ("idle turns take a share of the time", "Offers._extend", " and self._context.now < self._spare_until", "",
+         offers.test_turns_that_add_nothing_take_an_eighth_of_the_time),
         ("a slow search has a sweep", "Offers._best", "self._is_slow and", "False and", _SWEEPS, TICK),
-        ("a sweep brings successors", "Offers._after", "kept[-MIN_WINDOW:]", "()",
+        ("a sweep brings successors", "Offers._after", "in self._payers", "in ()",
          offers.test_a_sender_that_a_sweep_has_found_gets_all_its_transactions_into_the_block),
         ("a half-empty offer gets a sweep", "Offers._is_filled", "best.has_more and", "False and",
          offers.test_long_transactions_that_do_not_fit_hide_no_short_one),

@@ -261,6 +261,49 @@ def test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads(call_
     assert HONEST[1] in rig.final
 
 
+def behind_heavy(number: int, limit, cost, blocks: int, pause_ms: int) -> tuple[Leader, list[int]]:
+    """Return a leader that has made some blocks, and the time that `propose` has taken for each."""
+
+    def propose(context):
+        rig.now += cost(context.transactions)
+        spent[-1] += cost(context.transactions)
+        return join(limit(lambda each: each == context.transactions[0] or each not in heavy, context.transactions))
+
+    def attack(block):
+        rig.now += pause_ms
+        spent.append(0)
+        return [b"$%d" % block, *(heavy if block == 0 else ())]
+
+    rig, spent = Leader(max_payload_bytes=1 << 20), [0]
+    heavy = dict.fromkeys(b"heavy %d" % each for each in range(number))
+    rig.ledger.propose = propose
+    rig.ledger.admit = lambda values: [Admission(priority=(each[0] == 36) + (each not in HONEST)) for each in values]
+    paying(rig, blocks, attack)
+    return rig, spent[1:]
+
+
+@pytest.mark.parametrize("call_ms", [TICK // 2, TICK])
+def test_a_slow_propose_gets_wide_sweeps(call_ms):
+    rig, _ = behind_heavy(3_000, filter, lambda _: call_ms, 7, SWEEP_TIMEOUTS * TIMEOUT // 2)
+    assert HONEST[1] in rig.final
+
+
+def test_a_sweep_is_no_wider_than_the_time_allows():
+    _, spent = behind_heavy(6_000, filter, lambda offered: len(offered) * TICK // 600, 5, SWEEP_TIMEOUTS * TIMEOUT // 2)
+    assert max(spent[2:]) < 3 * TICK
+
+
+@pytest.mark.parametrize("call_ms", [0, 1])
+def test_the_turns_cover_the_pool_in_time_if_propose_stops_at_what_does_not_fit(call_ms):
+    rig, _ = behind_heavy(300, takewhile, lambda _: call_ms, 4, SWEEP_TIMEOUTS * TIMEOUT // 2)
+    assert HONEST[0] in rig.final
+
+
+def test_turns_that_add_nothing_take_an_eighth_of_the_time():
+    _, spent = behind_heavy(3_000, takewhile, lambda _: 5, 6, 400)
+    assert 400 // 8 <= max(spent) <= 100
+
+
 def test_a_sender_that_a_sweep_has_found_gets_all_its_transactions_into_the_block():
     def place(each):
         return Admission(sender=each[:6] if each in HONEST else None, priority=(each[0] == 36) + (each not in HONEST))
@@ -272,6 +315,21 @@ def test_a_sender_that_a_sweep_has_found_gets_all_its_transactions_into_the_bloc
     rig.ledger.admit, rig.ledger.propose = lambda values: list(map(place, values)), propose
     blocks = paying(rig, 4, lambda number: [b"$%d" % number, *(heavy, HONEST[1:], [], [])[number]])
     assert any(block[1:] == HONEST[1:] for block in blocks)
+
+
+def test_a_sender_that_a_slow_search_has_found_gets_a_transaction_into_each_block():
+    def place(each):
+        return Admission(sender=each[:6] if each in HONEST else None, priority=(each[0] == 36) + (each not in HONEST))
+
+    def propose(context):
+        rig.now += TICK
+        return join(each for each in context.transactions if each.startswith((b"$", b"honest")))
+
+    rig, junk = Leader(max_payload_bytes=100_000), [b"junk %d" % each for each in range(300)]
+    rig.ledger.admit, rig.ledger.propose = lambda values: list(map(place, values)), propose
+    blocks = paying(rig, 9, lambda number: [b"$%d" % number, *{0: junk, 1: HONEST[1:]}.get(number, [])])
+    has_honest = [len(block) > 1 for block in blocks[1:]]
+    assert has_honest == sorted(has_honest) and sum(has_honest) >= 3
 
 
 def test_long_transactions_that_do_not_fit_hide_no_short_one():

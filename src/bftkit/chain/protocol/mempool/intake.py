@@ -338,6 +338,7 @@ class Intake:
                 return call
             first = {entry.lane: entry.position for entry in reversed(stale)}
             offer.entries = [each for each in offer.entries if each.position < first.get(each.lane, each.position + 1)]
+            offer.swept = [lane for lane in offer.swept if lane not in first]
             offer.is_full, offer.has_more = False, True
         self._rounds = 0
         return offer

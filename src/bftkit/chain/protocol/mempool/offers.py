@@ -8,7 +8,9 @@ back. In its turn, a transaction is offered alone, and then directly after those
 * Otherwise it misses the block only because of transactions that the block has, and keeps its rank.
 
 Turns are slow, and a `propose` that skips what it cannot take does not need them. So a turn also *sweeps* many other
-senders along, at a pace that covers the whole pool in a fixed time, however seldom this node leads.
+senders along, at a pace that covers the whole pool in a fixed time, however seldom this node leads. A `propose` that
+stops at what it cannot take reveals one transaction for each call, so turns keep the same pace, as far as a share of
+the time allows.
 
 A search lasts about a tick at most, and the payload of its last call is the block. Only this node's own offers count.
 """
@@ -26,11 +28,14 @@ from bftkit.chain.protocol.mempool.pool import FRAMING_BYTES, Entry, Lane, Pool
 MIN_WINDOW = 64
 """The fewest of the best transactions in an offer, and the fewest senders in a sweep."""
 
-MAX_SWEPT = 256
-"""The most senders that one offer sweeps along. Each needs a recheck."""
+SWEEP_WIDTH = 256
+"""The most senders that one offer sweeps along, until such an offer has proved quick. Each needs a recheck."""
 
 SWEEP_TIMEOUTS = 64
-"""The time in which the sweeps cover all senders, in leader timeouts."""
+"""The time in which the sweeps, and the turns, cover all senders, in leader timeouts."""
+
+TURN_DIVISOR = 8
+"""The part (1/N) of the time for each block that turns may take although they add nothing."""
 
 HOLD_TIMEOUTS = 16
 """The longest hold, in leader timeouts. After a failure that has cost a view, it is the shortest."""
@@ -80,19 +85,28 @@ class Offers:
         """The number of all transactions in an offer. A lost view sets it to 0, and each harmless offer doubles it."""
         self._is_slow = self._owes_turn = False
         """Whether the last search has had time for one offer only. The next offer has a sweep, and perhaps a turn."""
-        self._unswept, self._led_at = 0, context.now
-        """The number of senders by which the sweeps are behind, and when that was last counted."""
+        self._unswept = self._unserved = 0
+        """The numbers of senders by which the sweeps and the turns are behind."""
+        self._led = context.now, pool.version
+        """When they were last counted, and in which version of the state."""
+        self._width = SWEEP_WIDTH
+        """The most senders in a sweep: as many as the recheck and `propose` can deal with in time."""
+        self._payers: list[Entry] = []
+        """The last entries that were taken. Their senders may have more."""
         self._pending: set[bytes] = set()
         self.begin(leads=False, is_required=False)
 
     def begin(self, *, leads: bool, is_required: bool) -> None:
         """Start a search. A follower's ends when it has found work, because it only needs to know that there is any."""
         self._leads, self._is_required = leads, is_required
-        self._deadline = self._context.now + self._context.tick_ms
+        now = self._asked_at = self._spare_until = self._context.now
+        self._deadline = now + self._context.tick_ms
         if leads:
-            senders, period_ms = len(self._pool.sweep), SWEEP_TIMEOUTS * self._context.timeout_ms
-            self._unswept = min(senders, self._unswept + senders * (self._context.now - self._led_at) // period_ms)
-            self._led_at = self._context.now
+            senders, elapsed_ms = len(self._pool.sweep), now - self._led[0]
+            due = senders * elapsed_ms // (SWEEP_TIMEOUTS * self._context.timeout_ms)
+            self._unswept, self._unserved = min(senders, self._unswept + due), min(senders, self._unserved + due)
+            self._spare_until += elapsed_ms // (TURN_DIVISOR * max(1, self._pool.version - self._led[1]))
+            self._led = now, self._pool.version
         self._start(is_wary=not leads)
 
     def _start(self, *, is_wary: bool) -> None:
@@ -128,6 +142,8 @@ class Offers:
 
         If `validate` then refuses the block, call this again with the problem.
         """
+        self._fit_width(len(offer.swept))
+        self._payers = offer.taken[-MIN_WINDOW:] or self._payers
         if offer.problem:
             offer.contents, offer.taken = None, []
             if offer.entries and self._calls and not offer.needs_verdict:
@@ -142,6 +158,13 @@ class Offers:
             return True
         return bool(offer.taken) and not self._leads
 
+    def _fit_width(self, swept: int) -> None:
+        """Scale the sweeps so that one takes a tick, or two if it is part of the first offer."""
+        took_ms, self._asked_at = max(1, self._context.now - self._asked_at), self._context.now
+        allowed_ms = self._context.tick_ms * (1 if self._calls else 2)
+        if swept >= self._width or (swept and took_ms > allowed_ms):
+            self._width = max(SWEEP_WIDTH, min(4 * swept, swept * allowed_ms // took_ms))
+
     def on_published(self) -> None:
         """Allow longer offers again."""
         self._limit = min(max(1, 2 * self._limit), _ALL)
@@ -149,7 +172,7 @@ class Offers:
     def on_lost_view(self, offer: Offer, problem: str) -> None:
         """Suspect the first transaction, and start from none, because a search would cost a view for each call."""
         if offer.entries:
-            self._limit = 0
+            self._limit, self._width = 0, SWEEP_WIDTH
             if offer.entries[0].data:
                 self._pool.refuse(lane := offer.entries[0].lane)
                 hold_ms = max(2 * lane.hold_ms, HOLD_TIMEOUTS * self._context.timeout_ms)
@@ -249,11 +272,12 @@ class Offers:
         Returns:
             The offer with the most complete payload, and whether the search should end with it.
         """
-        pool = self._pool
+        pool, sweeps = self._pool, self._sweeps
         while True:
             head, lanes = [*islice(pool.queue, 1)], [*islice(pool.queue, self._size)]
-            offer = yield partial(self._after, kept.taken, lanes, sweeps=self._sweeps)
+            offer = yield partial(self._after, kept.taken, lanes, sweeps=sweeps)
             self._on_swept(offer)
+            self._unserved = max(0, self._unserved - 1)
             if not offer.taken:
                 if self._size == 1 and not self._sweeps:  # otherwise another sender may be the cause
                     self._served.update(head)
@@ -268,7 +292,9 @@ class Offers:
             if self.is_late or len(offer.taken) >= self._allowed:
                 return kept, True
             if self._sweeps:
-                if not (is_longer or (self._unswept and offer.swept and self._has_room(offer))):
+                sweeps = is_longer or bool(self._unswept and offer.swept)
+                is_behind = sweeps or (self._unserved and self._context.now < self._spare_until)
+                if not (is_longer or (is_behind and self._has_room(offer))):
                     return kept, True
                 continue
             was_wide, self._size = self._size >= MIN_WINDOW, min(2 * self._size, _ALL)
@@ -303,7 +329,7 @@ class Offers:
     def _best(self) -> Offer:
         pool = self._pool
         if self._limit < MIN_WINDOW:  # a stream of new transactions with high priorities must not cost each view
-            offer = self._after([], islice(pool.sweep, MAX_SWEPT))
+            offer = self._after([], islice(pool.sweep, SWEEP_WIDTH))
             offer.has_more = len(offer.entries) == self._allowed
             return offer
         head = self._head() if self._owes_turn else []
@@ -345,11 +371,11 @@ class Offers:
         for lane in lanes:
             add(lane)
         if sweeps:
-            swept = [*islice(self._pool.sweep, min(max(self._unswept, MIN_WINDOW), MAX_SWEPT))]
+            swept = [*islice(self._pool.sweep, min(max(self._unswept, MIN_WINDOW), self._width))]
             # The first one goes to the back even if it has not fitted, or long transactions would block the sweep.
             offer.swept = [lane for lane in swept if add(lane) or lane is swept[0]]
-            for lane in dict.fromkeys(each.lane for each in kept[-MIN_WINDOW:]):
-                add(lane)  # a sender that a sweep has found may have more
+            for lane in dict.fromkeys(each.lane for each in self._payers):
+                add(lane)
         return offer
 
 
