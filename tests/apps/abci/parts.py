@@ -34,10 +34,16 @@ class Recorded(example.KeyValueStore):  # type: ignore[misc]
         self.version, self.requests = version, []
         self.edits: dict[str, Callable] = {}
         """By method: takes the request and the response's fields, and returns other fields, a `Response` or bytes."""
+        self.counts_absences = False
+        """Whether late votes change the app hash, as in the example. Timing then adds blocks, and jails validators."""
         self._writers = []
 
     def calls(self, method: str) -> list:
         return [getattr(each, method) for each in self.requests if each.HasField(method)]
+
+    def finalize_block(self, request):
+        without_votes = Request(finalize_block={"height": request.height, "txs": request.txs}).finalize_block
+        return super().finalize_block(request if self.counts_absences else without_votes)
 
     def begin_block(self, request):
         self._block = Request(finalize_block={"height": request.header.height}).finalize_block

@@ -65,6 +65,7 @@ async def test_a_proposal_is_reordered_and_a_cheaters_is_refused(tmp_path):
 async def test_an_absent_validator_is_jailed_two_blocks_after_the_update(tmp_path):
     async with members(tmp_path, 4, empty_blocks=True) as (absent, *others):
         for node in others:
+            node.application.counts_absences = True
             await node.start()
         node, address = others[0], address_of(absent.home.key().public_key)
         jailed_at = 1 + example.MAX_ABSENCES

@@ -13,7 +13,7 @@ import pytest
 from bftkit import SigningKey, StorageError
 from bftkit.apps.abci import Response, client
 from bftkit.apps.abci.client import frame
-from tests.apps.abci.parts import Recorded, members, until
+from tests.apps.abci.parts import Recorded, example, members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -222,19 +222,26 @@ async def test_a_key_that_anyone_could_use_gets_no_power_and_stops_nothing(tmp_p
 
 async def test_a_node_that_has_diverged_from_the_others_stops_and_is_rolled_back(tmp_path):
     async with members(tmp_path, 4) as (odd, *others):
+        file, saved = odd.application.directory / "state.json", {}
+
+        def diverge(request, fields):
+            """Corrupt the block's own state. A change from outside is lost if a block is waiting for its `Commit`."""
+            if b"a=2" in request.txs:
+                saved[request.height - 1] = file.read_bytes()
+                odd.application.pending["values"]["00"] = "00"
+            return fields | {"app_hash": example.app_hash(odd.application.pending)}
+
+        odd.application.edits["finalize_block"] = diverge
         for node in (odd, *others):
             await node.start()
         await others[0].commit(b"a=1")
-        await odd.validator.wait_for_height(2)
-        saved = (file := odd.application.directory / "state.json").read_bytes()
         identifiers = {(await node.rpc("status"))["node_info"]["id"] for node in others}
         while {peer["node_info"]["id"] for peer in (await odd.rpc("net_info"))["peers"]} != identifiers:
             await anyio.sleep(0.05)
-        odd.application.state["values"]["00"] = "00"
-        await others[0].commit(b"a=2")
+        height = await others[0].commit(b"a=2")
         assert (await odd.failure()).startswith("StateDiverged")
-        assert odd.home.roll_back().height == 2
-        file.write_bytes(saved)
+        assert odd.home.roll_back().height == height - 1
+        file.write_bytes(saved[height - 1])
         odd.restart_application()
         await odd.start()
         await odd.commit(b"a=3")
