@@ -15,7 +15,7 @@ import pytest
 
 from tests.profiles import load_profile
 
-pytest_plugins = ["bftkit.testing.pytest_plugin"]
+pytest_plugins = ["bftkit.testing.pytest_plugin", "tests.hangs"]
 
 collect_ignore = ["outside", *(() if find_spec("fastapi") else ["examples"])]
 """The nox session of the same name runs each of these directories, because they need more than the `dev` group."""
