@@ -11,7 +11,8 @@
     only in an index      00 (None)  |  0A bool  |  0B float  |  03 00 or FE, length, very long integer
 
 A zero byte inside bytes or a string is escaped as 00 FF, so that a value sorts before all values that it is a prefix
-of. An enum member is encoded as its value. Equal values have the same encoding, and no encoding is a prefix of another.
+of. An enum member is encoded as its value, and a NamedTuple as a tuple. Equal values have the same encoding, and no
+encoding is a prefix of another.
 """
 
 import math
@@ -21,7 +22,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Context, Decimal, InvalidOperation
 from enum import Enum
 from types import NoneType
-from typing import Any
+from typing import Any, get_origin
 from uuid import UUID
 
 from msgspec import inspect as types
@@ -198,6 +199,8 @@ def encode_value(value: Any) -> bytes:
         return encode(value)
     if isinstance(value, Enum):
         return encode_value(value.value)
+    if isinstance(value, tuple):
+        return encode_value(tuple(value))
     raise TypeError(f"unsupported key type: {type(value).__name__}")
 
 
@@ -263,7 +266,7 @@ def is_scalar_key(kind: types.Type) -> bool:
 
 
 def _encoder(kind: types.Type, title: str, *, is_partial: bool = False, is_search: bool = False) -> Encode:
-    if isinstance(kind, types.TupleType | types.VarTupleType):
+    if _item_types(kind) is not None:
         return _tuple_encoder(kind, title, is_partial=is_partial, is_search=is_search)
     fault = f"invalid key for {title}"
     if not is_scalar_key(kind) or (scalar := scalar_encoder(kind, fault, is_search=is_search)) is None:
@@ -286,11 +289,18 @@ def _encoder(kind: types.Type, title: str, *, is_partial: bool = False, is_searc
     return scalar if isinstance(kind, types.StrType | types.BytesType | types.UUIDType) else encode
 
 
-def _tuple_encoder(
-    kind: types.TupleType | types.VarTupleType, title: str, *, is_partial: bool, is_search: bool
-) -> Encode:
-    is_fixed = isinstance(kind, types.TupleType)
-    inner = kind.item_types if isinstance(kind, types.TupleType) else (kind.item_type,)
+def _item_types(kind: types.Type) -> tuple[types.Type, ...] | None:
+    """Return the types of a tuple's items, only one if its length varies, or None if `kind` is not a tuple."""
+    match kind:
+        case types.TupleType():
+            return kind.item_types
+        case types.NamedTupleType():
+            return tuple(field.type for field in kind.fields)
+    return (kind.item_type,) if isinstance(kind, types.VarTupleType) else None
+
+
+def _tuple_encoder(kind: types.Type, title: str, *, is_partial: bool, is_search: bool) -> Encode:
+    is_fixed, inner = not isinstance(kind, types.VarTupleType), _item_types(kind) or ()
     parts = [_row_encoder(b"", each, _encoder(each, title, is_search=is_search)) for each in inner]
 
     def encode(key: Any) -> bytes:
@@ -349,24 +359,25 @@ def _row_decoder(at: int, kind: types.Type) -> Callable[[bytes], Any]:
 
     if isinstance(kind, types.StrType | types.IntType):
         return text if isinstance(kind, types.StrType) else integer
-    if _contains(kind, types.EnumType):
-        return lambda row: _with_members(_decode(row, at)[0], kind)
+    if _contains(kind, types.EnumType) or _contains(kind, types.NamedTupleType):
+        return lambda row: _with_classes(_decode(row, at)[0], kind)
     return lambda row: _decode(row, at)[0]
 
 
 def _contains(kind: types.Type, wanted: type[types.Type]) -> bool:
-    if isinstance(kind, types.TupleType):
-        return any(_contains(each, wanted) for each in kind.item_types)
-    return _contains(kind.item_type, wanted) if isinstance(kind, types.VarTupleType) else isinstance(kind, wanted)
+    return isinstance(kind, wanted) or any(_contains(each, wanted) for each in _item_types(kind) or ())
 
 
-def _with_members(key: Any, kind: types.Type) -> Any:
-    """Replace the values in a decoded key with the enum members that they stand for."""
+def _with_classes(key: Any, kind: types.Type) -> Any:
+    """Replace the values in a decoded key with the enum members and NamedTuples that they stand for."""
     match kind:
         case types.TupleType():
-            return tuple(map(_with_members, key, kind.item_types))
+            return tuple(map(_with_classes, key, kind.item_types))
+        case types.NamedTupleType():
+            items = map(_with_classes, key, _item_types(kind) or ())
+            return tuple.__new__(get_origin(kind.cls) or kind.cls, items)
         case types.VarTupleType():
-            return tuple(_with_members(item, kind.item_type) for item in key)
+            return tuple(_with_classes(item, kind.item_type) for item in key)
     return kind.cls(key) if isinstance(kind, types.EnumType) else key
 
 

@@ -64,6 +64,8 @@ def random_value(kind: types.Type, random: Random) -> Any:
             return [random_value(kind.item_type, random) for _ in range(random.randint(0, LARGEST))]
         case types.TupleType():
             return [random_value(item, random) for item in kind.item_types]
+        case types.NamedTupleType():
+            return [random_value(field.type, random) for field in kind.fields]
         case types.DictType():
             pairs = range(random.randint(0, LARGEST))
             return {random_value(kind.key_type, random): random_value(kind.value_type, random) for _ in pairs}

@@ -57,10 +57,10 @@ class Table(MutableMapping[K, V]):
             def deposit(self, name: str, amount: int) -> None:
                 self.accounts[name].balance += amount
 
-    Keys are `str`, `bytes`, `int`, `UUID`, `date`, `datetime`, `Decimal`, enums, or tuples of them; a key of another
-    type raises TypeError. Rows have any type that a field may have. They are stored in the node's database, and an
-    operation loads only the rows that it uses. The library creates the table from the annotation; do not call the
-    constructor. To find rows by their attributes, declare an `Index`.
+    Keys are `str`, `bytes`, `int`, `UUID`, `date`, `datetime`, `Decimal`, enums, or tuples or NamedTuples of them; a
+    key of another type raises TypeError. Rows have any type that a field may have. They are stored in the node's
+    database, and an operation loads only the rows that it uses. The library creates the table from the annotation; do
+    not call the constructor. To find rows by their attributes, declare an `Index`.
 
     An assignment raises TypeError if the value has the wrong type. A row that a command has read or assigned is stored
     again when the command returns, so it can be changed in place. At that point, two rows must not share a mutable
