@@ -1,5 +1,5 @@
 from .apps.replicated.execution.blocks import block as block, now as now
-from .apps.replicated.execution.context import caller as caller
+from .apps.replicated.execution.context import Caller as Caller, caller as caller
 from .apps.replicated.model.events import emit as emit
 from .apps.replicated.model.hooks import end_of_block as end_of_block, genesis as genesis
 from .apps.replicated.model.indexes.declaration import Index as Index

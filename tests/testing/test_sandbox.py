@@ -5,16 +5,17 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from bftkit import CommandFailed, Rejected, Replicated, caller, command, emit, now, query, schedule
+from bftkit import Caller, CommandFailed, Rejected, Replicated, caller, command, emit, now, query, schedule
 from bftkit.apps.replicated.batteries.locks import Locks
 from bftkit.testing import Sandbox
 
 HOUR = timedelta(hours=1)
+ANN, BOB = Caller("acme", "ann"), Caller("bob")
 
 
 @dataclass
 class Rung:
-    owner: bytes
+    owner: Caller
     at: datetime
 
 
@@ -30,7 +31,7 @@ class Alarms(Replicated, events=[Rung]):
 
     @add.check
     def check_add(self, hours: int, divisor: int = 1) -> None:
-        if caller() == b"eve":
+        if caller().name == "eve":
             raise Rejected("not eve")
 
     @command(internal=True)
@@ -47,10 +48,10 @@ class Alarms(Replicated, events=[Rung]):
 def test_each_timer_runs_at_its_time_with_its_caller():
     sandbox = Sandbox(Alarms())
     start = sandbox.now
-    for sandbox.caller, hours in ((b"ann", 2), (b"bob", 1), (b"bob", 9)):
+    for sandbox.caller, hours in ((ANN, 2), (BOB, 1), (BOB, 9)):
         sandbox.call(Alarms.add, hours)
     sandbox.advance(3 * HOUR)
-    assert sandbox.emitted(Rung) == [Rung(b"bob", start + HOUR), Rung(b"ann", start + 2 * HOUR)]
+    assert sandbox.emitted(Rung) == [Rung(BOB, start + HOUR), Rung(ANN, start + 2 * HOUR)]
     assert sandbox.call(Alarms.time) == start + 3 * HOUR
 
 
@@ -64,7 +65,7 @@ def test_a_failed_command_leaves_no_row_timer_or_event():
 
 
 def test_checks_and_internal_commands_refuse_calls():
-    sandbox = Sandbox(Alarms(), caller=b"eve")
+    sandbox = Sandbox(Alarms(), caller=("acme", "eve"))
     for method, words in ((Alarms.add, "not eve"), (Alarms.ring, "no such command")):
         with pytest.raises(Rejected, match=words):
             sandbox.call(method, 1)
@@ -87,3 +88,8 @@ def test_counters_follow_the_chosen_generation():
 def test_the_time_advances_by_a_timedelta():
     with pytest.raises(TypeError, match="duration must be a timedelta"):
         Sandbox(Alarms()).advance(5)  # type: ignore[arg-type]  # the mistake that is tested
+
+
+def test_a_string_is_not_a_caller():
+    with pytest.raises(TypeError, match="caller must be a Caller"):
+        Sandbox(Alarms(), caller="jo").call(Alarms.add, 1)  # type: ignore[arg-type]  # the mistake that is tested

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import msgspec
 from msgspec.structs import replace
 
-from bftkit import Index, Rejected, Replicated, SigningKey, Table, command, emit, now, schedule
+from bftkit import Caller, Index, Rejected, Replicated, SigningKey, Table, command, emit, now, schedule
 from bftkit.apps.replicated import BlockHeader, ErrorCode, Limits, encode_call
 from bftkit.apps.replicated.batteries.dictionary import Dict
 from bftkit.apps.replicated.batteries.ledger import Ledger, Transfer
@@ -24,7 +24,7 @@ from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.core.ids import canonical
 from tests.apps.replicated.model.hosted import run_block
 
-ANN, BOB = (SigningKey(bytes([number]) * 32).public_key for number in (1, 2))
+ANN, BOB = Caller("ann"), Caller("bob")
 LIMITS = Limits(max_row_bytes=4_000, max_result_bytes=5_000, max_answer_bytes=5_000)
 
 
@@ -79,7 +79,7 @@ class Replica:
         outcome = results, self.runner.hook_failures, self.runner.emitted.events, self.machine.state_root()
         self.found["hashes"].append(sha256(canonical(outcome)).hexdigest())
 
-    def submit(self, *commands: bytes, caller: bytes = ANN) -> None:
+    def submit(self, *commands: bytes, caller: Caller = ANN) -> None:
         self.header = BlockHeader(self.header.height + 1, 10_000 + 10 * self.header.height)
         self.note(run_block(self.runner, *commands, header=self.header, limits=LIMITS, caller=caller))
 
@@ -103,7 +103,7 @@ def calls_and_state(found: dict[str, Any]) -> None:
 
 
 def batteries(found: dict[str, Any]) -> None:
-    replica, key = Replica(found), ANN
+    replica, key = Replica(found), SigningKey(bytes([1]) * 32).public_key
     replica.calls(Queue.take, ("q", -1.0), ("q", 1.0, -1.0), ("q", 1.0, 0.0, "w", 2.0), ("q", 1.0, 0.0, "", 1.0))
     store = Replica(found, Dict())
     store.calls(Dict.put, ("a", "x" * 3_000), ("b", "x" * 3_000))
@@ -118,8 +118,8 @@ def batteries(found: dict[str, Any]) -> None:
         store.read(encode_call(Dict.scan, "", 1))
     replica.calls(Ledger.open, ("a", []), ("a", [key, key]), ("a", [b""]), ("a", [key], 2), ("a", [key]), ("a", [key]))
     replica.calls(Ledger.issue, ("b", 1), ("a", 0), ("a", 5))
-    order = Transfer(key, "a", "a", 1, 0)
-    orders = order, replace(order, issuer=b""), replace(order, nonce=9), replace(order, amount=9)
+    order = Transfer(ANN.account, "a", "a", 1, 0)
+    orders = order, replace(order, issuer=""), replace(order, nonce=9), replace(order, amount=9)
     replica.calls(Ledger.transfer, *((each, {}) for each in orders))
     replica.submit(encode_call(Ledger.issue, "a", 1), caller=BOB)
 

@@ -4,6 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
+import msgspec
+
 from bftkit.apps.replicated.execution.blocks import (
     GENERATION_SPAN,
     LAST_GENERATION,
@@ -11,6 +13,7 @@ from bftkit.apps.replicated.execution.blocks import (
     after_block,
     milliseconds_of,
 )
+from bftkit.apps.replicated.execution.context import Caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.events import BlockEvent, with_shapes
 from bftkit.apps.replicated.execution.first_state import run_genesis
@@ -22,7 +25,7 @@ from bftkit.apps.replicated.model.events import events_of
 from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.apps.replicated.model.procedures import procedure_of
 from bftkit.apps.replicated.model.replicated import Replicated
-from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST, digest_of
+from bftkit.core.ids import ZERO_DIGEST, digest_of
 from bftkit.errors import CommandFailed
 
 P = ParamSpec("P")
@@ -38,7 +41,7 @@ class Sandbox:
 
     ::
 
-        shop = Sandbox(Shop(), caller=ANN)
+        shop = Sandbox(Shop(), caller=Caller("acme", "ann"))
         order = shop.call(Shop.order, "tea")
         shop.advance(timedelta(days=1))
         assert shop.emitted(Expired) == [Expired(order)]
@@ -50,7 +53,7 @@ class Sandbox:
         self,
         application: Replicated,
         *,
-        caller: bytes = bytes(PUBLIC_KEY_BYTES),
+        caller: Caller | tuple[str, str] = ("test", ""),
         time: datetime = START_TIME,
         version: int | None = None,
         generation: int = 0,
@@ -75,8 +78,8 @@ class Sandbox:
             raise TypeError(f"Sandbox needs an instance of a Replicated class, such as Bank(), not {application!r}")
         if not 0 <= generation <= LAST_GENERATION:
             raise ValueError(f"generation must be between 0 and {LAST_GENERATION}, not {generation}")
-        self.caller: bytes = caller
-        """The public key that `caller()` returns in subsequent commands.
+        self.caller: Caller | tuple[str, str] = caller
+        """The account and the name that `caller()` returns in subsequent commands.
 
         Set this attribute to act as another caller.
         """
@@ -126,9 +129,15 @@ class Sandbox:
                 result = self._runner.query(call, self._header.height)
             self._raise_failure()
         else:
-            (result,) = self._run_block(self._header.time_ms, [call])
+            (result,) = self._run_block(self._header.time_ms, [(self._caller(), call)])
             self._run_timers(self._header.time_ms)
         return value_of(result)
+
+    def _caller(self) -> Caller:
+        try:
+            return msgspec.convert(self.caller, Caller)
+        except msgspec.ValidationError:
+            raise TypeError(f'caller must be a Caller, such as Caller("acme", "ann"), not {self.caller!r}') from None
 
     def advance(self, duration: timedelta) -> None:
         """Advance the clock, running each timer at its scheduled time.
@@ -186,11 +195,11 @@ class Sandbox:
                 )
             self._run_block(max(due_ms, self._header.time_ms), [])
 
-    def _run_block(self, time_ms: int, commands: list[bytes]) -> Sequence[Result]:
+    def _run_block(self, time_ms: int, calls: list[tuple[Caller, bytes]]) -> Sequence[Result]:
         runner, results = self._runner, list[Result]()
         self._header = BlockHeader(self._header.height + 1, time_ms, self._hash, "n0")
-        runner.run(self._header, self._version, self._limits, ((self.caller, each) for each in commands), results)
-        self._hash = digest_of("sandbox block", (self._header, self.caller, commands))
+        runner.run(self._header, self._version, self._limits, calls, results)
+        self._hash = digest_of("sandbox block", (self._header, calls))
         self._events += with_shapes(runner.emitted.events)
         self._raise_failure()
         return results

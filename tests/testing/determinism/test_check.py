@@ -48,15 +48,15 @@ def test_scheduled_commands_and_hooks_are_checked_too(machine):
     assert (finding.effect, finding.cause) == ("state", "clock")
 
 
-def test_the_keys_that_the_genesis_names_are_callers():
-    founders = [b"a" * 32, "bb" * 32]
+def test_the_accounts_that_the_genesis_names_are_callers():
+    founders = ["acme", "bb" * 32]
     verdict = check_application(wrong.Founders, count=30, genesis_arguments={"founders": founders})
     assert verdict.finding is not None
     assert verdict.finding.cause == "clock"
 
 
-def test_given_commands_come_from_the_first_key_that_the_genesis_names():
-    votes, founders = [encode_call(wrong.Founders.vote)] * 10, [b"a" * 32, b"b" * 32]
+def test_given_commands_come_from_the_first_account_that_the_genesis_names():
+    votes, founders = [encode_call(wrong.Founders.vote)] * 10, ["acme", "globex"]
     verdict = check_application(wrong.Founders, votes, count=10, genesis_arguments={"founders": founders})
     assert (verdict.ok, verdict.raised) == (True, {})
 

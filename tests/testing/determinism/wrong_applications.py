@@ -152,13 +152,13 @@ class CountingQueries(Words):
 
 
 class ClockInTimer(Replicated):
-    """Only its scheduled command reads the clock. That runs if the caller has a key, and the agreed time moves."""
+    """Only its scheduled command reads the clock. That runs if there is a caller, and the agreed time moves."""
 
     hour: int = 0
 
     @command
     def plan(self) -> None:
-        if len(caller()) == 32:
+        if caller().account:
             schedule(now() + timedelta(seconds=1), ClockInTimer.ring)
 
     @command(internal=True)
@@ -180,17 +180,17 @@ class ClockInHook(Replicated):
 class Founders(Replicated):
     """Reads the clock, but only once all founders have voted."""
 
-    votes: Table[bytes, bool]
+    votes: Table[str, bool]
 
     @genesis
-    def start(self, founders: list[bytes]) -> None:
+    def start(self, founders: list[str]) -> None:
         self.votes = dict.fromkeys(founders, False)
 
     @command
     def vote(self) -> float:
-        if caller() not in self.votes:
+        if caller().account not in self.votes:
             raise Rejected("only founders vote")
-        self.votes[caller()] = True
+        self.votes[caller().account] = True
         return time.time() if all(self.votes.values()) else 0.0
 
 

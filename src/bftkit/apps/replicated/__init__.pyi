@@ -5,7 +5,7 @@ from .execution.blocks import (
     next_number as next_number,
     now as now,
 )
-from .execution.context import application_version as application_version, caller as caller
+from .execution.context import Caller as Caller, application_version as application_version, caller as caller
 from .execution.error_codes import ErrorCode as ErrorCode
 from .execution.limits import Limits as Limits
 from .model.calls import TypedCalls as TypedCalls

@@ -4,7 +4,6 @@ The same commands are executed under different conditions: a different set order
 snapshots and restarts in between. If a result differs, each condition is changed alone to find the cause.
 """
 
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import zip_longest
@@ -13,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.apps.replicated.execution.context import Caller, is_account
 from bftkit.apps.replicated.execution.error_codes import ErrorCode
 from bftkit.apps.replicated.execution.first_state import plain_arguments, run_genesis
 from bftkit.apps.replicated.execution.limits import Limits
@@ -20,6 +20,7 @@ from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.loading import load_application
 from bftkit.apps.replicated.model.machine import Application
 from bftkit.apps.replicated.model.transaction import large_field_warning
+from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.errors import ConfigurationError
 from bftkit.extras import missing_extra
 from bftkit.testing.determinism.conditions import CAUSES, Laboratory
@@ -39,8 +40,8 @@ WHOLE = 10
 DAMAGED = 0.2
 """Fraction of generated commands that are corrupted, after the initial intact commands."""
 LONGEST_RANDOM_COMMAND = 24
-UNNAMED_CALLERS = (b"\x01" * 32, b"\x02" * 32)
-"""Public keys of synthetic callers, used in addition to the keys found in the genesis arguments."""
+UNNAMED_CALLERS = (Caller("eve"), Caller("bob", "ann"), Caller("01" * PUBLIC_KEY_BYTES))
+"""Synthetic callers, used in addition to those found in the genesis arguments."""
 
 UNTESTED_MIGRATION = (
     "the @migration was not tested: it fails after random commands, or the previous version needs other "
@@ -111,8 +112,8 @@ def check_application(
 ) -> ApplicationVerdict:
     """Execute commands under varying conditions, and compare the results and states after each batch.
 
-    Callers are the public keys in the genesis arguments plus two synthetic keys. The first caller submits all of
-    `commands`.
+    Callers are the accounts and public keys in the genesis arguments plus three synthetic ones. The first caller
+    submits all of `commands`.
 
     Args:
         application: The state machine class, or "package.module:Class". Other processes must be able to import it.
@@ -136,10 +137,11 @@ def check_application(
     random, arguments = Random(seed), plain_arguments(genesis_arguments)
     machine = load_application(name)
     run_genesis(machine, arguments, machine.application_version, Limits())  # only for its exceptions
-    given, keys = list(commands), [*_keys_in(arguments), *UNNAMED_CALLERS]
+    named = _callers_in([*(genesis_arguments or {}).values(), *arguments.values()])
+    given, known = list(commands), list(dict.fromkeys([*named, *UNNAMED_CALLERS]))
     chosen = _enough(list(given), machine.make_command, count, random)
     batches = _in_batches(chosen, random)
-    callers = keys[:1] * len(given) + random.choices(keys, k=len(chosen) - len(given))
+    callers = known[:1] * len(given) + random.choices(known, k=len(chosen) - len(given))
     with Laboratory(name, arguments, callers) as laboratory:
         usual = laboratory.execute(batches)
         finding = _find(laboratory, batches, usual)
@@ -161,15 +163,17 @@ def check_application(
     )
 
 
-def _keys_in(value: Any) -> Iterator[bytes]:
-    """Yield the values in a genesis argument that look like public keys: 32 bytes, or 64 hexadecimal digits."""
-    if isinstance(value, dict | list | tuple):
-        for item in value.items() if isinstance(value, dict) else value:
-            yield from _keys_in(item)
-    elif isinstance(value, str) and re.fullmatch(r"[0-9a-fA-F]{64}", value):
-        yield bytes.fromhex(value)
-    elif isinstance(value, bytes) and len(value) == len(UNNAMED_CALLERS[0]):
+def _callers_in(value: Any) -> Iterator[Caller]:
+    """Yield the values in a genesis argument that look like callers, accounts or public keys."""
+    if isinstance(value, Caller):
         yield value
+    elif isinstance(value, dict | list | tuple):
+        for item in value.items() if isinstance(value, dict) else value:
+            yield from _callers_in(item)
+    elif isinstance(value, str) and is_account(value):
+        yield Caller(value)
+    elif isinstance(value, bytes) and len(value) == PUBLIC_KEY_BYTES:
+        yield Caller(value.hex())
 
 
 def _enough(commands: list[bytes], make: Callable[[Random], bytes], count: int, random: Random) -> list[bytes]:

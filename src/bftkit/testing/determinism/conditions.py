@@ -12,6 +12,7 @@ from typing import Any, Self
 
 import msgspec
 
+from bftkit.apps.replicated.execution.context import Caller
 from bftkit.errors import ApplicationError
 from bftkit.platform import require_posix
 from bftkit.testing.determinism.runs import ApplicationRun, Interruption, Trace, read_message, write_message
@@ -43,8 +44,8 @@ INTERRUPTED, RESTARTED = 0.3, 0.02
 class Laboratory:
     """Runs a state machine in subprocesses, with one process for each combination of hash seed and locale."""
 
-    def __init__(self, application: str, arguments: dict[str, Any], callers: list[bytes]) -> None:
-        """Prepare to run an application, where `callers` holds the caller's public key for each command."""
+    def __init__(self, application: str, arguments: dict[str, Any], callers: list[Caller]) -> None:
+        """Prepare to run an application, where `callers` holds the caller of each command."""
         require_posix("the determinism check")
         self._callers = callers
         self._arguments = arguments

@@ -19,6 +19,7 @@ from typing import IO, Any, Literal
 import msgspec
 
 from bftkit.apps.replicated.execution.blocks import BlockHeader, after_block
+from bftkit.apps.replicated.execution.context import Caller
 from bftkit.apps.replicated.execution.events import BlockEvent
 from bftkit.apps.replicated.execution.first_state import run_genesis
 from bftkit.apps.replicated.execution.limits import Limits
@@ -49,8 +50,8 @@ class ApplicationRun(msgspec.Struct, kw_only=True):
     height: int = 0
     """The height of the starting snapshot."""
     batches: list[list[bytes]]
-    callers: list[bytes]
-    """The caller's public key for each command, across all batches."""
+    callers: list[Caller]
+    """The caller of each command, across all batches."""
     interruptions: dict[int, Interruption] = {}
     """The snapshot or restore to perform after a batch, keyed by batch index."""
     now: float

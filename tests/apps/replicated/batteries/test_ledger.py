@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from hypothesis import given, strategies as st
 
-from bftkit import Cluster, Rejected
+from bftkit import Caller, Cluster, Rejected
 from bftkit.apps.replicated.batteries.ledger import MAX_OWNERS, MAX_SUPPLY, Ledger, Transfer
 from bftkit.apps.replicated.execution.context import executing
 from bftkit.apps.replicated.model.machine import interface_of
@@ -13,7 +13,8 @@ from bftkit.apps.replicated.model.procedures import procedure_of
 from bftkit.signatures import SigningKey
 from tests.apps.replicated.model.replicas import run_replicas
 
-BANK, OTHER_BANK, *OWNERS = [SigningKey(bytes([number]) * 32) for number in range(1, 6)]
+BANK, OTHER_BANK = Caller("bank", "ann"), Caller("other-bank", "ann")
+STRANGER, *OWNERS = [SigningKey(bytes([number]) * 32) for number in range(2, 6)]
 PUBLIC = [owner.public_key for owner in OWNERS]
 
 
@@ -27,13 +28,13 @@ def funded():
     ledger = Ledger()
     ledger.open("eve", PUBLIC, 2)
     ledger.open("bob", PUBLIC[:1])
-    with executing(BANK.public_key):
+    with executing(BANK):
         ledger.issue("eve", 10)
     return ledger
 
 
 def order(**changes):
-    usual = {"issuer": BANK.public_key, "source": "eve", "target": "bob", "amount": 4, "nonce": 0}
+    usual = {"issuer": BANK.account, "source": "eve", "target": "bob", "amount": 4, "nonce": 0}
     return Transfer(**usual | changes)
 
 
@@ -66,16 +67,16 @@ def test_a_transfer_to_the_same_account_changes_no_balance(ledger):
     [
         ({"nonce": 1}, None, "invalid nonce for account eve: -?[01]; expected 0"),
         ({"nonce": -1}, None, "invalid nonce for account eve: -?[01]; expected 0"),
-        ({"issuer": OTHER_BANK.public_key}, None, "the order is for another ledger"),
+        ({"issuer": OTHER_BANK.account}, None, "the order is for another ledger"),
         ({"amount": 11}, None, r"between 1 and eve's balance \(10\)"),
         ({"amount": 0}, None, r"between 1 and eve's balance \(10\)"),
         ({"amount": -4}, None, r"between 1 and eve's balance \(10\)"),
         ({"target": "ann"}, None, "unknown account: ann"),
         ({}, {}, "signatures: expected 2, got 0"),
         ({}, sign(order(), OWNERS[:1]), "signatures: expected 2, got 1"),
-        ({}, sign(order(), [OWNERS[0], OTHER_BANK]), "signatures: expected 2, got 1"),
+        ({}, sign(order(), [OWNERS[0], STRANGER]), "signatures: expected 2, got 1"),
         ({}, sign(order(amount=3)), "signatures: expected 2, got 0"),
-        ({}, sign(order(issuer=OTHER_BANK.public_key)), "signatures: expected 2, got 0"),
+        ({}, sign(order(issuer=OTHER_BANK.account)), "signatures: expected 2, got 0"),
         (
             {},
             {PUBLIC[0]: OWNERS[0].sign(order().statement()), PUBLIC[1]: OWNERS[0].sign(order().statement())},
@@ -121,25 +122,30 @@ def test_an_account_is_opened_once(ledger):
 
 
 def test_only_the_first_issuer_creates_money(ledger):
-    with executing(OTHER_BANK.public_key), pytest.raises(Rejected, match="only the issuer"):
+    with executing(OTHER_BANK), pytest.raises(Rejected, match="only the issuer"):
         ledger.issue("bob", 1)
     for amount in (0, -1, MAX_SUPPLY - 9):
-        with executing(BANK.public_key), pytest.raises(Rejected, match="between 1 and the unissued supply"):
+        with executing(BANK), pytest.raises(Rejected, match="between 1 and the unissued supply"):
             ledger.issue("bob", amount)
     assert (ledger.total, balances(ledger)) == (10, {"eve": 10, "bob": 0})
+
+
+def test_every_name_in_the_issuing_account_creates_money(ledger):
+    with executing(Caller(BANK.account, "bob")):
+        assert ledger.issue("bob", 1) == 1
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_the_genesis_names_the_issuer_so_that_no_node_can_come_first():
-    arguments = {"issuer": BANK.public_key.hex()}
+    arguments = {"issuer": BANK.account}
     async with Cluster.in_memory(1, Ledger, engine="raft", genesis_arguments=arguments) as cluster:
         await cluster.call(Ledger.open, "eve", PUBLIC)
         with pytest.raises(Rejected, match="only the issuer"):
             await cluster.call(Ledger.issue, "eve", 10)
-        assert (await cluster.call(Ledger.draft, "eve", "eve", 1)).issuer == BANK.public_key
+        assert (await cluster.call(Ledger.draft, "eve", "eve", 1)).issuer == BANK.account
     with pytest.raises(Rejected):
-        Ledger().name_issuer(b"short")
+        Ledger().name_issuer("bank/ann")
 
 
 NAMES = st.sampled_from(["eve", "bob", "ann"])
@@ -162,9 +168,9 @@ def test_no_command_breaks_the_total(calls):
     ledger = Ledger()
     for owner, threshold in (("eve", 1), ("bob", 2)):
         ledger.open(owner, PUBLIC, threshold)
-    for key, (method, arguments) in calls:
+    for sender, (method, arguments) in calls:
         before, moved = ledger.total, state_of(ledger)
-        with executing(key.public_key):
+        with executing(sender):
             try:
                 method(ledger, *arguments)
             except Rejected:

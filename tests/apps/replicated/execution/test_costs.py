@@ -4,6 +4,7 @@ import sys
 
 import pytest
 
+from bftkit import Caller
 from bftkit.apps.replicated import BlockHeader, Limits, encode_call
 from bftkit.apps.replicated.batteries.dictionary import Dict
 from bftkit.apps.replicated.execution.results import Result
@@ -14,7 +15,7 @@ from tests.apps.replicated.model.hosted import Hosted
 def calls_per_command(member: Hosted, callers: int, heights: range) -> float:
     """Execute and hash blocks with one `Dict.put` per caller, and count the Python calls without the stack padding."""
     blocks = [
-        [(each.to_bytes(32), encode_call(Dict.put, f"key{each}", f"{height:128}")) for each in range(callers)]
+        [(Caller("acme", str(each)), encode_call(Dict.put, f"key{each}", f"{height:128}")) for each in range(callers)]
         for height in heights
     ]
     calls, previous, results = 0, sys.getprofile(), [list[Result]() for _ in heights]

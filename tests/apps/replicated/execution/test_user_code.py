@@ -17,7 +17,7 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
-from bftkit import Replicated, command, query
+from bftkit import Caller, Replicated, command, query
 from bftkit.apps.replicated import BlockHeader, Limits
 from bftkit.apps.replicated.batteries.counter import Counter
 from bftkit.apps.replicated.execution.context import caller, command_context
@@ -64,7 +64,7 @@ def run(machine: Any, *commands: bytes) -> list[Result]:
     return run_block(CommandRunner(machine), *commands, header=BlockHeader(HEIGHT))
 
 
-def run_as(machine: Any, *calls: tuple[bytes, bytes], version: int = 1) -> list[Result]:
+def run_as(machine: Any, *calls: tuple[Caller, bytes], version: int = 1) -> list[Result]:
     results: list[Result] = []
     CommandRunner(machine).run(BlockHeader(HEIGHT), version, Limits(), calls, results)
     return results
@@ -231,7 +231,7 @@ def test_a_result_is_appended_before_the_next_call_is_taken():
 
     def calls():
         for count in range(1, 4):
-            yield b"alice", b"a"
+            yield Caller("alice"), b"a"
             assert results[-1] == b"%d" % count
 
     CommandRunner(scripted()).run(BlockHeader(HEIGHT), 1, Limits(), calls(), results)
@@ -239,8 +239,10 @@ def test_a_result_is_appended_before_the_next_call_is_taken():
 
 
 def test_a_command_knows_its_caller_and_the_version_of_the_application():
-    machine = scripted(who=lambda: caller(), version=lambda: b"%d" % command_context().application_version)
-    calls = (b"alice", b"who"), (b"alice", b"version"), (b"bob", b"who")
+    machine = scripted(
+        who=lambda: str(caller()).encode(), version=lambda: b"%d" % command_context().application_version
+    )
+    calls = (Caller("alice"), b"who"), (Caller("alice"), b"version"), (Caller("bob"), b"who")
     assert run_as(machine, *calls, version=3) == [b"alice", b"3", b"bob"]
     with pytest.raises(RuntimeError, match="no command is being executed"):
         caller()
@@ -336,5 +338,5 @@ def test_a_changed_decimal_context_reaches_neither_the_next_caller_nor_the_node(
 
     machine = scripted(less=coarsen)
     with localcontext(prec=5):
-        assert run_as(machine, (b"alice", b"less"), (b"bob", b"less")) == [b"27", b"27"]
+        assert run_as(machine, (Caller("alice"), b"less"), (Caller("bob"), b"less")) == [b"27", b"27"]
         assert getcontext().prec == 5

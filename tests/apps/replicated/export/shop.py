@@ -12,7 +12,7 @@ from uuid import UUID
 
 import msgspec
 
-from bftkit import Cluster, Index, Table, block, caller, command, genesis, now, query, schedule, unschedule
+from bftkit import Caller, Cluster, Index, Table, block, caller, command, genesis, now, query, schedule, unschedule
 from bftkit.apps.replicated import generation
 from bftkit.apps.replicated.batteries.store import Store
 
@@ -30,7 +30,7 @@ class Order(msgspec.Struct):
 
 class Shop(Store, name="shop"):
     orders: Annotated[Table[int, Order], Index("customer"), Index("code", unique=True)]
-    reminded: Table[str, bytes]
+    reminded: Table[str, Caller]
     keyed: Table[tuple[str, bytes, int, UUID, date, datetime, Decimal, Size, tuple[int, ...]], None]
     currency: str = ""
     sold: int = 0
@@ -53,11 +53,11 @@ class Shop(Store, name="shop"):
         return unschedule(timer)
 
     @command(internal=True)
-    def remind(self, name: str, length: int = 32) -> None:
-        self.reminded[name] = caller()[:length]
+    def remind(self, name: str, length: int = 64) -> None:
+        self.reminded[name] = Caller(caller().account[:length], caller().name)
 
     @query
-    def reminder_of(self, name: str) -> bytes | None:
+    def reminder_of(self, name: str) -> Caller | None:
         return self.reminded.get(name)
 
     @query

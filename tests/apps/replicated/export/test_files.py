@@ -9,7 +9,7 @@ from uuid import UUID
 import anyio
 import pytest
 
-from bftkit import Cluster, ConfigurationError, NotReady, SigningKey
+from bftkit import Caller, Cluster, ConfigurationError, NotReady, SigningKey
 from bftkit.apps.replicated import Limits
 from bftkit.apps.replicated.batteries.locks import Lease, Locks
 from bftkit.apps.replicated.batteries.queue import Queue
@@ -87,7 +87,10 @@ async def test_rows_and_timers_come_along(origin):
         assert await calls.call(Shop.totals) == (len(NAMES), len(NAMES), "EUR")
         assert await calls.call(Shop.cancel, "a", origin.timers["a"])
         await cluster.advance(timedelta(hours=2), timeout=60)
-        assert [await calls.call(Shop.reminder_of, name) for name in NAMES] == [None, *5 * [KEY.public_key]]
+        assert [await calls.call(Shop.reminder_of, name) for name in NAMES] == [
+            None,
+            *5 * [Caller(KEY.public_key.hex())],
+        ]
 
 
 async def test_an_export_that_lost_a_row_is_refused(origin):

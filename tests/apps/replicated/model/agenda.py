@@ -5,7 +5,20 @@ from datetime import datetime, timedelta
 from random import Random
 from typing import Any
 
-from bftkit import Rejected, Replicated, Table, block, caller, command, end_of_block, now, query, schedule, unschedule
+from bftkit import (
+    Caller,
+    Rejected,
+    Replicated,
+    Table,
+    block,
+    caller,
+    command,
+    end_of_block,
+    now,
+    query,
+    schedule,
+    unschedule,
+)
 from bftkit.apps.replicated import BlockHeader, Limits, encode_call, sample_command
 from bftkit.apps.replicated.execution.blocks import after_block
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
@@ -16,7 +29,7 @@ from tests.apps.replicated.model.hosted import run_block
 
 
 class Agenda(Replicated):
-    rung: Table[int, tuple[str, datetime, bytes]]
+    rung: Table[int, tuple[str, datetime, Caller]]
     blocks: int = 0
     is_broken: bool = False
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from bftkit import Rejected, Replicated, caller, command, query
+from bftkit import Caller, Rejected, Replicated, caller, command, query
 
 
 class Bank(Replicated):
@@ -78,7 +78,7 @@ class Odd(Replicated):
         self.log.append(object())  # type: ignore[arg-type]  # the mistake that is tested
 
     @command
-    def key(self) -> bytes:
+    def key(self) -> Caller:
         return caller()
 
     @command

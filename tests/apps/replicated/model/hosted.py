@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from bftkit import Replicated
+from bftkit import Caller, Replicated
 from bftkit.apps.replicated import Limits, encode_call
 from bftkit.apps.replicated.execution.blocks import BlockHeader
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
@@ -14,7 +14,7 @@ from bftkit.apps.replicated.state.store import StateStore
 from bftkit.chain.storage.database import Database
 from tests.apps.replicated.state.states import CountingDatabase
 
-CALLER = b"c" * 32
+CALLER = Caller("acme", "ann")
 
 
 def run_block(
@@ -22,7 +22,7 @@ def run_block(
     *commands: bytes,
     header: BlockHeader = BlockHeader(1),  # noqa: B008  # frozen
     limits: Limits = Limits(),  # noqa: B008  # frozen
-    caller: bytes = CALLER,
+    caller: Caller = CALLER,
 ) -> list[Result]:
     """Execute one block under version 1, and return its results."""
     results: list[Result] = []

@@ -4,7 +4,7 @@ from typing import assert_type
 
 import pytest
 
-from bftkit import Cluster, CommandFailed, NotReady, OutcomeUnknown, Rejected
+from bftkit import Caller, Cluster, CommandFailed, NotReady, OutcomeUnknown, Rejected
 from bftkit.apps.replicated import ErrorCode
 from bftkit.apps.replicated.batteries import Dict, Queue
 from tests.apps.replicated.model.bank import Bank, Odd
@@ -45,7 +45,7 @@ async def test_exceptions_reach_the_caller_and_the_group_goes_on():
             await node.call(Odd.recurse, "eve")
         assert failure.value.kind == "RecursionError"
         key = await node.call(Odd.key)
-        assert len(key) == 32
+        assert isinstance(key, Caller)
         assert await node.call(Odd.key) == key
         assert await cluster.nodes[1].call(Odd.key) != key
 

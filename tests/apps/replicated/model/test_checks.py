@@ -7,6 +7,7 @@ from typing import Any, assert_type
 import pytest
 
 from bftkit import (
+    Caller,
     CommandFailed,
     ConfigurationError,
     Rejected,
@@ -31,7 +32,7 @@ from tests.apps.replicated.model.replicas import run_replicas
 
 class Moody(Purse):
     @command
-    def act(self, how: str, *, times: int = 1) -> bytes:
+    def act(self, how: str, *, times: int = 1) -> Caller:
         self.money += 1
         return caller()
 
@@ -40,7 +41,7 @@ class Moody(Purse):
         if how == "write":
             self.money = 100
         elif how == "tell":
-            raise Rejected(f"{caller().hex()} {times}")
+            raise Rejected(f"{caller()} {times}")
         elif how == "answer":
             return False  # type: ignore[return-value]
         elif how:
@@ -50,7 +51,7 @@ class Moody(Purse):
 
 def run(machine: Any, *commands: bytes) -> list[str]:
     """Execute a block as a Byzantine member may order it, and return each failure, or an empty string."""
-    results = run_block(CommandRunner(machine), *commands, caller=b"key")
+    results = run_block(CommandRunner(machine), *commands, caller=Caller("key"))
     return [each.kind or each.reason if isinstance(each, CommandFailure) else "" for each in results]
 
 
@@ -227,7 +228,7 @@ def test_a_decorator_either_runs_or_is_refused():
 def test_a_failing_check_fails_its_command_and_changes_nothing():
     moody, ways = Moody(), ("write", "tell", "answer", "raise", "")
     failures = run(TypedMachine(moody), *(encode_call(Moody.act, how, times=3) for how in ways))
-    assert (failures, moody.money) == (["RuntimeError", f"{b'key'.hex()} 3", "TypeError", "KeyError", ""], 1)
+    assert (failures, moody.money) == (["RuntimeError", "key 3", "TypeError", "KeyError", ""], 1)
 
 
 class Home(Replicated):

@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 import anyio
 
 from bftkit import (
+    Caller,
     Genesis,
     Node,
     Rejected,
@@ -49,7 +50,7 @@ class Diary(Replicated):
         return 1 // by
 
     @command
-    def context(self) -> tuple[bytes, int, datetime, str]:
+    def context(self) -> tuple[Caller, int, datetime, str]:
         return caller(), block().height, now(), block().origin
 
     @command

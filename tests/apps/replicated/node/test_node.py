@@ -55,7 +55,7 @@ async def test_a_command_sees_its_caller_and_its_block():
     async with Group(1).node() as node:
         for height in (1, 2):
             key, seen_height, time, origin = await call(node, Diary.context)
-            assert (key, seen_height, origin) == (KEYS[0].public_key, height, KEYS[0].public_key.hex())
+            assert (key.key, seen_height, origin) == (KEYS[0].public_key, height, KEYS[0].public_key.hex())
             assert node.validator.status().height >= height
             assert before <= time <= datetime.now(UTC) + timedelta(seconds=1)
 

@@ -3,6 +3,7 @@
 import msgspec
 
 from bftkit import Replicated, Table, caller, command, genesis, query
+from bftkit.apps.replicated.execution.context import is_account
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.core.public_key import public_key_problem
 from bftkit.signatures import verify
@@ -33,10 +34,10 @@ class Account(msgspec.Struct):
 class Transfer(msgspec.Struct, frozen=True):
     """A transfer order, to be signed by the owners of the source account."""
 
-    issuer: bytes
-    """The public key of the ledger's issuer.
+    issuer: str
+    """The `Caller.account` of the ledger's issuer.
 
-    It prevents replay on another ledger, so give the ledger of each chain its own issuer.
+    It prevents replay on another ledger, so give the issuer another name on each chain, such as "bank-test".
     """
     source: str
     target: str
@@ -62,8 +63,8 @@ class Ledger(Replicated):
     """
 
     accounts: Table[str, Account]
-    issuer: bytes = b""
-    """The public key of the node that may create money."""
+    issuer: str = ""
+    """The `Caller.account` that may create money, under any name."""
     total: int = 0
     """The sum of all balances.
 
@@ -71,17 +72,17 @@ class Ledger(Replicated):
     """
 
     @genesis
-    def name_issuer(self, issuer: bytes = b"") -> None:
+    def name_issuer(self, issuer: str = "") -> None:
         """Set the issuer from the genesis arguments.
 
         Args:
-            issuer: The public key of a node. If empty, the first node to issue money becomes the issuer.
+            issuer: A `Caller.account`. If empty, the account of the first caller to issue money is the issuer.
 
         Raises:
-            Rejected: The public key is invalid.
+            Rejected: No caller can have this account.
         """
-        if issuer and public_key_problem(issuer):
-            raise rejection(ErrorCode.INVALID_PUBLIC_KEY)
+        if issuer and not is_account(issuer):
+            raise rejection(ErrorCode.INVALID_ISSUER)
         self.issuer = issuer
 
     @command
@@ -124,11 +125,11 @@ class Ledger(Replicated):
             Rejected: The caller is not the issuer, the account does not exist, or the amount is out of range.
         """
         account = self._account(name)
-        if self.issuer not in (b"", caller()):
+        if self.issuer not in ("", caller().account):
             raise rejection(ErrorCode.NOT_THE_ISSUER)
         if not 0 < amount <= MAX_SUPPLY - self.total:
             raise rejection(ErrorCode.INVALID_ISSUE, MAX_SUPPLY - self.total, amount)
-        self.issuer = caller()
+        self.issuer = caller().account
         self.total += amount
         account.balance += amount
         return account.balance

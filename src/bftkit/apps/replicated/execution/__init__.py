@@ -3,7 +3,7 @@
 Like `bftkit.core`, this package is pure: its behaviour depends only on the blocks. Start with `user_code.py`.
 
 * `blocks.py`: `block()`, `now()`, `generation()` and `next_number()`.
-* `context.py`: `caller()`.
+* `context.py`: `caller()` and `Caller`.
 * `error_codes.py`: the library's refusals; `error_classes.py`: an application's subclasses of `Rejected`.
 * `first_state.py`: running the `@genesis` methods.
 """

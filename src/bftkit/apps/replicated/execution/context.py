@@ -1,19 +1,49 @@
 """The context of the running command: its caller, the application version and the limits."""
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import NamedTuple
 
 import msgspec
 
 from bftkit.apps.replicated.execution.limits import Limits
 
+_ACCOUNT = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
+_KEY = re.compile(r"[0-9a-f]{64}")
+
+
+class Caller(NamedTuple):
+    """The sender of a command: an account, and a name in it.
+
+    Any key of an account can claim any name in it. To count votes or approvals, count accounts.
+    """
+
+    account: str
+    """An organization, such as "acme", or the 64 hexadecimal digits of a key that signs for itself."""
+    name: str = ""
+    """The user or service for which the account has signed. It may be empty."""
+
+    @property
+    def key(self) -> bytes | None:
+        """The raw Ed25519 public key of a caller that signs for itself, or None for an organization."""
+        return bytes.fromhex(self.account) if _KEY.fullmatch(self.account) else None
+
+    def __str__(self) -> str:
+        return f"{self.account}/{self.name}" if self.name else self.account
+
+
+def is_account(text: str) -> bool:
+    """Return whether a string can be the `account` of a `Caller`."""
+    return bool(_ACCOUNT.fullmatch(text) or _KEY.fullmatch(text))
+
 
 class CommandContext(msgspec.Struct, frozen=True, gc=False):
     """The caller of a command, with the active application version and limits."""
 
-    caller: bytes | None
-    """The caller's public key, or None in a hook."""
+    caller: Caller | None
+    """The caller, or None in a hook."""
     application_version: int
     limits: Limits = Limits()
 
@@ -21,21 +51,21 @@ class CommandContext(msgspec.Struct, frozen=True, gc=False):
 _current: ContextVar[CommandContext | None] = ContextVar("bftkit_command", default=None)
 
 
-def caller() -> bytes:
-    """Identify the node that submitted the running command.
+def caller() -> Caller:
+    """Identify the sender of the running command.
 
-    Call this in a command or its check to authorize the caller. Every node sees the same key.
+    Call this in a command or its check to authorize the caller. Every node sees the same caller.
 
     Returns:
-        The node's raw Ed25519 public key (32 bytes).
+        The account that has signed the call, and the name that it has given.
 
     Raises:
         RuntimeError: There is no caller, for example in a query or a hook.
     """
-    key = command_context().caller
-    if key is None:
+    sender = command_context().caller
+    if sender is None:
         raise RuntimeError("cannot call caller() in a hook or in a command scheduled by a hook: a hook has no caller")
-    return key
+    return sender
 
 
 current_context: Callable[[], CommandContext | None] = _current.get
@@ -69,7 +99,7 @@ set_context: Callable[[CommandContext], object] = _current.set
 
 
 @contextmanager
-def executing(caller: bytes, application_version: int = 1) -> Iterator[None]:
+def executing(caller: Caller | None, application_version: int = 1) -> Iterator[None]:
     """Set the command context for the duration of a `with` block."""
     token = _current.set(CommandContext(caller, application_version))
     try:

@@ -83,6 +83,7 @@ class ErrorCode(StrEnum):
     DUPLICATE_OWNER = "duplicate_owner", "duplicate owner: each public key may be listed only once"
     INVALID_OWNER_COUNT = "invalid_owner_count", "number of owners must be between 1 and {0}, got {1}"
     INVALID_THRESHOLD = "invalid_threshold", "threshold must be between 1 and the number of owners ({0}), got {1}"
+    INVALID_ISSUER = "invalid_issuer", "the issuer must be the name of an account, or a key in 64 hexadecimal digits"
     NOT_THE_ISSUER = "not_the_issuer", "permission denied: only the issuer may create money"
     INVALID_ISSUE = "invalid_issue", "amount must be between 1 and the unissued supply ({0}), got {1}"
     WRONG_LEDGER = "wrong_ledger", "issuer mismatch: the order is for another ledger"

@@ -6,6 +6,8 @@ Due timers run before the commands, and end-of-block hooks run after them.
 from collections.abc import Callable
 from typing import NamedTuple
 
+from bftkit.apps.replicated.execution.context import Caller
+
 AT_ONCE = 0
 """The due time of work that needs a block but no agreed time."""
 
@@ -16,5 +18,5 @@ class Hook(NamedTuple):
     name: str
     """Identifies the hook's events and its failure in the block, such as "bank.settle"."""
     call: Callable[..., object]
-    caller: bytes | None = None
-    """The key that `caller()` returns during the call, or None if there is no caller."""
+    caller: Caller | None = None
+    """What `caller()` returns during the call, or None if there is no caller."""

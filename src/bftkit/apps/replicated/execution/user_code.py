@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from bftkit.apps.replicated.execution.blocks import BlockHeader, current_block
-from bftkit.apps.replicated.execution.context import CommandContext, set_context
+from bftkit.apps.replicated.execution.context import Caller, CommandContext, set_context
 from bftkit.apps.replicated.execution.error_classes import codes_of, exception_name
 from bftkit.apps.replicated.execution.error_codes import (
     MAX_PARAMETERS,
@@ -155,12 +155,12 @@ class CommandRunner:
         header: BlockHeader,
         version: int,
         limits: Limits,
-        calls: Iterable[tuple[bytes, bytes]],
+        calls: Iterable[tuple[Caller, bytes]],
         results: list[Result],
     ) -> None:
         """Execute a block, including its hooks, and append the command results to `results`, which must be empty.
 
-        Each call is a caller's public key and an encoded command. The runner appends the result of a call before it
+        Each call is a caller and an encoded command. The runner appends the result of a call before it
         takes the next call, so a generator can inspect the results so far.
 
         Raises:
@@ -180,13 +180,13 @@ class CommandRunner:
         header: BlockHeader,
         version: int,
         limits: Limits,
-        calls: Iterable[tuple[bytes, bytes]],
+        calls: Iterable[tuple[Caller, bytes]],
         results: list[Result],
     ) -> None:
         height, machine = header.height, self._machine
         current_block.set((header, machine.timers, limits))
         current_events.set(self.emitted)
-        set_context(CommandContext(b"", version))
+        set_context(CommandContext(None, version))
         for hook in machine.due(header.time_ms):
             self._run_hook(hook, height, version, limits)
             if self.emitted.is_full:

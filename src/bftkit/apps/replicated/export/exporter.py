@@ -53,4 +53,4 @@ def _timer_line(number: int, timer: Timer, schema: Schema) -> TimerLine:
         each.name: encoded_to_json(data, each.shape) for each, data in zip(parameters, values, strict=True) if data
     }
     due = UNIX_EPOCH + timedelta(milliseconds=timer.due_ms)
-    return TimerLine(number, due, command, arguments, timer.caller)
+    return TimerLine(number, due, command, arguments, None if timer.caller is None else str(timer.caller))

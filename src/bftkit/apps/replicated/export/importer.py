@@ -47,7 +47,7 @@ class RowImporter:
         self._state.limits, self._state.initial = context.limits, {}  # without the rows from `__init__`
         token = current_block.set((header, self._machine.timers, context.limits))
         try:
-            with executing(b""), localcontext(self._machine.decimal_context):
+            with executing(None), localcontext(self._machine.decimal_context):
                 set_context(context)
                 self._machine.schema.begin(self._machine.application_version)
                 self._machine.schema.program()
@@ -76,7 +76,7 @@ class RowImporter:
                 self._stored_fields.add(field.name)
                 self._state.store(field.row, field.values, value, field.default)
             case TimerLine():
-                timer = Timer(milliseconds_of(line.due), line.caller, self._call_of(line))
+                timer = Timer(milliseconds_of(line.due), line.parsed_caller(), self._call_of(line))
                 self._machine.timers.insert(line.timer, timer)
 
     def _add_row(self, line: RowLine, field: StateField) -> None:

@@ -17,8 +17,8 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.apps.replicated.execution.blocks import GENERATION_SPAN, LAST_GENERATION, UNIX_EPOCH
-from bftkit.apps.replicated.model.json_values import bytes_from_text, parse_json
-from bftkit.core.bounds import PublicKey
+from bftkit.apps.replicated.execution.context import Caller, is_account
+from bftkit.apps.replicated.model.json_values import parse_json
 
 EXPORT_FORMAT: Final = "bftkit export 2"
 
@@ -70,10 +70,17 @@ class TimerLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     due: _Moment
     command: str
     arguments: dict[str, Any]
-    caller: PublicKey | None = None
+    caller: str | None = None
+    """The caller as "account" or "account/name"."""
 
     def __post_init__(self) -> None:
         _require_in_range(self.due)
+        if (caller := self.parsed_caller()) is not None and not is_account(caller.account):
+            raise ValueError('invalid caller: expected "account" or "account/name"')
+
+    def parsed_caller(self) -> Caller | None:
+        """Return the caller, or None if a hook has created the timer."""
+        return None if self.caller is None else Caller(*self.caller.split("/", 1))
 
 
 class EndLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -98,9 +105,7 @@ _BY_MEMBER: dict[str, type[ExportLine]] = {
 
 def encode_line(line: ExportLine) -> bytes:
     """Encode one line, including its line feed."""
-    if not isinstance(line, TimerLine) or line.caller is None:
-        return msgspec.json.encode(line) + b"\n"
-    return msgspec.json.encode(msgspec.to_builtins(line) | {"caller": line.caller.hex()}) + b"\n"  # not in base64
+    return msgspec.json.encode(line) + b"\n"
 
 
 def parse_line(text: bytes) -> ExportLine:
@@ -112,7 +117,5 @@ def parse_line(text: bytes) -> ExportLine:
     value = parse_json(text)
     for member, kind in _BY_MEMBER.items():
         if isinstance(value, dict) and member in value:
-            if isinstance(value.get("caller"), str):
-                value["caller"] = bytes_from_text(value["caller"])
             return msgspec.convert(value, kind)
     raise ValueError(f"unknown kind of line: expected an object with one of {', '.join(_BY_MEMBER)}")

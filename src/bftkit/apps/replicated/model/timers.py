@@ -10,7 +10,7 @@ from typing import Any, Concatenate, ParamSpec
 import msgspec
 
 from bftkit.apps.replicated.execution.blocks import current_block, milliseconds_of, next_number
-from bftkit.apps.replicated.execution.context import command_context
+from bftkit.apps.replicated.execution.context import Caller, command_context
 from bftkit.apps.replicated.model.active_schema import ActiveSchema, Program
 from bftkit.apps.replicated.model.encoding import decode_plain, decoder_for
 from bftkit.apps.replicated.model.keys import KeyCodec, field_key
@@ -36,7 +36,7 @@ class Timer(msgspec.Struct, frozen=True, array_like=True):
     """One scheduled command."""
 
     due_ms: int
-    caller: bytes | None
+    caller: Caller | None
     """The caller of the command that created the timer, or None if a hook created it."""
     call: bytes
 

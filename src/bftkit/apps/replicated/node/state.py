@@ -17,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from bftkit.apps.replicated.execution.blocks import BlockHeader, after_block
+from bftkit.apps.replicated.execution.context import Caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.first_state import run_genesis
 from bftkit.apps.replicated.execution.limits import Limits
@@ -181,10 +182,10 @@ class State:
         results: list[Result] = []
         own: list[Result] = []
 
-        def calls() -> Iterator[tuple[bytes, bytes]]:
+        def calls() -> Iterator[tuple[Caller, bytes]]:
             for transaction in transactions:
                 for command in transaction.commands:
-                    yield transaction.key, command
+                    yield Caller(transaction.key.hex()), command
                     if transaction.key == own_key:
                         own.append(results[-1])
                     results[-1] = b""  # short commands of another validator may have long results
