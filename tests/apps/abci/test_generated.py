@@ -94,6 +94,7 @@ async def check_block(node, transactions, max_bytes, added):
     is_valid = len(payload := payload_of(transactions)) <= max_bytes and len(transactions) <= MAX_COUNT
     assert await application.validate(replace(block, payload=payload), ()) == is_valid
 
+    application._prepared = None  # each example has another application and other parameters at the same height
     expected = fitting(transactions[:MAX_COUNT], max_bytes)
     if application.version == "0.38":
         expected = fitting([*expected, *added], max_bytes)[:MAX_COUNT]

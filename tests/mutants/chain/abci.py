@@ -65,7 +65,7 @@ MUTANTS = (
     Mutant(
         "abci: too many transactions stop the proposer",
         "A proposer shortens a proposal, because ABCI cannot tell the application about the limit on the number.",
-        "bftkit.apps.abci.application:AbciApplication.propose",
+        "bftkit.apps.abci.application:AbciApplication._prepare",
         rewriting("response.txs[:MAX_BLOCK_TRANSACTIONS]", "response.txs"),
         _BLOCKS,
     ),
