@@ -13,7 +13,7 @@ from bftkit.apps.replicated.execution.blocks import (
     after_block,
     milliseconds_of,
 )
-from bftkit.apps.replicated.execution.context import Caller
+from bftkit.apps.replicated.execution.context import Caller, CommandContext
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.events import BlockEvent, with_shapes
 from bftkit.apps.replicated.execution.first_state import run_genesis
@@ -81,7 +81,7 @@ class Sandbox:
         self.caller: Caller | tuple[str, str] = caller
         """The account and the name that `caller()` returns in subsequent commands.
 
-        Set this attribute to act as another caller.
+        Set this attribute to act as another caller. ``Caller(public_key.hex())`` can call only open commands.
         """
         self._machine = TypedMachine(application)
         self._version, self._limits = version or self._machine.application_version, Limits()
@@ -129,15 +129,21 @@ class Sandbox:
                 result = self._runner.query(call, self._header.height)
             self._raise_failure()
         else:
-            (result,) = self._run_block(self._header.time_ms, [(self._caller(), call)])
+            (result,) = self._run_block(self._header.time_ms, [(self._admitted_caller(call), call)])
             self._run_timers(self._header.time_ms)
         return value_of(result)
 
-    def _caller(self) -> Caller:
+    def _admitted_caller(self, command: bytes) -> Caller:
+        """Return the caller, unless it is a key whose command a node would refuse to put into a block."""
         try:
-            return msgspec.convert(self.caller, Caller)
+            caller = msgspec.convert(self.caller, Caller)
         except msgspec.ValidationError:
             raise TypeError(f'caller must be a Caller, such as Caller("acme", "ann"), not {self.caller!r}') from None
+        context = CommandContext(caller, self._version, self._limits)
+        if caller.key is not None and (refusal := self._runner.check_open(self._header, context, command)) is not None:
+            self._raise_failure()
+            value_of(refusal)  # raises
+        return caller
 
     def advance(self, duration: timedelta) -> None:
         """Advance the clock, running each timer at its scheduled time.

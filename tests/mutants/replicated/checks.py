@@ -1,7 +1,7 @@
 """Checks, broken on purpose."""
 
 from bftkit import Rejected
-from tests.apps.replicated.model import test_checks
+from tests.apps.replicated.model import test_checks, test_open_commands
 from tests.mutants.runner import Mutant, fails, rewriting
 
 
@@ -68,5 +68,33 @@ MUTANTS = (
         "bftkit.apps.replicated.model.machine:TypedMachine._run_checks",
         rewriting("self._instances[self.schema.selected].application", "self.application"),
         fails(_checks_only_after_the_upgrade),
+    ),
+    Mutant(
+        "checks: every command is open",
+        "A key without an account can call only an open command whose checks pass.",
+        "bftkit.apps.replicated.model.machine:TypedMachine.check_open",
+        rewriting(" or not procedure.is_open", ""),
+        fails(test_open_commands.test_only_the_open_commands_of_the_active_version_are_reachable),
+    ),
+    Mutant(
+        "checks: a retired command is open",
+        "A key without an account can call only an open command whose checks pass.",
+        "bftkit.apps.replicated.model.machine:TypedMachine.check_open",
+        rewriting(" or procedure.is_internal", ""),
+        fails(test_open_commands.test_a_retired_command_is_not_open),
+    ),
+    Mutant(
+        "checks: a key is admitted without them",
+        "A key without an account can call only an open command whose checks pass.",
+        "bftkit.apps.replicated.model.machine:TypedMachine.check_open",
+        rewriting("self._run_checks(procedure, command)", "pass"),
+        fails(test_open_commands.test_a_refused_key_causes_no_block_and_changes_nothing),
+    ),
+    Mutant(
+        "checks: an open command needs none",
+        "A key without an account can call only an open command whose checks pass.",
+        "bftkit.apps.replicated.model.machine:_validate_checks",
+        rewriting("command.is_open and not any", "False and not any"),
+        fails(test_open_commands.test_an_open_command_needs_a_check_in_its_own_part),
     ),
 )

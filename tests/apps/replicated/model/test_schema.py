@@ -349,6 +349,17 @@ def test_the_changes_name_who_gains_access(load):
         assert ("lets nodes call the command later, which was internal" in found) == expected
 
 
+def test_the_changes_name_each_command_that_is_opened(load):
+    check = "    @query", "    @later.check\n    def admit(self, day: int) -> None: ...\n    @query"
+    internal, public, opened = (
+        load("@command()", f"@command({options})", *check) for options in ("internal=True", "", "open_to_all=True")
+    )
+    without = load("    @command()\n    def later(self, day: int) -> None: ...\n", "")
+    for old in (internal, public, without, opened):
+        found = changes(*(interface_of(each).program.schema for each in (old, opened)))
+        assert ("opens the command later to all keys" in found) == (old is not opened)
+
+
 def test_a_type_of_keys_with_a_lower_limit_is_incompatible(load):
     assert compared(*(load("day: int", f"day: dict[{keys}, int]") for keys in ("int", "int | tuple[int, int]")))
 

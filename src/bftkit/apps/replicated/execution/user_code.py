@@ -112,6 +112,9 @@ class UserCode(Protocol):
     def apply(self, command: bytes) -> bytes:
         """Execute a command."""
 
+    def check_open(self, command: bytes) -> None:
+        """Raise unless a command is open to all keys and passes its checks."""
+
     def query(self, request: bytes) -> bytes:
         """Answer a query."""
 
@@ -260,17 +263,32 @@ class CommandRunner:
         finally:
             is_replicated.reset(token)
 
+    def check_open(self, header: BlockHeader, context: CommandContext, command: bytes) -> CommandFailure | None:
+        """Return why a key that signs for itself may not call a command, or None if it may.
+
+        Call this method between blocks, with the header of the latest block. Only database errors propagate.
+        """
+
+        def check(command: bytes) -> bytes:
+            current_block.set((header, None, context.limits))
+            set_context(context)
+            self._machine.check_open(command)
+            return b""
+
+        result = at_fixed_depth(partial(self._read, check, header.height), command)
+        return result if isinstance(result, CommandFailure) else None
+
     def query(self, request: bytes, height: int) -> Result:
         """Run a query against the current state, which is at `height`.
 
         Only database errors propagate.
         """
-        return at_fixed_depth(partial(self._query, height), request)
+        return at_fixed_depth(partial(self._read, self._machine.query, height), request)
 
-    def _query(self, height: int, request: bytes) -> Result:
-        # A query changes no state, so even an exception that concerns this machine alone need not stop the node.
+    def _read(self, function: Callable[[bytes], bytes], height: int, request: bytes) -> Result:
+        # A read changes no state, so even an exception that concerns this machine alone need not stop the node.
         try:
-            answer: bytes = isolated(self._machine.decimal_context)(self._machine.query, request)
+            answer: bytes = isolated(self._machine.decimal_context)(function, request)
         except StateFailure as failure:
             raise failure.error from None
         except BaseException as error:

@@ -79,7 +79,7 @@ class Interface:
         """The commands and queries that are not internal, by name."""
         commands = [procedure for procedure in procedures if not procedure.is_query]
         self.checks: Checks = checks_of(owner)
-        _validate_checks(self.checks, commands)
+        _validate_checks(self.checks, {each: self.part_of[each] for each in commands})
         self._public = [procedure for procedure in commands if not procedure.is_internal]
         if not self._public:
             raise ConfigurationError(f"{owner.__name__} has no @command that is not internal: define at least one")
@@ -167,8 +167,8 @@ def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
     return placed
 
 
-def _validate_checks(checks: Checks, commands: list[Procedure]) -> None:
-    """Raise ConfigurationError unless each check fits a command."""
+def _validate_checks(checks: Checks, commands: dict[Procedure, Part]) -> None:
+    """Raise ConfigurationError unless each check fits a command, and each open command has a check in its own part."""
     by_name = {each.name: each for each in commands}
     for name, declared in checks.items():
         for part, check in declared:
@@ -178,6 +178,15 @@ def _validate_checks(checks: Checks, commands: list[Procedure]) -> None:
                     "check must not have the same name as its command"
                 )
             validate_check(check, by_name[name])
+    for command, own in commands.items():
+        title = command.method.__qualname__
+        if command.is_open and command.schema.is_internal:
+            raise ConfigurationError(f"the command {title} is both open and internal: remove one of the options")
+        if command.is_open and not any(part.prefix == own.prefix for part, _ in checks.get(command.name, ())):
+            raise ConfigurationError(
+                f"the open command {title} has no check: add a method with `@{command.method.__name__}.check` that "
+                "refuses unknown keys"
+            )
 
 
 @cache
@@ -328,6 +337,19 @@ class TypedMachine:
         if procedure.name in interface.checks:
             self._run_checks(procedure, command)
         return self._run(procedure, arguments)
+
+    def check_open(self, command: bytes) -> None:
+        """Run the checks of a call from a key that signs for itself, in the current command context. Write nothing.
+
+        Raises:
+            Rejected: The active version has no such open command, or a check refuses the call.
+            Exception: A check has raised it.
+        """
+        procedure, _ = self._find_command(command)
+        if procedure is None or procedure.is_internal or not procedure.is_open:
+            raise rejection(ErrorCode.NOT_OPEN, self.interface.name, self.schema.selected.version)
+        self._state.limits = command_context().limits
+        self._run_checks(procedure, command)
 
     def query(self, request: bytes) -> bytes:
         """Run an encoded query call and return the encoded answer."""

@@ -57,6 +57,7 @@ class _Mark(msgspec.Struct, frozen=True):
     is_internal: bool = False
     former_name: str = ""
     is_retired: bool = False
+    is_open: bool = False
 
 
 class CommandMethod(Protocol[P, R_co]):
@@ -101,6 +102,7 @@ def command(method: Callable[Concatenate[Any, P], R], /) -> CommandMethod[P, R]:
 def command(
     *,
     internal: bool = False,
+    open_to_all: bool = False,
     renamed_from: str = "",
     retired: bool = False,
 ) -> Callable[[Callable[Concatenate[Any, P], R]], CommandMethod[P, R]]: ...
@@ -109,6 +111,7 @@ def command(
     /,
     *,
     internal: bool = False,
+    open_to_all: bool = False,
     renamed_from: str = "",
     retired: bool = False,
 ) -> Any:
@@ -120,6 +123,8 @@ def command(
     Args:
         method: The method, if the decorator is used without arguments.
         internal: Whether the command is available only to `schedule`, and not to `call`.
+        open_to_all: Whether any Ed25519 key may call the command, without an account. An open command must have a
+            check, which should refuse unknown keys.
         renamed_from: The command's original name, which encoded calls continue to use.
         retired: Whether only the timers of earlier versions may still call the command. A later version may then
             delete it.
@@ -127,7 +132,7 @@ def command(
     Returns:
         The decorated method, or a decorator if `method` is omitted.
     """
-    mark = _Mark("command", internal, renamed_from, retired)
+    mark = _Mark("command", internal, renamed_from, retired, open_to_all)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
@@ -316,10 +321,14 @@ class Procedure:
         self._needs_wire_form = bool(
             self._defaults or self.layout.has_objects or any(each.max_keys for each in shape.walk())
         )
-        schema = MethodSchema(mark.kind, shape, self.results.layout.shape, mark.is_internal, mark.is_retired)
+        schema = MethodSchema(
+            mark.kind, shape, self.results.layout.shape, mark.is_internal, mark.is_retired, mark.is_open
+        )
         self.schema: MethodSchema = schema
         self.is_internal: bool = schema.is_internal or schema.is_retired
         """Whether the method is unavailable to `call`, so that only timers can call it."""
+        self.is_open: bool = schema.is_open
+        """Whether a key that signs for itself may call the command, unless the command `is_internal`."""
         self.has_decimals: bool = any(each.kind == "Decimal" for each in schema.arguments.walk())
         self.has_maps: bool = any(each.kind in ("object", "dict") for each in schema.arguments.walk())
         self.may_nest: bool = any(each.kind in ("Any", "Raw") for each in schema.arguments.walk())

@@ -51,6 +51,8 @@ class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
 
     A retired method stays in the active schema only if it was scheduled at the last upgrade.
     """
+    is_open: bool = False
+    """Whether a key that signs for itself may call the command."""
 
 
 class Schema(msgspec.Struct, frozen=True):
@@ -136,6 +138,8 @@ def differences(old: Schema, new: Schema) -> Iterator[str]:
             yield subject.missing(advice)
             continue
         yield from method_differences(name, method, present)
+        if method.is_open and not present.is_open:
+            yield subject.differs("has", "open_to_all=True", "open_to_all=False") + " (retire the command instead)"
     for name, shape in old.events.items():
         if name in new.events:
             yield from event_differences(name, shape, new.events[name])
@@ -293,3 +297,5 @@ def _wider_access(old: Schema, new: Schema) -> Iterator[str]:
         before = old.methods.get(name)
         if before is not None and before.is_internal and not method.is_internal:
             yield f"lets nodes call the {method.kind} {name}, which was internal"
+        if method.is_open and (before is None or before.is_retired or not before.is_open):
+            yield f"opens the {method.kind} {name} to all keys"
