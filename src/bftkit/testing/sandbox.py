@@ -164,6 +164,18 @@ class Sandbox:
         if self._header.time_ms < end_ms:
             self._run_block(end_ms, [])
 
+    def report_evidence(self, validator: bytes) -> None:
+        """Run a block with evidence against a validator, which calls the `@on_evidence` hooks.
+
+        Args:
+            validator: The offender's public key.
+
+        Raises:
+            CommandFailed: A hook or timer raises. The original exception is the `__cause__`.
+        """
+        self._run_block(self._header.time_ms, [], [validator])
+        self._run_timers(self._header.time_ms)
+
     def upgrade(self) -> None:
         """Switch to the next version of the application, and run its migration and any timers that are due.
 
@@ -201,11 +213,13 @@ class Sandbox:
                 )
             self._run_block(max(due_ms, self._header.time_ms), [])
 
-    def _run_block(self, time_ms: int, calls: list[tuple[Caller, bytes]]) -> Sequence[Result]:
+    def _run_block(
+        self, time_ms: int, calls: list[tuple[Caller, bytes]], offenders: Sequence[bytes] = ()
+    ) -> Sequence[Result]:
         runner, results = self._runner, list[Result]()
         self._header = BlockHeader(self._header.height + 1, time_ms, self._hash, "n0")
-        runner.run(self._header, self._version, self._limits, calls, results)
-        self._hash = digest_of("sandbox block", (self._header, calls))
+        runner.run(self._header, self._version, self._limits, calls, results, offenders)
+        self._hash = digest_of("sandbox block", (self._header, calls, offenders))
         self._events += with_shapes(runner.emitted.events)
         self._raise_failure()
         return results

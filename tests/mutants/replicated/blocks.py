@@ -79,5 +79,12 @@ MUTANTS = (
         rewriting("generation() * GENERATION_SPAN", "0"),
         fails(test_sandbox.test_counters_follow_the_chosen_generation),
     ),
+    Mutant(
+        "blocks: only the first offender reaches the hooks",
+        "The `@on_evidence` hooks run for each offender of a block.",
+        "bftkit.apps.replicated.execution.user_code:CommandRunner._run",
+        rewriting("in offenders:", "in offenders[:1]:"),
+        fails(test_hooks.test_evidence_hooks_run_between_timers_and_commands_and_fail_alone),
+    ),
 )
 """All of them."""

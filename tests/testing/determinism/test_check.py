@@ -48,6 +48,12 @@ def test_scheduled_commands_and_hooks_are_checked_too(machine):
     assert (finding.effect, finding.cause) == ("state", "clock")
 
 
+def test_blocks_have_evidence_against_the_keys_that_the_genesis_names():
+    finding = check_application(wrong.ClockInEvidence, count=10, genesis_arguments={"validator": b"v" * 32}).finding
+    assert finding is not None
+    assert (finding.effect, finding.cause) == ("state", "clock")
+
+
 def test_the_accounts_that_the_genesis_names_are_callers():
     founders = ["acme", "bb" * 32]
     verdict = check_application(wrong.Founders, count=30, genesis_arguments={"founders": founders})

@@ -22,7 +22,7 @@ from bftkit import (
     query,
     schedule,
 )
-from bftkit.apps.replicated import encode_call, sample_command
+from bftkit.apps.replicated import encode_call, on_evidence, sample_command
 
 OUTSIDE: dict[Any, str] = {}
 """State that is not replicated."""
@@ -175,6 +175,21 @@ class ClockInHook(Replicated):
     @end_of_block
     def ring(self) -> None:
         self.hour = int(time.time() // 3600)
+
+
+class ClockInEvidence(Replicated):
+    hour: int = 0
+
+    @command
+    def plan(self) -> None: ...
+
+    @on_evidence
+    def slash(self, validator: bytes) -> None:
+        if validator == b"v" * 32:
+            self.hour = int(time.time() // 3600)
+
+    @genesis
+    def start(self, validator: bytes) -> None: ...
 
 
 class Founders(Replicated):

@@ -10,7 +10,12 @@ from .execution.error_codes import ErrorCode as ErrorCode
 from .execution.limits import Limits as Limits
 from .model.calls import TypedCalls as TypedCalls
 from .model.events import emit as emit
-from .model.hooks import end_of_block as end_of_block, genesis as genesis, migration as migration
+from .model.hooks import (
+    end_of_block as end_of_block,
+    genesis as genesis,
+    migration as migration,
+    on_evidence as on_evidence,
+)
 from .model.indexes.declaration import Index as Index
 from .model.procedures import (
     CommandMethod as CommandMethod,

@@ -113,7 +113,7 @@ def check_application(
     """Execute commands under varying conditions, and compare the results and states after each batch.
 
     Callers are the accounts and public keys in the genesis arguments plus three synthetic ones. The first caller
-    submits all of `commands`.
+    submits all of `commands`. Every fifth block has evidence against one of the keys.
 
     Args:
         application: The state machine class, or "package.module:Class". Other processes must be able to import it.
@@ -142,7 +142,7 @@ def check_application(
     chosen = _enough(list(given), machine.make_command, count, random)
     batches = _in_batches(chosen, random)
     callers = known[:1] * len(given) + random.choices(known, k=len(chosen) - len(given))
-    with Laboratory(name, arguments, callers) as laboratory:
+    with Laboratory(name, arguments, callers, [each.key for each in known if each.key]) as laboratory:
         usual = laboratory.execute(batches)
         finding = _find(laboratory, batches, usual)
     raised = Counter(

@@ -44,10 +44,12 @@ INTERRUPTED, RESTARTED = 0.3, 0.02
 class Laboratory:
     """Runs a state machine in subprocesses, with one process for each combination of hash seed and locale."""
 
-    def __init__(self, application: str, arguments: dict[str, Any], callers: list[Caller]) -> None:
-        """Prepare to run an application, where `callers` holds the caller of each command."""
+    def __init__(
+        self, application: str, arguments: dict[str, Any], callers: list[Caller], validators: list[bytes]
+    ) -> None:
+        """Prepare to run an application, with the caller of each command and the keys of possible offenders."""
         require_posix("the determinism check")
-        self._callers = callers
+        self._callers, self._validators = callers, validators
         self._arguments = arguments
         self._application = application
         self._processes: dict[tuple[int, bool], subprocess.Popen[bytes]] = {}
@@ -76,6 +78,7 @@ class Laboratory:
                 height=begin,
                 batches=list(batches[begin:end]),
                 callers=self._callers[sum(map(len, batches[:begin])) :],
+                validators=self._validators,
                 interruptions=_interruptions(begin, end, variant, changed),
                 now=LATER + variant * begin * 3601.0 if "clock" in changed else NOW,
                 time_zone=FAR_AWAY if "time zone" in changed else "UTC",

@@ -31,6 +31,7 @@ from bftkit.errors import ConfigurationError
 
 _LENGTH_BYTES = 4
 _VALIDATORS = 7
+_EVIDENCE_INTERVAL = 5
 _EXAMPLE_CHARACTERS = 500
 _FIRST_BLOCK_MS = 1_700_000_000_000
 
@@ -52,6 +53,8 @@ class ApplicationRun(msgspec.Struct, kw_only=True):
     batches: list[list[bytes]]
     callers: list[Caller]
     """The caller of each command, across all batches."""
+    validators: list[bytes]
+    """The public keys against which blocks have evidence, in turn."""
     interruptions: dict[int, Interruption] = {}
     """The snapshot or restore to perform after a batch, keyed by batch index."""
     now: float
@@ -120,7 +123,7 @@ def execute_run(run: ApplicationRun) -> Trace:
             header, results = _header(run.height + place + 1), list[Result]()
             runner = CommandRunner(machine, trace.note_failure)
             calls = [(next(callers), command) for command in commands]
-            runner.run(header, machine.application_version, Limits(), calls, results)
+            runner.run(header, machine.application_version, Limits(), calls, results, _offenders(header.height, run))
             machine = _interrupted(machine, run, run.interruptions.get(place), trace)
             if run.queries:
                 with after_block(header, Limits()), suppress(Exception):
@@ -165,6 +168,12 @@ def _header(height: int) -> BlockHeader:
     """
     time_ms, parent = _FIRST_BLOCK_MS + 100 * height**3, sha256(b"%d" % height).digest()
     return BlockHeader(height, time_ms, parent, f"n{height % _VALIDATORS}")
+
+
+def _offenders(height: int, run: ApplicationRun) -> list[bytes]:
+    """Return the validators against which the block at `height` has evidence."""
+    turn, rest = divmod(height, _EVIDENCE_INTERVAL)
+    return [] if rest else [run.validators[(turn - 1) % len(run.validators)]]
 
 
 def _make(application: str, trace: Trace) -> TypedMachine:

@@ -1,6 +1,6 @@
 """The timers and hooks that the node itself calls during a block.
 
-Due timers run before the commands, and end-of-block hooks run after them.
+Due timers and then evidence hooks run before the commands, and end-of-block hooks run after them.
 """
 
 from collections.abc import Callable

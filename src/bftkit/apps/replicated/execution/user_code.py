@@ -109,6 +109,9 @@ class UserCode(Protocol):
     def due(self, time_ms: int) -> Iterable[Hook]:
         """Return the timers that are due. Run each before advancing the iterator."""
 
+    def on_evidence(self, validator: bytes) -> Sequence[Hook]:
+        """Return the hooks that receive an offender's public key."""
+
     def apply(self, command: bytes) -> bytes:
         """Execute a command."""
 
@@ -160,11 +163,13 @@ class CommandRunner:
         limits: Limits,
         calls: Iterable[tuple[Caller, bytes]],
         results: list[Result],
+        offenders: Sequence[bytes] = (),
     ) -> None:
         """Execute a block, including its hooks, and append the command results to `results`, which must be empty.
 
         Each call is a caller and an encoded command. The runner appends the result of a call before it
-        takes the next call, so a generator can inspect the results so far.
+        takes the next call, so a generator can inspect the results so far. `offenders` are the public keys of the
+        validators against which the block has evidence.
 
         Raises:
             ApplicationError: The state machine raised an exception that requires this node to stop.
@@ -174,7 +179,7 @@ class CommandRunner:
             self.emitted = BlockEvents(self._running_index)
         try:
             # The block's context variables are discarded with this copy.
-            copy_context().run(at_fixed_depth, partial(self._run, header, version, limits, calls), results)
+            copy_context().run(at_fixed_depth, partial(self._run, header, version, limits, calls, offenders), results)
         except StateFailure as failure:
             raise failure.error from None
 
@@ -184,6 +189,7 @@ class CommandRunner:
         version: int,
         limits: Limits,
         calls: Iterable[tuple[Caller, bytes]],
+        offenders: Sequence[bytes],
         results: list[Result],
     ) -> None:
         height, machine = header.height, self._machine
@@ -194,6 +200,9 @@ class CommandRunner:
             self._run_hook(hook, height, version, limits)
             if self.emitted.is_full:
                 break
+        for validator in offenders:
+            for hook in machine.on_evidence(validator):
+                self._run_hook(hook, height, version, limits)
         decimals = machine.decimal_context
         for caller, command in calls:
             set_context(CommandContext(caller, version, limits))

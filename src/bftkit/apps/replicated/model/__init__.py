@@ -3,7 +3,7 @@
 Start with `replicated.py`. `machine.py` adapts such a class to the runner, and `schema.py` defines how it may evolve.
 
 * `checks.py`: which checks a command has (`machine.py` runs them).
-* `hooks.py`: `@end_of_block`, `@genesis`, and `@migration` with its bounds.
+* `hooks.py`: `@end_of_block`, `@on_evidence`, `@genesis`, and `@migration` with its bounds.
 * `keys.py`: key types and their sort order.
 * `objects.py`, `transaction.py`: shared objects and undeclared attributes in rows.
 * `outside_state.py`: refusing state outside the fields; the decimal context.

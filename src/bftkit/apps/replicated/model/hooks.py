@@ -1,4 +1,4 @@
-"""Hooks, which are methods that run without a caller: `@end_of_block`, `@genesis` and `@migration` (decision 0138)."""
+"""Hooks, which run without a caller: `@end_of_block`, `@on_evidence`, `@genesis` and `@migration` (decision 0138)."""
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,9 +12,11 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
 H = TypeVar("H", bound=Callable[[Any], None])
+E = TypeVar("E", bound=Callable[[Any, bytes], None])
 F = TypeVar("F", bound=Callable[..., None])
 
 END_OF_BLOCK = "__bftkit_end_of_block__"
+ON_EVIDENCE = "__bftkit_on_evidence__"
 _GENESIS = "__bftkit_genesis__"
 _MIGRATION = "__bftkit_migration__"
 
@@ -43,17 +45,35 @@ def end_of_block(method: H) -> H:
     return method
 
 
+def on_evidence(method: E) -> E:
+    """Mark a method of a `Replicated` class to run when a block proves that a validator has signed conflicting votes.
+
+    The method takes the validator's public key: ``def slash(self, validator: bytes) -> None``. It runs after the
+    block's timers and before its commands. The same validator may offend again, and may no longer be a validator.
+    Otherwise the method behaves like an `end_of_block` hook.
+
+    Args:
+        method: The method to decorate.
+
+    Returns:
+        The same method.
+    """
+    setattr(method, ON_EVIDENCE, True)
+    return method
+
+
 def marked_hooks(owner: type, mark: str) -> Iterator[tuple[str, Callable[..., None]]]:
     """Yield a class's hooks of one kind with their names, in name order.
 
     Raises:
         ConfigurationError: A signature is invalid.
     """
+    count, takes = (2, "`self` and a public key") if mark == ON_EVIDENCE else (1, "only `self`")
     for name, method in class_attributes(owner).items():
         if hasattr(method, mark) and callable(method):
             is_ordinary = not (inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method))
-            if not is_ordinary or len(inspect.signature(method).parameters) != 1:
-                raise ConfigurationError(f"{owner.__name__}.{name} must be an ordinary method that takes only `self`")
+            if not is_ordinary or len(inspect.signature(method).parameters) != count:
+                raise ConfigurationError(f"{owner.__name__}.{name} must be an ordinary method that takes {takes}")
             yield name, method
 
 

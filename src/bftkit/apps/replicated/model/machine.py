@@ -18,6 +18,7 @@ from bftkit.apps.replicated.model.checks import Checks, active_checks, checks_of
 from bftkit.apps.replicated.model.events import declared_events
 from bftkit.apps.replicated.model.hooks import (
     END_OF_BLOCK,
+    ON_EVIDENCE,
     GenesisMethod,
     call_genesis,
     genesis_methods,
@@ -88,6 +89,10 @@ class Interface:
             (part, *hook) for part in self.parts for hook in marked_hooks(part.owner, END_OF_BLOCK)
         ]
         """The `@end_of_block` methods in execution order, each with its part and its name."""
+        self.evidence_hooks: list[tuple[Part, str, Callable[..., None]]] = [
+            (part, *hook) for part in self.parts for hook in marked_hooks(part.owner, ON_EVIDENCE)
+        ]
+        """The `@on_evidence` methods, in the same form."""
         self.migration: Callable[..., None] | None = migration_of(self.parts)
         self.program: Program = Program(
             self.parts,
@@ -111,6 +116,7 @@ class Interface:
 
     def _hook_names(self) -> Iterator[tuple[str, str]]:
         yield from (("end_of_block", part.prefix + name) for part, name, _ in self.hooks)
+        yield from (("on_evidence", part.prefix + name) for part, name, _ in self.evidence_hooks)
         for command, checks in self.checks.items():
             yield from ((f"{command}.check", part.prefix + check.__name__) for part, check in checks)
 
@@ -281,6 +287,14 @@ class TypedMachine:
         return [
             Hook(part.prefix + name, partial(self._run_hook, hook, part.of(application)))
             for part, name, hook in interface.hooks
+        ]
+
+    def on_evidence(self, validator: bytes) -> list[Hook]:
+        """Return the `@on_evidence` hooks for one offender."""
+        interface, application, _ = self._instances[self.schema.program()]
+        return [
+            Hook(part.prefix + name, partial(self._run_hook, hook, part.of(application), validator))
+            for part, name, hook in interface.evidence_hooks
         ]
 
     @property
