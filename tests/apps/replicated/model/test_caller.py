@@ -3,10 +3,11 @@
 from dataclasses import dataclass
 from datetime import timedelta
 from random import Random
+from typing import Annotated
 
 import pytest
 
-from bftkit import Caller, Replicated, Table, caller, command, emit, now, query, schedule
+from bftkit import Caller, Index, Replicated, Table, caller, command, emit, now, query, schedule
 from bftkit.apps.replicated import Limits
 from bftkit.apps.replicated.execution.blocks import BlockHeader
 from bftkit.apps.replicated.execution.results import CommandFailure
@@ -57,6 +58,21 @@ def test_a_caller_keeps_its_class_wherever_it_is_stored_or_sent():
     assert sandbox.call(Proxies.of_account, "acme") == [f">{KEY}", f"ann/2>{KEY}"]
     assert repr((next(iter(proxies.pairs)), proxies.last)) == repr(((BOB, 1), Caller("globex", "eve")))
     assert repr(sandbox.emitted(Delegated)[0]) == repr(Delegated(ANN, KEY))
+
+
+def test_an_index_finds_rows_by_caller():
+    class Log(Replicated):
+        rows: Annotated[Table[int, Delegated], Index("source")]
+
+        @command
+        def add(self) -> int:
+            self.rows[len(self.rows)] = Delegated(caller(), KEY)
+            return len(list(self.rows.filter(source=caller())))
+
+    sandbox, counts = Sandbox(Log()), []
+    for sandbox.caller in (ANN, BOB, ANN, BOB, ANN):
+        counts.append(sandbox.call(Log.add))
+    assert counts == [1, 1, 2, 2, 3]
 
 
 def test_a_key_must_have_both_parts():

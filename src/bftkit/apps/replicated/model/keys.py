@@ -245,6 +245,20 @@ def scalar_encoder(kind: types.Type, fault: str, *, is_search: bool) -> Encode |
     return encode
 
 
+def named_tuple_encoder(kind: types.Type, fault: str) -> Encode | None:
+    """Return the encoder for lookups of an indexed NamedTuple of scalars, or None if `kind` is another type."""
+    if not isinstance(kind, types.NamedTupleType):
+        return None
+    parts = [part for each in kind.fields if (part := scalar_encoder(each.type, fault, is_search=True))]
+
+    def encode(value: Any) -> bytes:
+        if not isinstance(value, tuple) or len(value) != len(parts):
+            raise TypeError(f"{fault}: expected a tuple of {len(parts)} items")
+        return _TUPLE + b"".join([part(item) for part, item in zip(parts, value, strict=True)]) + _END_OF_TUPLE
+
+    return encode if len(parts) == len(kind.fields) else None
+
+
 def _literal_encoder(values: tuple[Any, ...], open_classes: tuple[type, ...], fault: str) -> Encode:
     def encode(value: Any) -> bytes:
         if type(value) not in open_classes and not any(type(value) is type(each) and value == each for each in values):

@@ -7,7 +7,7 @@ from msgspec import inspect as types
 
 from bftkit.apps.replicated.model.indexes.assignments import report_assignments
 from bftkit.apps.replicated.model.indexes.entries import MAX_ATTRIBUTES, IndexSchema
-from bftkit.apps.replicated.model.keys import NONE, Encode, scalar_encoder
+from bftkit.apps.replicated.model.keys import NONE, Encode, named_tuple_encoder, scalar_encoder
 from bftkit.apps.replicated.model.values import Layout
 from bftkit.errors import ConfigurationError
 
@@ -21,7 +21,7 @@ class Index:
             users: Annotated[Table[int, User], Index("email", unique=True), Index("city", "born")]
 
     The rows must be dataclasses, Structs or NamedTuples. An indexed attribute is a `bool`, a `float`, or has a key type
-    other than a tuple. It may be optional.
+    other than a tuple, or is a NamedTuple of such types, like `Caller`. It may be optional.
 
     Args:
         *attributes: The names of one to eight attributes, in sort order.
@@ -88,14 +88,17 @@ class Columns:
             raise TypeError(f"unknown attribute {name!r} in the rows of {self._table}; {advice}")
         raise TypeError(
             f"cannot index the attribute {name} of {self._table}: expected one of str, bytes, int, bool, float, "
-            "Decimal, UUID, date, datetime or an enum, which may be optional"
+            "Decimal, UUID, date, datetime, an enum or a NamedTuple of them, which may be optional"
         )
 
 
 def _encoder(kind: types.Type, fault: str) -> Encode | None:
     kinds = map(_bare, kind.types if isinstance(kind, types.UnionType) else (kind,))
     others = [each for each in kinds if not isinstance(each, types.NoneType)]
-    if len(others) != 1 or (encode := scalar_encoder(others[0], fault, is_search=True)) is None:
+    if len(others) != 1:
+        return None
+    encode = named_tuple_encoder(others[0], fault) or scalar_encoder(others[0], fault, is_search=True)
+    if encode is None:
         return None
     return lambda value: NONE if value is None else encode(value)
 
