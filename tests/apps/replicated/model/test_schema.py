@@ -19,6 +19,7 @@ from bftkit.apps.replicated.model.schema import changes, decode_schema, differen
 from bftkit.apps.replicated.model.shapes import type_info
 from bftkit.errors import ApplicationError
 from bftkit.testing import Sandbox
+from tests.apps.replicated.model.hosted import CALLER
 
 SOURCE = """
 from dataclasses import dataclass, field
@@ -169,8 +170,12 @@ CALLS = [
 ]
 
 
+def run_calls(sandbox, calls):
+    return sandbox._run_block(0, [(CALLER, dump(each)) for each in calls])
+
+
 def outcome(sandbox):
-    results = sandbox._run_block(0, list(map(dump, CALLS)))
+    results = run_calls(sandbox, CALLS)
     return results, sandbox._hash, sandbox._machine.state_root(), sandbox._machine.snapshot()
 
 
@@ -291,7 +296,7 @@ def test_what_is_retired_stays_in_the_schema_while_it_is_in_use():
 
 def test_a_reader_decodes_the_events_of_a_compatible_class_only(load):
     sandbox = running(old := load())
-    sandbox._run_block(0, [dump(CALLS[0])] * 2)
+    run_calls(sandbox, [CALLS[0]] * 2)
     newer, other = (load(*edits).__bftkit_events__[0] for edits in (COMPATIBLE["renamed attribute"], ("= 50", "= 0")))
     assert [(each.row.funds, each.fee) for each in sandbox.emitted(newer)] == [(5, 50), (10, 50)]
     with pytest.raises(ApplicationError, match=r"fee of the event Changed has the default 50"):
@@ -307,7 +312,7 @@ def test_a_block_describes_an_event_whose_first_emitter_has_failed(load):
             "self.rate = amount", "if amount > 9: raise Rejected(name)", "import emit", "import emit, Rejected"
         )
     )
-    sandbox._run_block(0, list(map(dump, [CALLS[1], CALLS[0], CALLS[0]])))
+    run_calls(sandbox, [CALLS[1], CALLS[0], CALLS[0]])
     assert [bool(each.shape) for each in sandbox._runner.emitted.events] == [True, False]
     assert len(sandbox.emitted(bank.__bftkit_events__[0])) == 2
 
