@@ -63,6 +63,7 @@ def test_a_genesis_survives_its_file(tmp_path):
         restarts=2,
         parent_hash=bytes(32),
         excluded=[b"\1" * 32],
+        app_state={"a.b": {"": [1, "two", [False], {}]}, "validators": -(2**63), "text": '"\\\n\0\x7fü😀'},
     )
     for number, genesis in enumerate((GENESIS, full)):
         write_genesis(genesis, tmp_path / f"{number}.toml")
@@ -80,6 +81,7 @@ def test_a_genesis_survives_its_file(tmp_path):
         ("depth = 0", "depth must be an integer from 1 to 16, not 0"),
         ("depth = 17", "depth must be an integer from 1 to 16, not 17"),
         ('term_ms = "2s"', "term_ms must be an integer from 0 to 86,400,000, not '2s'"),
+        ("app_state = { day = 2030-01-01 }", "app_state may contain only tables"),
         ("restarts = -1", "restarts must be an integer from 0"),
         ("empty_block_interval_ms = false", "empty_block_interval_ms must be an integer from 0"),
         ("empty_blocks = true", 'unknown key "empty_blocks"; did you mean "empty_block_interval_ms"'),
@@ -417,6 +419,13 @@ async def test_split_votes_halt_the_chain_until_a_new_genesis_under_the_same_id(
     assert "signed two results" not in caplog.text
     with closing(ChainStore(old.data_dir, old.genesis, chain.public_keys[1])) as store:
         assert store.live.vote is not None and store.live.vote.result.app_hash == certificate.result.app_hash + b"\0"
+
+
+async def test_a_restart_keeps_the_app_state(tmp_path):
+    config = ValidatorConfig(replace(GENESIS, app_state={"owner": "alice"}), tmp_path, workers=0)
+    async with Validator(config, KEY, notary := Notary()) as validator:
+        await add(validator, notary, b"one")
+    assert restart_genesis(config, KEY.public_key).app_state == {"owner": "alice"}
 
 
 async def test_a_restart_refuses_what_cannot_work(tmp_path):

@@ -104,6 +104,8 @@ def write_genesis(genesis: Genesis, path: str | os.PathLike[str]) -> None:
     if options := json.loads(genesis.engine_choice.options):
         lines.append(f"engine_options = {_toml(options)}")
     lines += ["", "[validators]", *(f"{key.hex()} = {power}" for key, power in genesis.validator_set.stakes), ""]
+    if genesis.app_state:
+        lines += ["[app_state]", *(f"{_toml(name)} = {_toml(each)}" for name, each in genesis.app_state.items()), ""]
     try:
         create_file(Path(path), "\n".join(lines).encode(), 0o644)
     except OSError as error:
@@ -117,7 +119,8 @@ def _toml(value: Any) -> str:
         return f"[{', '.join(map(_toml, value))}]"
     if isinstance(value, dict):
         return "{ " + ", ".join(f"{_toml(name)} = {_toml(each)}" for name, each in value.items()) + " }"
-    return json.dumps(value.hex() if isinstance(value, bytes) else value, ensure_ascii=False)
+    text = json.dumps(value.hex() if isinstance(value, bytes) else value, ensure_ascii=False)
+    return text.replace("\x7f", "\\u007f")  # the only character that TOML must escape and JSON need not
 
 
 def _from_hex(text: Any) -> bytes:

@@ -1,5 +1,6 @@
 """The genesis: what all nodes of a chain must agree on before its first block."""
 
+import json
 from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
@@ -15,6 +16,10 @@ from bftkit.errors import ConfigurationError
 MAX_DEPTH = 16
 """Highest value of `Genesis.depth`."""
 
+MAX_APP_STATE_BYTES = 1 << 20
+"""Maximum length of `Genesis.app_state` as JSON."""
+
+_MAX_NESTING = 16
 _LARGEST = 10**15
 _RANGES = {
     "term_ms": (0, MAX_INTERVAL_MS),
@@ -32,6 +37,20 @@ def check_ranges(settings: object, ranges: Mapping[str, tuple[int, int]]) -> Non
         value = getattr(settings, name)
         if type(value) is not int or not lowest <= value <= highest:
             raise ConfigurationError(f"{name} must be an integer from {lowest:,} to {highest:,}, not {value!r}")
+
+
+def _plain(value: Any, levels: int) -> Any:
+    """Return a copy of data that both TOML and JSON can hold, with sorted keys, or raise ValueError."""
+    if type(value) in (str, bool) or (type(value) is int and -(1 << 63) <= value < 1 << 63):
+        return value
+    if not levels:
+        raise ValueError(f"app_state may have at most {_MAX_NESTING} levels of tables and lists")
+    if isinstance(value, list | tuple):
+        return [_plain(each, levels - 1) for each in value]
+    if isinstance(value, Mapping) and all(type(name) is str for name in value):
+        return {name: _plain(value[name], levels - 1) for name in sorted(value)}
+    kinds = "tables with string keys, lists, strings, booleans and signed 64-bit integers"
+    raise ValueError(f"app_state may contain only {kinds}, not {value!r:.80}")
 
 
 @dataclass(frozen=True)
@@ -79,6 +98,12 @@ class Genesis:
     """How often the chain has been restarted, which makes each new genesis differ from all earlier ones."""
     excluded: Collection[bytes] = ()
     """The keys that never have power on this chain, even if the application returns some."""
+    app_state: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    """Data for the application's first state, such as its accounts. The hash covers it, and the chain does not use it.
+
+    It consists of tables with string keys, lists, strings, booleans and signed 64-bit integers, in at most 16 levels
+    and 1 MiB of JSON. The genesis keeps a copy with sorted keys, which the application must not change.
+    """
 
     def __post_init__(self) -> None:
         if type(self.chain_id) is not str or not 0 < len(self.chain_id) <= MAX_NAME or not self.chain_id.isprintable():
@@ -94,6 +119,9 @@ class Genesis:
             raise ConfigurationError("excluded must list public keys, as bytes, that are not among the validators")
         object.__setattr__(self, "excluded", tuple(sorted(set(self.excluded))))
         try:
+            if not isinstance(state := _plain(self.app_state, _MAX_NESTING), dict):
+                raise ValueError(f"app_state must be a table, not {state!r:.80}")
+            object.__setattr__(self, "app_state", state)
             self.hash  # noqa: B018  # validates the mappings, and keeps them from later changes by the caller
         except ValueError as error:
             raise ConfigurationError(f"invalid genesis: {error}") from None
@@ -118,4 +146,8 @@ class Genesis:
         """The 32-byte hash, which is the `parent_hash` of the first block."""
         start = self.chain_id, self.initial_height, self.time_ms, self.validator_set.hash, self.engine_choice
         rules = tuple(self.majority_engines), self.term_ms, self.depth, self.parameters.hash, self.evidence_max_age
-        return hash_of("genesis", *start, *rules, self.parent_hash, self.restarts, tuple(self.excluded))
+        state = json.dumps(self.app_state, separators=(",", ":"), ensure_ascii=False).encode()
+        if len(state) > MAX_APP_STATE_BYTES:
+            raise ValueError(f"app_state has {len(state):,} bytes as JSON, but the limit is {MAX_APP_STATE_BYTES:,}")
+        restart = self.parent_hash, self.restarts, tuple(self.excluded)
+        return hash_of("genesis", *start, *rules, *restart, *([state] if self.app_state else []))
