@@ -4,7 +4,7 @@ import asyncio
 import threading
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
+from functools import partial, reduce
 from random import Random
 
 import anyio
@@ -30,6 +30,7 @@ from bftkit.errors import BlockPruned, CorruptLog, KeyUnavailable, StorageFull
 from bftkit.testing import LocalChain
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit_raft.engine import RaftEngine
+from tests.chain.parts import public_key
 from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, Notary, alone, height_of, include
 
 pytestmark = pytest.mark.anyio
@@ -97,6 +98,29 @@ def test_an_invalid_genesis_file_is_named_with_its_fault(tmp_path, line, message
 def test_an_address_is_a_string(name, value):
     with pytest.raises(ConfigurationError, match=f"{name} must be a .*string"):
         ValidatorConfig(GENESIS, "data", **{name: value})
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"engine": "paxos"}, "is not installed"),
+        ({"engine": ["raft"]}, "name of its plugin"),
+        ({"engine": "hotstuff"}, "not a crash-tolerant engine"),
+        ({"engine_options": {"colour": 1}}, "invalid options for raft"),
+        ({"engine_options": {"a": b""}}, "JSON values"),
+        ({"engine_options": reduce(lambda inner, _: {"a": inner}, range(20_000), {})}, None),
+        ({"validators": {b"short": 1}}, "validator 73686f7274"),
+        ({"validators": None}, "must be a mapping"),
+        ({"validators": {public_key(9): 1}}, "needs 1 to 256 validators"),
+    ],
+)
+def test_an_application_can_check_a_change_before_it_returns_it(change, message):
+    genesis = replace(GENESIS, majority_engines=["raft", "hotstuff"], excluded=[public_key(9)])
+    validator = Validator(ValidatorConfig(genesis, "data"), KEY, Notary())
+    usable = {"engine": "raft", "engine_options": None, "validators": {public_key(1): 1, public_key(9): 1}}
+    validator.check_engine(**usable)
+    with pytest.raises(ConfigurationError, match=message):
+        validator.check_engine(**usable | change)
 
 
 def test_a_class_is_not_an_application():

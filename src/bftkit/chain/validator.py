@@ -4,7 +4,7 @@ import inspect
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
@@ -240,6 +240,30 @@ class Validator(anyio.AsyncContextManagerMixin):
                     check_usable(self._find_engine(choice.name), choice, self._machine.state.validators, config.genesis)
             except EngineError as error:
                 raise ConfigurationError(str(error)) from error
+
+    def check_engine(
+        self, engine: str, engine_options: Mapping[str, Any] | None, validators: Mapping[bytes, int]
+    ) -> None:
+        """Check that this node could run an engine on this chain, before the application returns such a change.
+
+        The outcome depends on this node's plugins, so it must not affect the result of `execute`. Any thread may call
+        this method, also before the validator starts.
+
+        Args:
+            engine: The name of the engine's plugin.
+            engine_options: The options that differ from the engine's defaults, or None.
+            validators: The voting power of each public key. The genesis's `excluded` keys do not count.
+
+        Raises:
+            ConfigurationError: The engine is not installed, or cannot run with these options and validators.
+        """
+        genesis = self._config.genesis
+        try:
+            choice, powers = EngineChoice.of(engine, engine_options), ValidatorSet.of(validators).powers
+            remaining = ValidatorSet.of(powers | dict.fromkeys(genesis.excluded, 0))
+            check_usable(self._find_engine(choice.name), choice, remaining, genesis)
+        except Exception as error:  # the arguments may be hostile, and a plugin's own code checks its options
+            raise ConfigurationError(str(error)) from error
 
     def wake(self) -> None:
         """Announce that the application has something to propose.
