@@ -38,6 +38,7 @@ from bftkit.chain.runtime.workers import Workers, workers_for
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.core.engine import EngineSpec
+from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import BlockPruned, ConfigurationError, EngineError, KeyUnavailable, NoQuorum, NotReady, single_error
 from bftkit.log_lines import log_event
@@ -189,7 +190,8 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._fresh, self._has_passed = events.Fresh(0, 0), Signal()
         self._unanswered = events.Unanswered(0, "")
         self._is_woken = self._was_syncing = False
-        self._announced: tuple[ValidatorSet, EngineChoice, ValidatorSet | None] | None = None
+        self._expected: tuple[bytes, ...] = ()
+        self._announced: tuple[ValidatorSet, EngineChoice, tuple[bytes, ...]] | None = None
         self._reported: dict[str, float] = {}
 
     def __repr__(self) -> str:
@@ -265,6 +267,26 @@ class Validator(anyio.AsyncContextManagerMixin):
         except Exception as error:  # the arguments may be hostile, and a plugin's own code checks its options
             raise ConfigurationError(str(error)) from error
 
+    def expect_validators(self, keys: Collection[bytes]) -> None:
+        """Admit the keys that the application may soon give power, without listing them in `allowed_peers`.
+
+        Their nodes can then catch up, pass `barrier` and submit transactions as full nodes. A transport's
+        `set_validators` gets the keys with power 0. Call this method in the event loop, also before the validator
+        starts. The keys are not stored, so name them again for a new `Validator`.
+
+        Args:
+            keys: The public keys, which replace those of the last call. The default transport admits a key that is no
+                longer named for 20 more seconds.
+
+        Raises:
+            ConfigurationError: A key is not 32 bytes.
+        """
+        if any(type(key) is not bytes or len(key) != PUBLIC_KEY_BYTES for key in keys):
+            raise ConfigurationError("keys must be a list of 32-byte public keys; convert text with bytes.fromhex")
+        self._expected = tuple(sorted(keys))
+        if self._is_running and self._machine is not None:
+            self._announce(self._machine)
+
     def wake(self) -> None:
         """Announce that the application has something to propose.
 
@@ -286,7 +308,7 @@ class Validator(anyio.AsyncContextManagerMixin):
 
         A read of the committed state after this call is therefore fresh (linearizable). The call takes one round trip
         to a quorum of the validators, also on a full node, and adds no block. It waits while no quorum answers. A
-        full node needs validators with a quorum of the power to list its key in their `allowed_peers`.
+        full node needs validators with a quorum of the power to list its key in their `allowed_peers`, or to expect it.
 
         Returns:
             A height that the application has committed, and that no earlier commit on any node exceeds.
@@ -630,11 +652,12 @@ class Validator(anyio.AsyncContextManagerMixin):
     def _announce(self, machine: Machine) -> None:
         """Tell the transport and the log about new validators and engines."""
         validators, engine, coming = machine.state.validators, machine.state.engine, machine.coming_validators
-        before, self._announced = self._announced, (validators, engine, coming)
+        others = self._expected + (coming.keys if coming else ())
+        before, self._announced = self._announced, (validators, engine, others)
         if before == self._announced:
             return
         if set_validators := getattr(self._transport, "set_validators", None):
-            set_validators({**dict.fromkeys(validators.keys + (coming.keys if coming else ()), 0), **validators.powers})
+            set_validators({**dict.fromkeys(validators.keys + others, 0), **validators.powers})
         if before is None or (before[0].keys, before[1]) != (validators.keys, engine):
             count, power = len(validators.keys), validators.powers.get(self.public_key, 0)
             height = machine.state.height + 1

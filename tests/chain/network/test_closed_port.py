@@ -141,6 +141,30 @@ async def test_a_full_node_behind_a_public_one_follows_but_its_barrier_says_why_
             assert await full.barrier() == height
 
 
+async def test_an_expected_validator_catches_up_and_passes_a_barrier_until_another_replaces_it(monkeypatch, caplog):
+    monkeypatch.setattr(tls, "FORMER_TICKS", 0)
+    async with node(0, application=(notary := AsyncNotary())) as validator, node(7, validator) as new:
+        height = await add(validator, notary, b"one")
+        await until(lambda: f"add {PUBLIC[7].hex()} to allowed_peers" in caplog.text)
+        validator.expect_validators([PUBLIC[7]])
+        await new.wait_for_height(height)
+        await until(lambda: PUBLIC[0] in new._machine.peers.connected)
+        assert await new.barrier() == height
+        validator.config = replace(validator.config, allowed_peers=[PUBLIC[5]])
+        assert validator._tls.peers() == [PUBLIC[7]]
+        with pytest.raises(ConfigurationError, match="32-byte public keys"):
+            validator.expect_validators([PUBLIC[6].hex()])
+        validator.expect_validators([PUBLIC[6]])
+        assert validator._tls.peers() == []
+
+
+async def test_a_validator_that_is_expected_before_the_start_submits_transactions():
+    validator, bank = node(0, application=Bank()), Bank()
+    validator.expect_validators({PUBLIC[0], PUBLIC[7]})
+    async with validator, node(7, validator, application=bank):
+        assert await (await bank.mempool.submit(transfer(KEYS[1], 0))).finalized()
+
+
 async def test_a_full_node_behind_a_public_one_submits_transactions():
     banks = [Bank() for _ in range(3)]
     async with (

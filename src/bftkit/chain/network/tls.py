@@ -142,7 +142,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """Name the nodes that this node admits and dials. It may be called before the transport starts.
 
         Args:
-            powers: The power of each current validator, and 0 for each other validator of the next epoch.
+            powers: The power of each current validator, and 0 for each key that is expected to get power.
         """
         before, total = self._validators.keys(), sum(powers.values())
         self._validators = {key: power / total for key, power in powers.items()}

@@ -11,7 +11,7 @@ class Transport(Protocol):
     repeat or reorder messages. A message has at most 2 MiB.
 
     Two further methods are optional. The validator calls `set_validators(powers)` at the start and after each change,
-    with a mapping from the public keys of the current and the coming validators to their current power. It calls
+    with a mapping from the public keys of the current, coming and expected validators to their current power. It calls
     `try_send(peer, data)` before `send`, to save a task for each message. That method neither waits nor raises, and
     returns False if `send` is needed.
 
