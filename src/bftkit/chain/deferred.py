@@ -65,7 +65,8 @@ class DeferredExecution:
     """Makes an `Application` of one that applies only final blocks, as ABCI applications do.
 
     Each block's certificate then proves the result of its *parent*. So a change that `finalize` returns for height H
-    applies from block H + 2, and an empty block is proposed whenever a result waits to be certified.
+    applies from block H + 2, and an empty block is proposed whenever a result waits to be certified. `unapplied`
+    transactions have left the mempool before `finalize`, so the node that has their receipts submits them again.
 
     Args:
         application: The application. Its `export` and `restore` are passed on if it has them.
@@ -123,11 +124,13 @@ class DeferredExecution:
 
     def _execute(self, block: Block) -> Executed:
         self._open = (block,)
-        return replace(self._last, height=block.height)
+        return replace(self._last, height=block.height, unapplied=())
 
     def _commit(self, block: Block, certificate: Certificate) -> Any:
-        result = self._application.finalize(block, certificate)
-        return _then(result, lambda result: self._keep(result, "finalize", block.height))
+        def unapplied(result: object) -> Executed:
+            return DeferredResult(self._keep(result, "finalize", block.height), unapplied=self._last.unapplied)
+
+        return _then(self._application.finalize(block, certificate), unapplied)
 
     def _restore(self, height: int, file: Any) -> Any:
         def certified_next(result: object) -> Executed:

@@ -246,3 +246,21 @@ def test_the_adapter_needs_finalize_and_offers_only_the_optional_methods_of_its_
         DeferredExecution(Notary())  # type: ignore[arg-type]
     adapter = DeferredExecution(Finalizing())
     assert not hasattr(adapter, "export") and not hasattr(adapter, "restore")
+
+
+class Postponing(Finalizing):
+    """Applies no transaction in the first block."""
+
+    def propose(self, context):
+        return b"".join(context.transactions) or None
+
+    def finalize(self, block, certificate):
+        self.results.append(Executed(block.height, unapplied=[block.payload] if block.height == 1 else []))
+        return self.results[-1]
+
+
+async def test_an_unapplied_transaction_gets_into_another_block():
+    mempool = Mempool(bytes, split=lambda payload: [payload])
+    async with LocalChain([DeferredExecution(Postponing())], mempools=[mempool]):
+        with anyio.fail_after(20):
+            assert await (await mempool.submit(b"one")).finalized() == 2

@@ -1,6 +1,6 @@
 """The interface between a validator and the node software that embeds it."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from typing import Any, BinaryIO, Protocol
@@ -39,6 +39,13 @@ class Executed:
 
     Earlier blocks are deleted after `commit`, so neither peers nor this application can get them from this node again.
     """
+    unapplied: Collection[bytes] = field(default=(), repr=False)
+    """The block's transactions that have not taken effect but still may, such as those beyond a quota.
+
+    The `Mempool` does not count them as final: it offers them again, and their receipts stay pending. Give the bytes
+    that `split` returns, and leave out a transaction of which one copy has taken effect. The certificate does not cover
+    this value.
+    """
 
     def __post_init__(self) -> None:
         try:
@@ -52,6 +59,10 @@ class Executed:
                 raise ValueError(f"parameters must be a BlockParameters, not {self.parameters!r:.80}")
             if self.engine is None and self.engine_options is not None:
                 raise ValueError("engine_options needs an engine")
+            given: object = self.unapplied
+            if not isinstance(given, Collection) or any(type(each) is not bytes for each in given):
+                raise ValueError(f"unapplied must be a list of transactions, as bytes, not {given!r:.80}")
+            object.__setattr__(self, "unapplied", tuple(given))
             # Evaluate both now, because the application may change its mappings later.
             self.validator_set, self.engine_choice  # noqa: B018
         except ValueError as error:
@@ -69,7 +80,7 @@ class Executed:
 
 
 class DeferredResult(Executed):
-    """A restored result that the *next* block's certificate proves, because of `DeferredExecution`."""
+    """A result of `restore` or `commit` that the *next* block's certificate proves, because of `DeferredExecution`."""
 
 
 @dataclass(frozen=True)

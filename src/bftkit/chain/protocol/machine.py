@@ -27,6 +27,7 @@ from collections.abc import Iterable
 from typing import Any, cast
 
 from bftkit.chain.protocol import events
+from bftkit.chain.protocol.application import DeferredResult, Executed
 from bftkit.chain.protocol.barrier import Barriers
 from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, is_detached, split_hashes
 from bftkit.chain.protocol.catch_up import CatchUp
@@ -693,9 +694,10 @@ class Machine:
         elif error is not None:
             raise error
         elif isinstance(call, events.Execute):
-            self._on_executed(call.block, self.execution.on_executed(call.block, value))
+            result = self.execution.on_executed(call.block, value)
+            self._on_executed(call.block, result, cast("Executed", value).unapplied)
         elif isinstance(call, events.Commit):
-            self._on_committed()
+            self._on_committed(value.unapplied if isinstance(value, DeferredResult) else ())
         elif self.intake is not None and self.intake.on_admissions(cast("list[Admission | str]", value)):
             self.proposer.wake()
 
@@ -709,9 +711,9 @@ class Machine:
             self.proposals.judge(block, problem)
             self.proposer.on_verdict(self.state, self.proposals, block, problem)
 
-    def _on_executed(self, block: Block, result: BlockResult) -> None:
+    def _on_executed(self, block: Block, result: BlockResult, unapplied: Iterable[bytes]) -> None:
         if self.intake is not None:
-            self.intake.on_executed(block)
+            self.intake.on_executed(block, unapplied)
         is_requested = any(each.engine == result.next_engine for each in block.swap_requests)  # and so checked before
         if block.height > self.state.height and not is_requested:
             self._check_changes(result)
@@ -739,11 +741,12 @@ class Machine:
             except EngineError as error:
                 raise ApplicationError(f"the result for height {result.height} is unusable: {error}") from error
 
-    def _on_committed(self) -> None:
+    def _on_committed(self, unapplied: Iterable[bytes]) -> None:
         execution = self.execution
         execution.on_committed(self.state)
         self.proposer.on_committed()
         if self.intake is not None:
+            self.intake.take_back(unapplied)
             self.intake.on_committed(execution.height)
         if execution.retain_height > self.first_block:
             self.first_block = execution.retain_height

@@ -1,10 +1,12 @@
 """What becomes of a transaction while its block is pending, dead, executed or committed."""
 
+from dataclasses import replace
 from hashlib import sha256
 
 import pytest
 
-from bftkit.chain import Admission, BlockParameters
+from bftkit import ApplicationError
+from bftkit.chain import Admission, BlockParameters, Executed
 from bftkit.chain.protocol.events import Propose, Submitted
 from bftkit.chain.protocol.mempool.intake import REMEMBERED
 from bftkit.chain.protocol.messages import Proposal, Transactions
@@ -47,6 +49,45 @@ def test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_unt
     assert [(rig.outcome(each).height, rig.outcome(each).reason) for each in (b"one", b"two")] == [(0, "")] * 2
     rig.cast(block, 1, 2)
     assert [rig.outcome(each).height for each in (b"one", b"two")] == [1, 1]
+
+
+def leave_unapplied(rig: Rig, *transactions: bytes) -> None:
+    execute = rig.ledger.execute
+    rig.ledger.execute = lambda block: replace(execute(block), unapplied=transactions)
+
+
+def test_an_unapplied_transaction_is_checked_and_offered_again_and_its_receipt_waits():
+    rig = Rig()
+    rig.settle(Submitted(b"one"), Submitted(b"two"))
+    leave_unapplied(rig, b"two", b"three")
+    block = rig.block(b"one\ntwo\nthree")
+    assert rig.accepts(block) and block.proposer != rig.keys[0]
+    rig.cast(block, 1, 2)
+    rig.settle(rig.message(1, Transactions(0, (b"one", b"three"))))
+    assert [(rig.outcome(each).height, rig.outcome(each).reason) for each in (b"one", b"two")] == [(1, ""), (0, "")]
+    rig.change_view(leader=0)
+    assert rig.admitted == [b"one", b"two", b"two", b"three"]
+    assert rig.of_kind(Propose)[-1].context.transactions == (b"two", b"three")
+    leave_unapplied(rig)
+    rig.serve(rig.block(b"two"))
+    assert rig.outcome(b"two").height == 2
+
+
+def test_a_leader_holds_back_what_its_own_block_has_not_applied():
+    rig = Rig(leader=0)
+    leave_unapplied(rig, b"one")
+    rig.settle(Submitted(b"one"))
+    rig.serve(rig.sent(Proposal)[-1].block)
+    rig.wait(1)
+    assert payloads(rig) == [b"one"] and rig.outcome(b"one").height == 0
+    rig.wait(2 * TICK)
+    assert payloads(rig) == [b"one", b"one"]
+
+
+@pytest.mark.parametrize("unapplied", [b"one", ["one"], None, iter([b"one"])])
+def test_unapplied_must_be_a_collection_of_bytes(unapplied):
+    with pytest.raises(ApplicationError, match="unapplied must be a list of transactions"):
+        Executed(1, unapplied=unapplied)
 
 
 def test_a_hostile_payload_that_is_refused_is_never_split():

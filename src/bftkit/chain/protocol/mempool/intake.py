@@ -345,14 +345,30 @@ class Intake:
 
     # --- Leaving -----------------------------------------------------------------------------------------------------
 
-    def on_executed(self, block: Block) -> None:
-        """Remove the transactions of an executed block, which the stateful check would now refuse."""
-        self._executed = self._hashes_in(block)
+    def on_executed(self, block: Block, unapplied: Iterable[bytes]) -> None:
+        """Remove the transactions that a block has applied, which the stateful check would now refuse."""
+        hashes, kept = self._hashes_in(block), {sha256(data).digest() for data in unapplied}
+        self._executed = [digest for digest in hashes if digest not in kept]
         del self._contents[block.hash]
         for digest in self._executed:
             self._final.setdefault(digest, 0)
             if entry := self.pool.entries.get(digest):
                 self.pool.remove(entry)
+        if kept and block.proposer == self._context.key:  # another proposer must not be able to delay a transaction
+            self.offers.on_unapplied([entry for digest in hashes if (entry := self.pool.entries.get(digest))])
+
+    def take_back(self, unapplied: Iterable[bytes]) -> None:
+        """Undo `on_executed` for the transactions that only the commit has shown to be unapplied.
+
+        They have left the pool, so the node with the receipt submits them again, and gossips them.
+        """
+        for data in unapplied:
+            if self._final.get(digest := sha256(data).digest()) == 0:
+                del self._final[digest]
+                if digest in self._watched:
+                    self._watched.remove(digest)  # until its turn, or its receipt could end twice
+                    self.submit(data)
+        self._executed = [digest for digest in self._executed if digest in self._final]
 
     def on_committed(self, height: int) -> None:
         """Report the executed block's transactions as final. The others are stale."""

@@ -169,6 +169,11 @@ class Offers:
         """Allow longer offers again."""
         self._limit = min(max(1, 2 * self._limit), _ALL)
 
+    def on_unapplied(self, entries: list[Entry]) -> None:
+        """Hold back what this node has proposed in vain, or it would fill one block after another."""
+        for lane in dict.fromkeys(each.lane for each in entries):
+            self._hold(lane, is_refused=True)
+
     def on_lost_view(self, offer: Offer, problem: str) -> None:
         """Suspect the first transaction, and start from none, because a search would cost a view for each call."""
         if offer.entries:
