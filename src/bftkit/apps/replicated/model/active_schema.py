@@ -307,7 +307,5 @@ def _indexes_of(fields: Mapping[str, FieldSchema]) -> dict[bytes, TableIndexes]:
 
 
 def _rows_of(schema: Schema) -> dict[bytes, bytes]:
-    tables = {
-        schema_row_of(name.encode()): canonical(each) for name, each in schema.fields.items() if each.keys is not None
-    }
-    return tables | {SCHEMA_ROW: canonical(schema)}
+    fields = {schema_row_of(name.encode()): canonical(each) for name, each in schema.fields.items()}
+    return fields | {SCHEMA_ROW: canonical(schema)}

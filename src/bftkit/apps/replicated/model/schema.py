@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from bftkit.apps.replicated.model.encoding import decode_plain
 from bftkit.apps.replicated.model.indexes.entries import IndexSchema
-from bftkit.apps.replicated.model.keys import field_key
+from bftkit.apps.replicated.model.keys import FIELD_ROWS, field_key
 from bftkit.apps.replicated.model.shapes import Attribute, Shape, normalized
 
 SCHEMA_ROW = field_key("bftkit.schema")
@@ -82,11 +82,11 @@ decode_field_schema: Callable[[bytes], FieldSchema] = msgspec.msgpack.Decoder(Fi
 
 
 def schema_row_of(row: bytes) -> bytes:
-    """Return the key under which the schema of `row`'s table is stored.
+    """Return the key under which the schema of `row`'s table or plain field is stored.
 
-    Each table's schema is stored separately so that a lookup need not read the whole schema.
+    Each field's schema is stored separately, so that a lookup need not read the whole schema, nor a proof contain it.
     """
-    return SCHEMA_ROW + b"." + row.partition(b"\x00")[0]
+    return SCHEMA_ROW + b"." + row.removeprefix(FIELD_ROWS).partition(b"\x00")[0]
 
 
 class _Subject(msgspec.Struct, frozen=True):
