@@ -50,7 +50,7 @@ class NewCoins(Coins, name="Coins", version=2, previous=Coins):
 def refusal(machine: TypedMachine, call: bytes) -> str:
     """Return the code with which `check_open` refuses a call, or an empty string."""
     try:
-        with executing(ANN):
+        with executing(EVE):
             machine.check_open(call)
     except Rejected as error:
         return error.code
