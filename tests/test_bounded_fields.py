@@ -40,7 +40,10 @@ EXEMPT = {
     ("apps.abci.rpc.arguments", "Any"): "the same requests; each argument is then converted to its type",
     ("chain.protocol.consensus.ordering", "spec.records"): "the validator's own log",
     ("core.codec", "union_type"): "`Codec` checks its type itself",
-    ("apps.replicated.node.transaction", "list[bytes]"): "it splits a payload, whose length the genesis bounds",
+    ("apps.replicated.node.transaction", "list[bytes] | Positive"): "it splits a payload, which the genesis bounds",
+    ("apps.replicated.node.node", "Any"): "the options of the running engine, which have a bounded length",
+    ("apps.replicated.execution.lanes", "LaneRow"): "a row of the state, or one that a certified hash has proved",
+    ("apps.replicated.model.procedures", "_Named"): "it reads only the name in a command, whose length is bounded",
 }
 
 

@@ -9,12 +9,13 @@ import msgspec
 import pytest
 
 from bftkit import Replicated, SigningKey, TransactionRejected, command
+from bftkit.apps.replicated import Call
 from bftkit.apps.replicated.model.machine import Interface
 from bftkit.apps.replicated.node.transaction import Transaction, decode, decode_payload, encode_payload, sign
 from bftkit.core.ids import canonical
 
 KEY = SigningKey.generate()
-TRANSACTION = sign(Transaction(KEY.public_key, 1, bytes(16), (b"command",)), KEY, bytes(32))
+TRANSACTION = sign(Transaction(KEY.public_key, "acme", (Call("ann", "lane", 1, 1, b"command"),)), KEY, bytes(32))
 
 
 @pytest.mark.parametrize(

@@ -228,8 +228,29 @@ class CommandFailed(ClientError):
 class OutcomeUnknown(ClientError):
     """A command has been sent, but no result has arrived.
 
-    The command may have been executed, or may still be, at most once. Check its effect before you submit it again.
+    The command may have been executed, or may still be, at most once. Pass `call` to `resubmit` to find out.
+
+    Args:
+        message: The error message.
+        call: The call.
     """
+
+    def __init__(self, message: str = "", call: Any = None) -> None:
+        super().__init__(message)
+        self.call: Any = call
+        """The `Call`, which can be sent again until it expires."""
+
+
+class CallExpired(OutcomeUnknown):
+    """A call has expired, so it will not run. The node has no result for it, but it may have run earlier."""
+
+
+class QuotaExceeded(OutcomeUnknown):
+    """The state has no room for more of a caller's results in this hour, so a node does not send the call on."""
+
+
+class CallConflict(ClientError):
+    """Another call has used this idempotency key with the same or a higher number. This call does not run now."""
 
 
 def _flattened(error: BaseException) -> list[BaseException]:

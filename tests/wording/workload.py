@@ -20,6 +20,7 @@ from bftkit.apps.replicated.execution.error_codes import MAX_PARAMETERS, rejecti
 from bftkit.apps.replicated.execution.first_state import run_genesis
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.execution.user_code import CommandRunner
+from bftkit.apps.replicated.model.governance import Change, Charter, Governance
 from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.core.ids import canonical
 from tests.apps.replicated.model.hosted import run_block
@@ -124,10 +125,25 @@ def batteries(found: dict[str, Any]) -> None:
     replica.submit(encode_call(Ledger.issue, "a", 1), caller=BOB)
 
 
+def governance(found: dict[str, Any]) -> None:
+    replica, key = Replica(found), SigningKey(bytes([1]) * 32).public_key
+    replica.calls(Governance.approve, (Change(),))
+    replica.machine.governor.found(Charter(), Change(accounts={ANN.account: [key]}, application_governs=False))
+    invalid = [
+        Change(accounts={"A": [key]}),
+        Change(accounts={"a": [bytes(32)]}),
+        Change(threshold=9),
+        Change(version=9),
+    ]
+    invalid += [Change(validators={bytes(32): 1}), Change(engine=""), Change(limits={"a": 1})]
+    replica.calls(Governance.approve, *((each,) for each in invalid))
+    replica.calls(Governance.ready, (1, b""))
+
+
 def trace() -> dict[str, Any]:
     """Return the hashes, the codes that real conditions have provoked, and the reader's message for each code."""
     found: dict[str, Any] = {"hashes": [], "messages": {}}
-    for part in (calls_and_state, batteries):
+    for part in (calls_and_state, batteries, governance):
         part(found)
     found["provoked"] = list(found["messages"])
     # Every code, including those whose conditions take long to arrange, is also raised by a command and by a timer,

@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from bftkit.apps.replicated.node.transaction import NONCE_BYTES, Transaction, sign
+from bftkit.apps.replicated import Call
+from bftkit.apps.replicated.node.transaction import Transaction, sign
 from bftkit.chain import EngineChoice
 from bftkit.chain.network.handshake import Identity
 from bftkit.testing.simulator.signing import SignatureRegistry
@@ -99,7 +100,7 @@ def test_the_table_has_exactly_the_kinds_that_a_key_signs(recording):
     key = SimpleNamespace(public_key=signing_key(1).public_key, sign=record)
     Identity(key, world.genesis.hash, "localhost:1", 7)
     assert (parsed[-1].key, parsed[-1].serial, parsed[-1].address) == (key.public_key, 7, "localhost:1")
-    sign(Transaction(key.public_key, 1, bytes(NONCE_BYTES), (b"command",)), key, world.genesis.hash)
+    sign(Transaction(key.public_key, "acme", (Call("", "lane", 1, 1, b"command"),)), key, world.genesis.hash)
     assert {each.kind for each in parsed} == set(table())
     assert {each.genesis for each in parsed} == {world.genesis.hash}
 

@@ -87,7 +87,7 @@ MUTANTS = (
         "checks: a key is admitted without them",
         "A key without an account can call only an open command whose checks pass.",
         "bftkit.apps.replicated.model.machine:TypedMachine.check_open",
-        rewriting("self._run_checks(procedure, command)", "pass"),
+        rewriting("self._run_checks(procedure, command)", "None"),
         fails(test_open_commands.test_a_refused_key_causes_no_block_and_changes_nothing),
     ),
     Mutant(

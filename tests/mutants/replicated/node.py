@@ -1,110 +1,132 @@
-"""The rules by which a class runs each command at most once and answers from a fresh state, broken on purpose."""
+"""The rules by which a class runs each call at most once, answers from a fresh state and is governed, broken."""
 
-from tests.apps.replicated.node import test_application as application, test_node as node, test_sender as sender
+from bftkit.apps.replicated.execution.lanes import PERIOD_MS
+from tests.apps.replicated.node import (
+    test_application as app,
+    test_governance as governance,
+    test_node as node,
+    test_reading as reading,
+    test_sender as sender,
+)
 from tests.mutants.runner import Mutant, fails, rewriting
 
-NODE = "bftkit.apps.replicated.node"
+_LANES, _GOVERNANCE, _STATE = "execution.lanes:", "model.governance:", "node.state:State."
+_APPLICATION = "node.application:ClassApplication."
 
+_SIGNED = app.test_a_block_has_only_signed_transactions
+_QUOTAS = app.test_a_block_has_at_most_the_quota_of_each_account_and_of_all_other_keys
+_ONCE = app.test_a_call_runs_once_whichever_key_of_its_account_signs_it
+_WINDOW = app.test_a_call_runs_only_in_the_hour_before_it_expires
+_OUTLIVES = app.test_a_row_outlives_its_call_and_is_then_deleted
+_OPEN = app.test_another_key_calls_only_an_open_command_whose_check_passes_and_a_refusal_is_not_final
+_BLOCK = app.test_a_call_beyond_the_quota_of_a_block_leaves_no_row_and_runs_later
+_ROOM = app.test_a_row_of_a_caller_counts_towards_its_half_and_its_account
+_APPROVALS = governance.test_a_change_needs_a_quorum_of_accounts_that_approve_the_same
+_CONFIRMS = governance.test_only_a_coming_validator_confirms_and_only_the_pending_change
+_EITHER = governance.test_either_the_application_or_the_accounts_govern
+_UPGRADE = governance.test_readers_see_an_upgrade_only_after_the_commit_of_the_last_confirmation
+_INVISIBLE = node.test_an_executed_block_is_invisible_until_its_commit_and_a_stop_forgets_it
 
-_INVALID_BLOCKS = fails(application.test_a_block_has_at_most_one_signed_transaction_of_each_validator)
+# Each row has the rule, the function, its text, what replaces that, and the test with its arguments.
+# fmt: off
+_RULES = [
+    ("a transaction is signed", "node.transaction:check", "if not verify(", "if False and not verify(", _SIGNED),
+    ("a signature covers the genesis", "node.transaction:_signed_bytes", "genesis_hash + ", "", _SIGNED),
+    ("a key without an account signs one call", "node.transaction:decode", "not transaction.account", "False", _SIGNED),
+    ("a valid block keeps the quotas", _APPLICATION + "signatures_in", "if calls[share] >", "if 0 >", _QUOTAS),
+    ("a proposer keeps the quotas", _APPLICATION + "propose", "calls[share] + len(", "len(", _QUOTAS),
+    ("a false account uses the quota of strangers", "node.state:Summary.share_of", "if transaction.key in",
+     "if True or transaction.key in", _QUOTAS),
+    ("a busy account goes last", _APPLICATION + "admit", "priority=-", "priority=0 * ",
+     app.test_an_account_that_fills_blocks_gets_a_lower_priority_for_a_while),
+    ("a number runs once", _LANES + "Lanes.fate", "row.number >= call", "row.number > call", _ONCE),
+    ("a lane belongs to an account", _LANES + "lane_id", "caller.account, ", "",
+     app.test_a_lane_belongs_to_one_name_in_one_account),
+    ("a lane belongs to a name", _LANES + "lane_id", "caller.name, ", "",
+     app.test_a_lane_belongs_to_one_name_in_one_account),
+    ("a result belongs to one command", _LANES + "LaneRow.is_of", "sha256(call.command).digest()", "self.digest",
+     app.test_a_lane_takes_only_higher_numbers_and_reports_a_conflict),
+    ("an expired call does not run", _LANES + "Lanes.fate", "expires_ms <= time_ms", "expires_ms < time_ms", _WINDOW),
+    ("an early call does not run", _LANES + "Lanes.fate", "time_ms + PERIOD_MS", "time_ms + 2 * PERIOD_MS", _WINDOW),
+    ("a call that may still run stays in the mempool", _STATE + "_run", "is_applied &= fate", "fate", _WINDOW),
+    ("the previous period counts", _LANES + "Lanes.row", "self._period - 1", "self._period", _OUTLIVES, PERIOD_MS - 1),
+    ("the previous period is kept", _LANES + "Lanes.begin", "period < self._period - 1", "period < self._period",
+     _OUTLIVES, PERIOD_MS - 1),
+    ("older periods are deleted", _LANES + "Lanes.begin", "(before - 1, before)", "(before,)", _OUTLIVES, 0),
+    ("the state confirms an account", _GOVERNANCE + "Governor.signs_for", "key in _KEY_LISTS.decode(data)", "True",
+     app.test_a_key_signs_only_for_an_account_that_has_it),
+    ("a removed key signs nothing more", _STATE + "_refusal",
+     "self._governor.signs_for(transaction.key, transaction.account)",
+     "self.committed.share_of(transaction)", governance.test_an_account_changes_its_own_keys_at_once),
+    ("another key needs an open command and its check", _STATE + "_refusal", "if failure is None", "if True",
+     _OPEN),
+    ("the execution repeats the check", _STATE + "_run", "transaction.account or not is_skipped", "transaction.account",
+     app.test_the_execution_repeats_the_check_of_another_key),
+    ("a block has a quota", _LANES + "Lanes.fate", "Fate.BLOCK_FULL if", "Fate.RUNS if", _BLOCK),
+    ("a long result counts as further calls", _LANES + "Lanes.record", "len(new) // BYTES_PER_CALL", "0", _BLOCK),
+    ("a period has a quota", _LANES + "Lanes.fate", "return Fate.OVER_QUOTA", "pass", _ROOM),
+    ("a caller gets half of the quota", _LANES + "_usage_keys", 'lane_id(caller, "")', "share.encode()", _ROOM),
+    ("a lane is free only after a result", "node.node:Node.submit",
+     "call := self._lanes.new_call(command, self.now_ms(), timeout)",
+     "self._lanes.release(call := self._lanes.new_call(command, self.now_ms(), timeout)) or call",
+     sender.test_a_lane_is_used_again_only_after_a_result),
+    ("a command that raised NotReady never runs", "node.sender:Sender.order", "self._queue.pop(waiter, None)", "pass",
+     sender.test_a_timeout_says_whether_the_command_may_still_run),
+    ("a refusal is fresh", "node.sender:Sender._deliver", "await self._chain.barrier()", "pass",
+     sender.test_a_refusal_counts_only_after_a_barrier),
+    ("a query waits at the barrier", "node.node:Node._catch_up", "await self.validator.barrier()", "pass",
+     node.test_a_node_that_is_cut_off_answers_no_query_and_executes_its_command_once),
+    ("a query waits for the first block", "node.node:Node._catch_up", "genesis.initial_height)",
+     "genesis.initial_height - 1)", node.test_a_query_waits_for_the_first_block),
+    ("nothing is visible before its commit", _STATE + "execute", "self._show(parent)", "pass", _INVISIBLE),
+    ("no reader passes over a gap", "node.events:EventFeed.skip_to", "height > self._floor", "False",
+     reading.test_a_reader_cannot_pass_over_blocks_that_its_node_has_skipped),
+    ("readers take turns", "node.readers:Readers.run", "self._locks.setdefault(name, anyio.Lock(fast_acquire=True)), ",
+     "self._locks.setdefault(name, anyio.Semaphore(9)), ",
+     reading.test_readers_take_turns_by_name_and_get_half_of_the_time),
+    ("an account approves once", _GOVERNANCE + "Governance._approve", "self._approvals.pop(account, None)", "pass",
+     _APPROVALS),
+    ("approvals count for one change", _GOVERNANCE + "Governance._approve", "each == change for", "True for",
+     _APPROVALS),
+    ("a change needs the threshold", _GOVERNANCE + "Governance._approve", "others - 1", "others - 2", _APPROVALS),
+    ("an adoption ends the approvals", _GOVERNANCE + "Governance._approve", "self._approvals.clear()", "pass",
+     _APPROVALS),
+    ("only confirmations are open", _GOVERNANCE + "Governor.check_open", "raise rejection", "return rejection",
+     governance.test_a_key_without_an_account_approves_nothing),
+    ("the accounts may be excluded", _GOVERNANCE + "Governance._approve", "if charter.application_governs", "if False",
+     _EITHER),
+    ("the application may be excluded", _GOVERNANCE + "Governor.govern", "if not self._charter().application_governs",
+     "if False", _EITHER),
+    ("a new validator confirms", _GOVERNANCE + "Charter.confirmed_schema", " or self.missing()", "",
+     governance.test_a_new_validator_gets_power_only_when_it_and_a_quorum_have_confirmed),
+    ("a quorum confirms", _GOVERNANCE + "Charter.confirmed_schema", "if following.is_quorum(", "if (",
+     governance.test_a_removal_waits_for_a_quorum_of_the_remaining_validators, "pbft", 3),
+    ("all confirm a swap", _GOVERNANCE + "Charter.missing", "change.engine or ", "",
+     governance.test_a_swap_waits_for_all_validators_except_those_that_it_names, 0),
+    ("the validators agree on the schema", _GOVERNANCE + "Charter.confirmed_schema", "len(set(digests)) > 1", "False",
+     governance.test_validators_with_different_schemas_do_not_upgrade_until_they_agree),
+    ("a confirmation names its change", _GOVERNANCE + "Governance._require_awaited", "serial == charter.serial",
+     "True", _CONFIRMS),
+    ("only a validator confirms", _GOVERNANCE + "Governance._require_awaited", "key in charter", "key or charter",
+     _CONFIRMS),
+    ("confirmations end with their change", _GOVERNANCE + "Governance._adopt", "+ 1, {}", "+ 1, charter.ready",
+     _CONFIRMS),
+    ("a change is valid when it takes effect", _GOVERNANCE + "Governor.conclude", "self._require_valid(change)", "pass",
+     governance.test_a_change_that_needs_no_validator_passes_a_pending_one_and_may_invalidate_it),
+    ("a node upgrades only to the confirmed schema", _STATE + "_conclude", "self.next_schema(state) != schema", "False",
+     governance.test_a_node_without_the_validators_class_stops_at_the_upgrade_and_continues_with_it, governance.Rival,
+     "another schema"),
+    ("readers use the committed version", _STATE + "_show", "self._rows.generation += 1", "pass", _UPGRADE),
+]
+# fmt: on
 
 MUTANTS = [
     Mutant(
-        "a transaction needs no valid signature",
-        "Only a node can submit a command in its name.",
-        f"{NODE}.transaction:check",
-        rewriting("if not verify(", "if False and not verify("),
-        _INVALID_BLOCKS,
-    ),
-    Mutant(
-        "a transaction is valid on any chain",
-        "A signature covers the hash of the genesis.",
-        f"{NODE}.transaction:_signed_bytes",
-        rewriting("genesis_hash + ", ""),
-        _INVALID_BLOCKS,
-    ),
-    Mutant(
-        "a block may have a transaction twice",
-        "A block has at most one transaction of each key.",
-        f"{NODE}.application:ClassApplication.validate",
-        rewriting("== len(transactions)", "<= len(transactions)"),
-        _INVALID_BLOCKS,
-    ),
-    Mutant(
-        "the last transaction may be repeated",
-        "A transaction's number is higher than that of its key's last one.",
-        f"{NODE}.application:_is_new",
-        rewriting("number > numbers", "number >= numbers"),
-        fails(application.test_a_final_transaction_is_neither_valid_nor_admitted_again),
-    ),
-    Mutant(
-        "a block may repeat a transaction of a pending block",
-        "A transaction's number is higher than those in all of its block's ancestors.",
-        f"{NODE}.application:ClassApplication._numbers_after",
-        rewriting(", **newer", ""),
-        fails(application.test_a_number_in_a_pending_or_an_executed_block_counts_as_used),
-    ),
-    Mutant(
-        "a block may repeat a transaction of the executed block",
-        "A block builds on the executed state, which may be ahead of the committed one.",
-        f"{NODE}.application:ClassApplication._numbers_after",
-        rewriting("_state.executed", "_state.committed"),
-        fails(application.test_a_number_in_a_pending_or_an_executed_block_counts_as_used),
-    ),
-    Mutant(
-        "a restart forgets the numbers of transactions",
-        "The numbers are part of the state.",
-        f"{NODE}.state:State._load",
-        rewriting("get(_NUMBER + key) or ", ""),
-        fails(application.test_a_final_transaction_is_neither_valid_nor_admitted_again),
-    ),
-    Mutant(
-        "transactions have no nonce",
-        "A restarted node does not report the result of an old transaction for a new call.",
-        f"{NODE}.sender:Sender._next_flight",
-        rewriting("os.urandom(NONCE_BYTES)", "bytes(NONCE_BYTES)"),
-        fails(sender.test_a_transaction_of_an_earlier_run_is_not_taken_for_the_one_in_flight),
-    ),
-    Mutant(
-        "calls are signed again after any old transaction",
-        "Calls are signed again only once their transaction can never run.",
-        f"{NODE}.sender:Sender.on_final",
-        rewriting(" or transaction.number < flight.transaction.number", ""),
-        fails(sender.test_calls_are_signed_again_only_once_their_transaction_can_never_run),
-    ),
-    Mutant(
-        "a command that has timed out is sent later",
-        "A command that raised NotReady is never executed.",
-        f"{NODE}.sender:Sender.order",
-        rewriting("self._waiting.pop(call, None)", "pass"),
-        fails(sender.test_a_timeout_says_whether_the_command_may_still_run),
-    ),
-    Mutant(
-        "a query does not wait at the barrier",
-        "A query sees every command that has returned at any node.",
-        f"{NODE}.node:Node._catch_up",
-        rewriting("await self.validator.barrier()", "pass"),
-        fails(node.test_a_node_that_is_cut_off_answers_no_query_and_executes_its_command_once),
-    ),
-    Mutant(
-        "a query does not wait for the first block",
-        "No query is answered from a first state that the other nodes have not confirmed.",
-        f"{NODE}.node:Node._catch_up",
-        rewriting("genesis.initial_height)", "genesis.initial_height - 1)"),
-        fails(node.test_a_query_waits_for_the_first_block),
-    ),
-    Mutant(
-        "readers see an executed block",
-        "Nothing is visible before its block is committed.",
-        f"{NODE}.state:State.execute",
-        rewriting("self._rows.show(parent.trees)", "pass"),
-        fails(node.test_an_executed_block_is_invisible_until_its_commit_and_a_stop_forgets_it),
-    ),
-    Mutant(
-        "a result is delivered at the execution",
-        "A result is reported only after its commit.",
-        f"{NODE}.application:ClassApplication.execute",
-        rewriting("return Executed(", "return self._on_block(*self._own) or Executed("),
-        fails(node.test_an_executed_block_is_invisible_until_its_commit_and_a_stop_forgets_it),
-    ),
+        f"class: {rule}",
+        f"{rule.capitalize()}.",
+        f"bftkit.apps.replicated.{target}",
+        rewriting(old, new),
+        fails(*test),
+    )
+    for rule, target, old, new, *test in _RULES
 ]

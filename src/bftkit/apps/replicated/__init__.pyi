@@ -7,9 +7,17 @@ from .execution.blocks import (
 )
 from .execution.context import Caller as Caller, application_version as application_version, caller as caller
 from .execution.error_codes import ErrorCode as ErrorCode
+from .execution.lanes import Call as Call
 from .execution.limits import Limits as Limits
 from .model.calls import TypedCalls as TypedCalls
 from .model.events import emit as emit
+from .model.governance import (
+    Change as Change,
+    Governance as Governance,
+    GovernanceStatus as GovernanceStatus,
+    govern as govern,
+    governance as governance,
+)
 from .model.hooks import (
     end_of_block as end_of_block,
     genesis as genesis,
@@ -30,4 +38,5 @@ from .model.shapes import renamed_from as renamed_from, retired as retired
 from .model.table import Scan as Scan, Selection as Selection, Table as Table
 from .model.timers import schedule as schedule, unschedule as unschedule
 from .node.cluster import Cluster as Cluster
+from .node.events import EventBlock as EventBlock
 from .node.node import Node as Node

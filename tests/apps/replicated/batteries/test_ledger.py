@@ -182,7 +182,7 @@ def test_no_command_breaks_the_total(calls):
 
 @pytest.mark.anyio
 async def test_the_owners_of_an_account_use_it_in_a_cluster():
-    async with Cluster.in_memory(4, Ledger) as cluster:
+    async with Cluster.in_memory(4, Ledger, accounts=["bank", "a", "b", "c"]) as cluster:
         bank, other, *_ = cluster.nodes
         await bank.call(Ledger.open, "eve", PUBLIC, 2)
         await bank.call(Ledger.open, "bob", PUBLIC[:1])

@@ -17,6 +17,7 @@ from bftkit.apps.replicated.batteries.counter import Counter
 from bftkit.apps.replicated.batteries.lock import Lock, LockLost
 from bftkit.apps.replicated.batteries.locks import Locks
 from bftkit.apps.replicated.batteries.queue import pop
+from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import CommandFailure
 from tests.apps.replicated.batteries.timed import Timed, at
 from tests.virtual_time import in_virtual_time
@@ -51,12 +52,15 @@ class Machine(TypedCalls):
         assert not isinstance(result, CommandFailure)
         return result
 
-    async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
+    async def submit_call(self, call: Call, *, timeout: float = 10.0) -> bytes:
+        raise AssertionError("the batteries send no call again")
+
+    async def query(self, request: bytes, *, timeout: float = 5.0, stale: bool = False) -> bytes:
         await anyio.sleep(0.01)
         self.locks.idle_until(anyio.current_time() - self.time_age)
         return self.locks.read(request)
 
-    async def _answers(self, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
         while True:
             yield await self.query(request)
             await anyio.sleep(0.25)

@@ -77,7 +77,7 @@ async def test_a_turn_costs_three_commands(kind):
         assert order == list(range(WAITERS))
         validator = cluster.nodes[0].validator
         blocks = [(await validator.block(height))[0] for height in range(1, validator.status().height + 1)]
-        commands = sum(len(decode(each).commands) for block in blocks for each in decode_payload(block.payload))
+        commands = sum(len(decode(each).calls) for block in blocks for each in decode_payload(block.payload))
         assert commands - (2 + WAITERS) == 3 * WAITERS
 
 

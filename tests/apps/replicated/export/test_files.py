@@ -89,7 +89,7 @@ async def test_rows_and_timers_come_along(origin):
         await cluster.advance(timedelta(hours=2), timeout=60)
         assert [await calls.call(Shop.reminder_of, name) for name in NAMES] == [
             None,
-            *5 * [Caller(KEY.public_key.hex())],
+            *5 * [Caller("local")],
         ]
 
 

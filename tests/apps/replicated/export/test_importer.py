@@ -9,7 +9,16 @@ from uuid import UUID
 import anyio
 import pytest
 
-from bftkit import Cluster, ConfigurationError, Genesis, Node, SigningKey, StorageError, ValidatorConfig, command
+from bftkit import (
+    Cluster,
+    ConfigurationError,
+    Genesis,
+    Node,
+    SigningKey,
+    StorageError,
+    ValidatorConfig,
+    command,
+)
 from bftkit.apps.replicated import Limits, migration
 from bftkit.apps.replicated.export import files
 from bftkit.apps.replicated.node.state import DATABASE_FILE
@@ -95,12 +104,13 @@ async def test_only_an_application_without_genesis_arguments_takes_a_file(tmp_pa
 
 
 @pytest.mark.anyio
-async def test_the_app_hash_depends_on_the_file_and_not_on_the_commits_or_the_genesis(monkeypatch):
+async def test_the_app_hash_depends_on_the_file_and_not_on_the_commits_or_the_engine(monkeypatch):
     lines = [HEADER, *(order(number * 7 % 300) for number in range(300)), END]
-    app_hash = await first_app_hash(cluster_from(lines))
+    nodes = [SigningKey.generate()]
+    app_hash = await first_app_hash(cluster_from(lines, nodes=nodes))
     monkeypatch.setattr(files, "COMMIT_LINES", 11)
-    assert await first_app_hash(cluster_from(lines)) == app_hash
-    assert await first_app_hash(cluster_from([*lines, ""])) != app_hash
+    assert await first_app_hash(cluster_from(lines, nodes=nodes, engine="pbft")) == app_hash
+    assert await first_app_hash(cluster_from([*lines, ""], nodes=nodes)) != app_hash
 
 
 @pytest.mark.anyio

@@ -35,7 +35,7 @@ async def test_calls_keep_the_types_of_their_results():
 
 
 async def test_exceptions_reach_the_caller_and_the_group_goes_on():
-    async with Cluster.in_memory(4, Odd) as cluster:
+    async with Cluster.in_memory(4, Odd, accounts=["a", "b", "c", "d"]) as cluster:
         node = cluster.nodes[0]
         for kind, name in (("eve", "KeyError"), ("bob", "OSError"), ("ann", "AssertionError"), ("x", "ValueError")):
             with pytest.raises(CommandFailed) as failure:

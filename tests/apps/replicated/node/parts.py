@@ -17,6 +17,7 @@ from bftkit import (
     block,
     caller,
     command,
+    emit,
     end_of_block,
     now,
     query,
@@ -56,6 +57,19 @@ class Diary(Replicated):
     @command
     def zeros(self, length: int) -> bytes:
         return bytes(length)
+
+    @command(open_to_all=True)
+    def sign_guest_book(self, text: str) -> int:
+        return self.write(f"{caller().account[:4]}: {text}")
+
+    @sign_guest_book.check
+    def require_open_door(self, text: str) -> None:
+        if "closed" in self.entries.values() or text == "rude":
+            raise Rejected("the door is closed")
+
+    @command
+    def announce(self, text: str) -> None:
+        emit(text.encode())
 
     @end_of_block
     def count(self) -> None:

@@ -1,129 +1,310 @@
-"""No proposer can forge, repeat or move a command, at any depth."""
+"""No proposer can forge or repeat a call, and no account takes more than its quotas."""
 
+import logging
 import tracemalloc
 from contextlib import closing
-from types import SimpleNamespace
 
 import anyio
 import msgspec
 import pytest
+from hypothesis import given, strategies as st
+from msgspec.structs import replace
 
-from bftkit import Executed, SigningKey, Validator
-from bftkit.apps.replicated import encode_call
-from bftkit.apps.replicated.node.transaction import (
-    COMMAND_OVERHEAD_BYTES,
-    MAX_COMMANDS,
-    Transaction,
-    command_room,
-    decode_payload,
-    encode_payload,
-    sign,
-)
-from bftkit.errors import TransactionRejected
+from bftkit import ApplicationError, Executed, Rejected, Validator, command, end_of_block
+from bftkit.apps.replicated import ErrorCode, Limits, encode_call, on_evidence
+from bftkit.apps.replicated.execution.lanes import PERIOD_MS
+from bftkit.apps.replicated.node.transaction import MAX_CALLS, Transaction, command_room, sign
+from bftkit.errors import CallConflict, CallExpired, QuotaExceeded, TransactionRejected
+from tests.apps.replicated.node.blocks import SECOND, SIGNERS, STRANGER, WRITE, Blocks, genesis_with
 from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call
 
-pytestmark = pytest.mark.anyio
-
-WRITE = encode_call(Diary.write, "a")
-GENESIS = Group().genesis
+GUEST = encode_call(Diary.sign_guest_book, "hello")
 
 
-def signed(key=KEYS[1], number=1, commands=(WRITE,), *, signer=None, genesis=GENESIS):
-    return sign(Transaction(key.public_key, number, bytes(16), commands), signer or key, genesis.hash)
+# --- Valid blocks ---
 
 
-def invalid_blocks():
-    return {
-        "forged": [signed(signer=KEYS[2])],
-        "altered": [signed()[:-1] + b"b"],
-        "stranger": [signed(SigningKey(bytes(32)))],
-        "other chain": [signed(genesis=Group(engine="raft").genesis)],
-        "number 0": [signed(number=0)],
-        "negative number": [signed(number=-1)],
-        "largest number": [signed(number=2**64 - 1)],
-        "twice": [signed(), signed()],
-        "two of one key": [signed(number=1), signed(number=2)],
-        "long command": [signed(commands=(bytes(65_537),))],
-        "many commands": [signed(commands=(b"",) * (MAX_COMMANDS + 1))],
-        "no commands": [signed(commands=())],
-        "empty transaction": [b""],
-        "many transactions": [b""] * 100_000,
+def test_a_block_has_only_signed_transactions():
+    chain = Blocks()
+    one, key = chain.new_call(), SIGNERS["acme"]
+    invalid = {
+        "forged": sign(Transaction(key.public_key, "acme", (one,)), STRANGER, chain.genesis.hash),
+        "altered": chain.signed()[:-1] + b"b",
+        "other chain": sign(Transaction(key.public_key, "acme", (one,)), key, genesis_with(engine="raft").hash),
+        "no calls": sign(Transaction(key.public_key, "acme", ()), key, chain.genesis.hash),
+        "many calls": chain.signed(*[one] * (MAX_CALLS + 1)),
+        "number 0": chain.signed(replace(one, number=0)),
+        "largest number": chain.signed(replace(one, number=2**64 - 1)),
+        "long lane": chain.signed(replace(one, lane="a" * 256)),
+        "a stranger's two calls": chain.signed(one, one, account=""),
+        "a stranger's name": chain.signed(replace(one, name="ann"), account=""),
+        "empty": b"",
     }
+    assert chain.accepts() and chain.accepts(chain.signed(), chain.signed(account="bank"), chain.signed(account=""))
+    assert [name for name, each in invalid.items() if chain.accepts(each)] == []
+    for payload in (
+        b"\xc1",
+        b"\x91" * 10_000,
+        msgspec.msgpack.encode([1]),
+        chain.block(chain.signed()).payload + b"\0",
+    ):
+        assert not chain.accepts(payload=payload)
 
 
-def block_of(*transactions, time_ms=1):
-    header = SimpleNamespace(parent_hash=bytes(32))
-    fields = {"height": 1, "time_ms": time_ms, "hash": b"", "header": header, "proposer": KEYS[1].public_key}
-    return SimpleNamespace(payload=encode_payload([*transactions]), **fields)
+def test_a_block_has_at_most_the_quota_of_each_account_and_of_all_other_keys():
+    chain = Blocks(max_calls_per_block=2)
+    own = [chain.signed(), chain.signed(chain.new_call(), chain.new_call(), key=SECOND), chain.signed()]
+    others = [chain.signed(account="", key=key) for key in KEYS[:2]] + [chain.signed(account="bank", key=STRANGER)]
+    assert not chain.accepts(*own[:2]) and not chain.accepts(*others)
+    chosen = chain.proposed([*own, *others, last := chain.signed(account="bank")])
+    assert chosen == [own[0], own[2], *others[:2], last] and chain.accepts(*chosen)
+    assert "max_calls_per_block" in chain.refusal(chain.signed(*[chain.new_call()] * 3))
 
 
-async def accepts(node, payload, *pending):
-    return await node._application.validate(SimpleNamespace(payload=payload), pending)
+def test_a_due_timer_needs_one_block_at_any_depth():
+    chain = Blocks()
+    chain.call(Diary.write_in, 1, "a")
+    chain.now_ms += 999
+    early = chain.block()
+    assert chain.proposed() is None
+    chain.now_ms += 1
+    assert (chain.proposed(), chain.proposed((), early), chain.proposed((), chain.block())) == ([], [], None)
 
 
-async def proposed(node, offered=(), *pending, height=2, time_ms=0):
-    context = SimpleNamespace(transactions=offered, pending=pending, height=height, time_ms=time_ms)
-    payload = await node._application.propose(context)
-    return None if payload is None else decode_payload(payload)
+def test_an_account_that_fills_blocks_gets_a_lower_priority_for_a_while():
+    def priorities():
+        return [chain.application.admit(chain.application.check(chain.signed(account=name))).priority for name in names]
+
+    chain, names = Blocks(), ("acme", "bank", "city")
+    chain.run(chain.signed(chain.new_call(bytes(50_000))), chain.signed(account="bank"))
+    assert priorities()[0] < priorities()[1] < priorities()[2]
+    for _ in range(17):
+        chain.run()
+    assert priorities() == [0, 0, 0]
 
 
-async def test_a_block_has_at_most_one_signed_transaction_of_each_validator():
-    async with Group().node() as node:
-        assert await accepts(node, b"")
-        assert await accepts(node, encode_payload([signed(key) for key in KEYS]))
-        assert [name for name, each in invalid_blocks().items() if await accepts(node, encode_payload(each))] == []
-        for payload in (b"\xc1", b"\x91" * 10_000, msgspec.msgpack.encode([1]), encode_payload([signed()]) + b"\0"):
-            assert not await accepts(node, payload)
+# --- Lanes ---
 
 
-async def test_a_final_transaction_is_neither_valid_nor_admitted_again():
-    group = Group(1)
-    async with group.node() as node:
-        await call(node, Diary.write, "a")
-        payload = (await node.validator.block(node.validator.status().height))[0].payload
-        assert payload and not await accepts(node, payload)
-    async with group.node() as node:
-        assert not await accepts(node, payload)
-        with pytest.raises(TransactionRejected, match="number has been used"):
-            await (await node._application.mempool.submit(*decode_payload(payload))).admitted()
-        assert await call(node, Diary.read) == ["a"]
+def test_a_call_runs_once_whichever_key_of_its_account_signs_it():
+    chain = Blocks()
+    first, again = chain.signed(one := chain.new_call()), chain.signed(one, one, key=SECOND)
+    assert not chain.run(first, first, again).unapplied
+    chain = chain.restarted()
+    chain.run(again)
+    assert (chain.entries, chain.outcomes(again)) == (["a"], [b"\x01"] * 2)
+    assert chain.refusal(first) == "its calls have been executed"
+    assert not chain.refusal(chain.signed(one, chain.new_call()))
 
 
-async def test_a_proposer_takes_one_new_transaction_of_each_validator():
-    offered = [signed(number=0), signed(number=2), signed(number=1), signed(KEYS[2])]
-    async with Group().node() as node:
-        assert await proposed(node, offered) == [offered[1], offered[3]]
-        assert await proposed(node, offered[:1]) is None
-        assert await proposed(node, height=1) == []
+def test_a_lane_belongs_to_one_name_in_one_account():
+    chain = Blocks()
+    one = chain.new_call()
+    chain.run(chain.signed(one, replace(one, name="ann")), chain.signed(one, account="bank"))
+    assert chain.entries == ["a"] * 3
 
 
-async def test_a_number_in_a_pending_or_an_executed_block_counts_as_used():
-    first, rival, second = signed(), signed(commands=(b"",)), signed(number=2)
-    async with Group().node() as node:
-        pending = block_of(first), block_of(signed(KEYS[2]))
-        for is_executed in (False, True):
-            if is_executed:
-                await node._application.execute(pending[0])
-                pending = pending[1:]
-            assert [await accepts(node, encode_payload([each]), *pending) for each in (first, rival)] == [False, False]
-            assert await accepts(node, encode_payload([second]), *pending)
-            assert await proposed(node, [rival, second], *pending) == [second]
+def test_a_lane_takes_only_higher_numbers_and_reports_a_conflict():
+    chain = Blocks()
+    one = chain.new_call(number=5)
+    data = chain.signed(one, replace(one, number=4), replace(one, command=encode_call(Diary.write, "b")))
+    chain.run(data)
+    assert list(map(type, chain.outcomes(data))) == [bytes, CallConflict, CallConflict]
+    chain.run(chain.signed(replace(one, number=6)))
+    assert chain.entries == ["a", "a"] and isinstance(chain.outcomes(data)[0], CallConflict)
 
 
-async def test_a_due_timer_needs_one_block_at_any_depth():
-    async with Group().node(clock=lambda: 0) as node:
-        await node._application.execute(block_of(signed(commands=(encode_call(Diary.write_in, 1, "a"),))))
-        assert await proposed(node, time_ms=1_000) is None
-        assert await proposed(node, time_ms=1_001) == []
-        assert await proposed(node, (), block_of(time_ms=1_000), time_ms=1_002) == []
-        assert await proposed(node, (), block_of(time_ms=1_001), time_ms=1_002) is None
+def test_a_call_runs_only_in_the_hour_before_it_expires():
+    chain = Blocks()
+    late, early = (chain.signed(chain.new_call(lifetime_ms=each)) for each in (0, PERIOD_MS + 1))
+    assert (chain.run(late, early).unapplied, chain.entries) == ((early,), [])
+    assert list(map(type, chain.outcomes(late) + chain.outcomes(early))) == [CallExpired, TransactionRejected]
+    chain.now_ms += 1
+    assert (chain.run(early).unapplied, chain.entries) == ((), ["a"])
+
+
+@pytest.mark.parametrize("offset_ms", [0, PERIOD_MS - 1])
+def test_a_row_outlives_its_call_and_is_then_deleted(offset_ms):
+    chain = Blocks()
+    chain.now_ms += offset_ms
+    chain.run(data := chain.signed(chain.new_call(lifetime_ms=PERIOD_MS)))
+    for step_ms in (1, PERIOD_MS - 2, 1, PERIOD_MS):
+        chain.now_ms += step_ms
+        chain.run(data)
+    assert chain.entries == ["a"] and [key for key, _ in chain.state._rows.library.items()] == [b"header", b"origin"]
+
+
+_STEPS = st.tuples(st.sampled_from([0, 1, PERIOD_MS // 2, PERIOD_MS - 1, 2 * PERIOD_MS]), st.lists(st.integers(0, 11)))
+
+
+@given(st.lists(_STEPS, max_size=8))
+def test_no_order_and_no_time_of_blocks_repeats_a_call(steps):
+    chain = Blocks()
+    calls = [
+        chain.new_call(
+            encode_call(Diary.write, str(n)), lane=str(n % 2), number=n + 1, lifetime_ms=n * 7 % 12 * PERIOD_MS // 3
+        )
+        for n in range(12)
+    ]
+    for step_ms, indices in steps:
+        chain.now_ms += step_ms
+        chain.run(*(chain.signed(calls[index]) for index in indices))
+    assert len(set(chain.entries)) == len(chain.entries)
+
+
+# --- Keys ---
+
+
+def test_a_key_signs_only_for_an_account_that_has_it():
+    chain = Blocks()
+    for account, key in (("acme", STRANGER), ("acme", SIGNERS["bank"]), ("nobody", STRANGER)):
+        data = chain.signed(account=account, key=key)
+        assert "does not sign for the account" in chain.refusal(data)
+        assert (chain.run(data).unapplied, chain.entries) == ((data,), [])
+
+
+def test_another_key_calls_only_an_open_command_whose_check_passes_and_a_refusal_is_not_final():
+    chain = Blocks()
+    commands = WRITE, encode_call(Diary.sign_guest_book, "rude"), encode_call(Diary.sign_guest_book, "a" * 70_000)
+    refused = [chain.signed(chain.new_call(each, lane="one"), account="") for each in commands]
+    assert all(map(chain.refusal, refused)) and chain.run(*refused).unapplied == tuple(refused)
+    assert [key for key, _ in chain.state._rows.library.items()] == [b"header", b"origin"]
+    polite = chain.signed(chain.new_call(GUEST, lane="one"), account="")
+    assert not chain.refusal(polite) and not chain.run(polite).unapplied
+    assert chain.entries == [f"{STRANGER.public_key.hex()[:4]}: hello"]
+
+
+def test_the_execution_repeats_the_check_of_another_key():
+    chain = Blocks()
+    guest = chain.signed(chain.new_call(GUEST), account="")
+    assert chain.run(chain.signed(chain.new_call(encode_call(Diary.write, "closed"))), guest).unapplied == (guest,)
+    assert "the door is closed" in str(chain.outcomes(guest)[0])
+
+
+# --- Quotas ---
+
+
+def test_a_call_beyond_the_quota_of_a_block_leaves_no_row_and_runs_later():
+    chain = Blocks(max_calls_per_block=3)
+    long = chain.signed(chain.new_call(encode_call(Diary.zeros, 40_000)))
+    short, other = chain.signed(), chain.signed(account="bank")
+    assert chain.run(long, short, other).unapplied == (short,)
+    assert (chain.entries, chain.outcomes(short)) == (["a"], [None])
+    chain.run(short)
+    assert chain.entries == ["a", "a"]
+
+
+def test_refused_checks_count_towards_the_quota_of_a_block():
+    chain = Blocks(max_calls_per_block=1)
+    rude = chain.signed(chain.new_call(encode_call(Diary.sign_guest_book, "rude")), account="")
+    chain.run(rude, chain.signed(chain.new_call(GUEST), account="", key=KEYS[0]))
+    assert chain.entries == []
+
+
+def test_a_row_of_a_caller_counts_towards_its_half_and_its_account():
+    def fill(name):
+        chain.run(
+            data := chain.signed(*(chain.new_call(encode_call(Diary.zeros, 1_000), name=name) for _ in range(99)))
+        )
+        return sum(isinstance(each, bytes) for each in chain.outcomes(data))
+
+    chain = Blocks(max_lane_bytes=100_000)
+    assert [fill(name) for name in ("eve", "eve", "mallory")] == [43, 0, 22]
+    (refusal,) = chain.outcomes(chain.signed(chain.new_call(name="eve")))
+    assert isinstance(refusal, QuotaExceeded) and "'acme/eve' has used up" in str(refusal)
+    chain.run(chain.signed(chain.new_call(name="ann")), chain.signed(chain.new_call(name="eve"), account="bank"))
+    assert chain.entries == ["a", "a"]
+    assert sum(fill(str(name)) for name in range(20)) <= 100 - 43 - 22
+    chain.now_ms += PERIOD_MS
+    assert fill("eve") == 43
+
+
+def test_a_lane_that_is_used_again_takes_no_more_room():
+    chain = Blocks(max_lane_bytes=1 << 16)
+    chain.run(chain.signed(*(chain.new_call(lane="one", number=number) for number in range(1, 1_001))))
+    assert len(chain.entries) == 1_000
+
+
+def test_a_long_command_fails_without_running():
+    with pytest.raises(Rejected) as refusal:
+        Blocks(max_command_bytes=50).call(Diary.write, "a" * 50)
+    assert refusal.value.code == ErrorCode.COMMAND_TOO_LARGE
+
+
+@pytest.mark.full
+def test_long_results_take_bounded_memory():
+    chain = Blocks()
+    data = chain.signed(*(chain.new_call(encode_call(Diary.zeros, 4 << 20)) for _ in range(200)))
+    tracemalloc.start()
+    try:
+        chain.application.execute(chain.block(data))
+        assert 32 << 20 < tracemalloc.get_traced_memory()[1] < 150 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_the_caller_of_slow_commands_is_named(caplog, monkeypatch):
+    monkeypatch.setattr("bftkit.apps.replicated.node.state.SLOW_BLOCK_S", 0)
+    chain = Blocks()
+    chain.run(chain.signed(chain.new_call(name="eve")))
+    assert "the calls of 'acme/eve' took" in caplog.text
+
+
+# --- Evidence and poison ---
+
+
+class Fragile(Diary):
+    is_doomed: bool = False
+
+    @command
+    def crash(self) -> None:
+        raise MemoryError
+
+    @command
+    def doom(self) -> None:
+        self.is_doomed = True
+
+    @end_of_block
+    def explode(self) -> None:
+        if self.is_doomed:
+            raise MemoryError
+
+    @on_evidence
+    def slash(self, validator: bytes) -> None:
+        self.write(validator.hex())
+
+
+def test_the_class_sees_a_block_that_has_only_evidence():
+    chain = Blocks(Fragile)
+    chain.run(evidence=[KEYS[1].public_key])
+    assert chain.entries == [KEYS[1].public_key.hex()]
+
+
+@pytest.mark.parametrize(("method", "name"), [(Fragile.crash, "crash"), (Fragile.doom, "explode")])
+def test_a_poisonous_call_or_hook_is_named_and_can_be_skipped(method, name, caplog):
+    caplog.set_level(logging.DEBUG, "bftkit.application")
+    chain = Blocks(Fragile)
+    data = chain.signed(chain.new_call(encode_call(method), name="eve"), chain.new_call())
+    for skip in ([], [f"1/{name}", f"3-9/{name}", "2/write_in"]):
+        with pytest.raises(ApplicationError) as stop:
+            (chain := chain.restarted(Fragile, skip=skip)).run(data)
+        assert f'skip=["2/{name}"]' in stop.value.__notes__[0]
+    assert f"block 2 runs '{method.__name__}' for 'acme/eve'" in caplog.text
+    chain = chain.restarted(Fragile, skip=[f"2/{name}"])
+    chain.run(data)
+    assert chain.entries == ["a"] and getattr(chain.outcomes(data)[0], "code", None) in (
+        ErrorCode.SKIPPED if name == "crash" else None,
+    )
+
+
+# --- With validators ---
 
 
 class Replayer:
     """A Byzantine validator's application: it learns each app hash from a correct node, and proposes old payloads."""
 
     def __init__(self, correct):
-        self.correct, self.payload = correct, None
+        self.correct, self.payload, self.replays = correct, None, 0
 
     async def tip(self):
         return 0
@@ -138,40 +319,31 @@ class Replayer:
         return Executed(block.height, (await self.correct.validator.block(block.height))[1].result.app_hash)
 
     async def commit(self, block, certificate):
+        self.replays += block.proposer == KEYS[3].public_key and len(block.payload) > 1
         self.payload = block.payload or self.payload
 
 
+@pytest.mark.anyio
 @pytest.mark.full
 @pytest.mark.parametrize("depth", [1, 4])
-async def test_a_validator_that_proposes_old_transactions_repeats_no_command(depth, caplog):
+async def test_a_validator_that_proposes_old_transactions_repeats_no_command(depth):
     group = Group(term_ms=0, depth=depth)
     async with group.node(0) as first, group.node(1), group.node(2):
         liar = Replayer(first)
         with closing(group.network.connect(KEYS[3].public_key)) as transport, anyio.fail_after(PATIENCE_S):
             async with Validator(group.config(3), KEYS[3], liar, transport=transport):
                 count = 0
-                while "the application does not accept it" not in caplog.text:
+                while liar.replays < 3:
                     assert await call(first, Diary.write, str(count)) == (count := count + 1)
         assert await call(first, Diary.read) == [str(number) for number in range(count)]
 
 
-@pytest.mark.full
-async def test_the_results_of_another_validator_are_not_kept():
-    group = Group(2)
-    transaction = signed(commands=(encode_call(Diary.zeros, 1 << 20),) * 100, genesis=group.genesis)
-    async with group.node() as node:
-        tracemalloc.start()
-        try:
-            await node._application.execute(block_of(transaction))
-            assert 1 << 20 < tracemalloc.get_traced_memory()[1] < 20 << 20
-        finally:
-            tracemalloc.stop()
-
-
-@pytest.mark.parametrize("max_payload_bytes", [1 << 18, 1 << 20, 16 << 20])
-async def test_the_longest_transaction_is_admitted(max_payload_bytes):
-    group = Group(2, max_payload_bytes=max_payload_bytes)
-    count, rest = divmod(command_room(group.genesis) - COMMAND_OVERHEAD_BYTES, 65_536 + COMMAND_OVERHEAD_BYTES)
-    data = signed(number=2**53 - 1, commands=(bytes(65_536),) * count + (bytes(rest),), genesis=group.genesis)
-    async with group.node() as node:
-        await (await node._application.mempool.submit(data)).admitted()
+@pytest.mark.anyio
+@pytest.mark.parametrize("max_payload_bytes", [1 << 18, 16 << 20])
+async def test_the_longest_call_is_admitted(max_payload_bytes):
+    group = Group(1, max_payload_bytes=max_payload_bytes)
+    room, wide = command_room(group.genesis), "\U0001f600" * 255
+    async with group.node(limits=Limits(max_command_bytes=room)) as node:
+        longest = replace(node._lanes.new_call(bytes(room), node.now_ms(), 0, wide), lane=wide, number=2**53 - 1)
+        with pytest.raises(Rejected, match="no such command"):
+            await node.submit_call(longest, timeout=PATIENCE_S)

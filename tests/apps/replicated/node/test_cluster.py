@@ -24,7 +24,7 @@ async def test_every_node_takes_commands_and_every_query_is_fresh(engine):
         for index, node in enumerate(nodes):
             assert await call(node, Diary.write, str(index)) == index + 1
             assert (await call(nodes[index - 1], Diary.read))[-1] == str(index)
-            assert (await call(node, Diary.context))[0].key == KEYS[index].public_key
+            assert (await call(node, Diary.context))[0] == ("local", "")
 
 
 @pytest.mark.parametrize("down", range(3))

@@ -22,7 +22,6 @@ from bftkit import (
     OutcomeUnknown,
     Rejected,
     Replicated,
-    SigningKey,
     StateDiverged,
     StorageError,
     ValidatorConfig,
@@ -55,7 +54,7 @@ async def test_a_command_sees_its_caller_and_its_block():
     async with Group(1).node() as node:
         for height in (1, 2):
             key, seen_height, time, origin = await call(node, Diary.context)
-            assert (key.key, seen_height, origin) == (KEYS[0].public_key, height, KEYS[0].public_key.hex())
+            assert (key, seen_height, origin) == ((node.account, ""), height, KEYS[0].public_key.hex())
             assert node.validator.status().height >= height
             assert before <= time <= datetime.now(UTC) + timedelta(seconds=1)
 
@@ -164,11 +163,10 @@ async def test_a_node_that_is_cut_off_answers_no_query_and_executes_its_command_
         await call(first, Diary.write, "b")
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(last.within(PATIENCE_S).call, Diary.write, "c")
-            await until(lambda: last._sender._flight is not None and last._sender._flight.transaction.number == 2)
+            await until(lambda: last._sender._flights)
             with pytest.raises(NotReady, match="no quorum has confirmed"):
                 await last.within(0.2).call(Diary.read)
-            with pytest.raises(NotReady, match="was not executed"):
-                await last.within(0.01).call(Diary.write, "never")
+            assert await last.stale.call(Diary.read) == ["a"]
             group.links[3].is_cut = False
         assert await call(last, Diary.read) == await call(first, Diary.read) == ["a", "b", "c"]
 
@@ -215,7 +213,7 @@ async def test_a_watch_yields_each_change_and_ends_with_the_node():
 
 
 async def test_a_watch_ends_if_the_node_begins_to_stop_at_the_barrier(monkeypatch):
-    async def stop(timeout):
+    async def stop(timeout, stale):
         node._sender = None
 
     async with Group(1).node() as node:
@@ -304,7 +302,7 @@ class Changed(Diary, name="Diary"):
     extra: int = 0
 
 
-class Next(Diary, name="Diary", version=2, previous=Diary):
+class Later(Diary, name="Diary", version=2):
     extra: int = 0
 
 
@@ -312,12 +310,11 @@ class Next(Diary, name="Diary", version=2, previous=Diary):
     ("application", "options", "words"),
     [
         (Other, {}, "belongs to Diary"),
-        (Changed, {}, "does not match the schema.*run the old class.*`Node.export`.*start a new chain"),
-        (Next, {}, "has version 1 of Diary"),
-        (Diary, {"limits": Limits(max_key_bytes=99)}, "limits of a chain never change"),
+        (Changed, {}, "does not match the schema.*Run the old class"),
+        (Later, {}, "has version 1 of Diary"),
     ],
 )
-async def test_a_stored_state_needs_its_class_and_its_limits(application, options, words):
+async def test_a_stored_state_needs_its_class(application, options, words):
     group = Group(1)
     async with group.node() as node:
         await call(node, Diary.write, "a")
@@ -512,7 +509,11 @@ SMALL = ValidatorConfig(Genesis("small", {KEYS[0].public_key: 1}, max_payload_by
     [
         (("node.toml", KEYS[0], Diary()), {}, "must be a ValidatorConfig"),
         ((CONFIG, "key.pem", Diary()), {}, "must be a SigningKey"),
-        ((CONFIG, SigningKey(bytes(32)), Diary()), {}, "has no power"),
+        ((CONFIG, KEYS[0], Diary()), {"call_key": bytes(32)}, "call_key must be a SigningKey"),
+        ((CONFIG, KEYS[0], Diary()), {"account": "Acme Inc."}, "lowercase letters"),
+        ((CONFIG, KEYS[0], Diary()), {"skip": ["17"]}, "HEIGHT/NAME"),
+        ((Group(1, app_state={"accounts": {"a": ["xy"]}}).config(0), KEYS[0], Diary()), {}, "invalid app_state"),
+        ((Group(1, app_state={"acounts": {}}).config(0), KEYS[0], Diary()), {}, "unknown field `acounts`"),
         ((CONFIG, KEYS[0], Diary), {}, r"write Diary\(\)"),
         ((SMALL, KEYS[0], Diary()), {}, "no room for the longest command"),
         ((CONFIG, KEYS[0], Diary()), {"limits": Limits(max_row_bytes=0)}, "invalid limits"),

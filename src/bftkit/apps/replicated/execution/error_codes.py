@@ -56,6 +56,25 @@ class ErrorCode(StrEnum):
     COMMAND_TOO_LARGE = "command_too_large", "a command" + _EXCESS + "max_command_bytes"
     QUERY_TOO_LARGE = "query_too_large", "a query" + _EXCESS + "max_command_bytes"
     ANSWER_TOO_LARGE = "answer_too_large", "the answer" + _EXCESS + "max_answer_bytes"
+    SKIPPED = "skipped", "the operators have told the nodes not to run {0} in this block"
+
+    # Governance
+    APPLICATION_GOVERNS = "application_governs", "approvals do not count on this chain: the application governs it"
+    ACCOUNTS_GOVERN = "accounts_govern", "the application may not govern this chain: it lacks application_governs"
+    INVALID_ACCOUNT = "invalid_account", "invalid account {0}: a name has 1 to 32 lowercase letters, digits or hyphens"
+    INVALID_KEYS = "invalid_keys", "the account {0} must exist, and have 1 to {1} valid Ed25519 public keys"
+    INVALID_ACCOUNT_COUNT = (
+        "invalid_account_count",
+        "the chain would have {0} accounts: it needs enough for its threshold, and may have {1}",
+    )
+    INVALID_VALIDATORS = (
+        "invalid_validators",
+        "a chain needs 1 to 256 validators with valid keys that its genesis does not exclude, and a power up to 2**60",
+    )
+    INVALID_ENGINE = "invalid_engine", "an engine needs the name of its plugin, and its options need an engine"
+    INVALID_LIMIT = "invalid_limit", "the limit {0} does not exist, or cannot be {1} on this chain"
+    INVALID_VERSION = "invalid_version", "the next version is {0}, not {1}"
+    NOT_AWAITED = "not_awaited", "no pending change waits for this confirmation"
 
     # State
     KEY_TOO_LARGE = "key_too_large", "a key of {2}" + _EXCESS + "max_key_bytes"

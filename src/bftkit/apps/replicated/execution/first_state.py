@@ -1,6 +1,6 @@
 """Build the initial state by calling the application's `genesis` methods."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -26,14 +26,21 @@ def plain_arguments(arguments: Mapping[str, Any] | None) -> dict[str, Any]:
         raise ConfigurationError(f"cannot encode the genesis arguments: {error}") from None
 
 
-def run_genesis(machine: UserCode, arguments: Mapping[str, Any], version: int, limits: Limits) -> None:
-    """Write the first rows and schema, and call the application's `@genesis` methods.
+def run_genesis(
+    machine: UserCode,
+    arguments: Mapping[str, Any],
+    version: int,
+    limits: Limits,
+    found: Callable[[], None] = lambda: None,
+) -> None:
+    """Write the first rows and schema, call `found` to add the governance, and call the `@genesis` methods.
 
     Raises:
         ConfigurationError: The method does not accept the arguments or raises an exception.
     """
     name, values = machine.name, plain_arguments(arguments)
     machine.begin(version)
+    found()
     if not machine.has_genesis:
         if values:
             raise ConfigurationError(

@@ -1,4 +1,4 @@
-"""The limits on the sizes of a replicated class's calls, rows and results."""
+"""The limits on the sizes of a replicated class's calls, rows and results, and the quotas of its accounts."""
 
 from typing import Annotated
 
@@ -10,7 +10,10 @@ MAX_RESULT_BYTES = 1 << 28
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Size limits that must be identical on all nodes, because they affect the results of commands."""
+    """The limits of a chain, which are part of its state, because they affect the results of commands.
+
+    All keys without an account share the quotas of one account.
+    """
 
     max_command_bytes: Annotated[int, Meta(ge=1, le=1 << 20)] = 65_536
     """Maximum size of a command or query in bytes."""
@@ -22,3 +25,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Maximum size of a command result in bytes."""
     max_answer_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 16_777_216
     """Maximum size of a query answer in bytes."""
+    max_calls_per_block: Annotated[int, Meta(ge=1, le=1 << 20)] = 2_048
+    """Maximum number of one account's calls in a block. Each 16 KiB of a result count as a further call."""
+    max_lane_bytes: Annotated[int, Meta(ge=1 << 16, le=1 << 50)] = 1 << 30
+    """Maximum size of the results that the state keeps for one account in an hour. One caller gets at most half."""

@@ -22,8 +22,10 @@ from bftkit.apps.replicated.execution.context import Caller, CommandContext, set
 from bftkit.apps.replicated.execution.error_classes import codes_of, exception_name
 from bftkit.apps.replicated.execution.error_codes import (
     MAX_PARAMETERS,
+    ErrorCode,
     is_replicated,
     parameters_of,
+    rejection,
     restore_message,
 )
 from bftkit.apps.replicated.execution.events import BlockEvents, current_events
@@ -138,6 +140,8 @@ class CommandRunner:
         self._index = 0
         """Index of the command or hook that is being executed. Hooks count down from -1."""
         self._hooks_run = 0
+        self.skipped: Sequence[str] = ()
+        """The names of the hooks and scheduled commands that do not run."""
         self.hook_failures: list[tuple[str, CommandFailure]] = []
         """The name and the failure of each hook and scheduled command that failed in the last block."""
         self.emitted: BlockEvents = BlockEvents(self._running_index)
@@ -244,6 +248,8 @@ class CommandRunner:
         self._index, self.emitted.hook = -self._hooks_run, hook.name
         set_context(CommandContext(hook.caller, version, limits))
         try:
+            if hook.name in self.skipped:
+                raise rejection(ErrorCode.SKIPPED, hook.name)
             isolated(self._machine.decimal_context)(hook.call)
         except BaseException as error:
             self.hook_failures.append((hook.name, self._failure(error, height, self._index)))
@@ -275,13 +281,21 @@ class CommandRunner:
     def check_open(self, header: BlockHeader, context: CommandContext, command: bytes) -> CommandFailure | None:
         """Return why a key that signs for itself may not call a command, or None if it may.
 
-        Call this method between blocks, with the header of the latest block. Only database errors propagate.
+        Call this method between commands, with the header of the running or the latest block.
+
+        Raises:
+            ApplicationError: A check raised an exception that may be specific to this machine.
         """
 
         def check(command: bytes) -> bytes:
             current_block.set((header, None, context.limits))
             set_context(context)
-            self._machine.check_open(command)
+            try:
+                self._machine.check_open(command)
+            except BaseException as error:
+                if not isinstance(error, StateFailure) and is_local(error):
+                    raise StateFailure(ApplicationError(f"a check raised {shown(error)}")) from error
+                raise
             return b""
 
         result = at_fixed_depth(partial(self._read, check, header.height), command)

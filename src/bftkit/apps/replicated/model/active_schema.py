@@ -20,7 +20,7 @@ from bftkit.apps.replicated.model.indexes.entries import TableIndexes
 from bftkit.apps.replicated.model.keys import field_key
 from bftkit.apps.replicated.model.objects import objects_of_modules
 from bftkit.apps.replicated.model.outside_state import class_variables
-from bftkit.apps.replicated.model.procedures import Procedure
+from bftkit.apps.replicated.model.procedures import BUILT_IN, Procedure
 from bftkit.apps.replicated.model.replicated import Part, StateField, application_name
 from bftkit.apps.replicated.model.schema import (
     SCHEMA_ROW,
@@ -147,7 +147,7 @@ class Program:
     def require_compatible(self, procedure: Procedure) -> None:
         """Raise Rejected unless this program has a compatible method of the same name, which a node may call."""
         name, other, title = procedure.name, procedure.schema, procedure.method.__qualname__
-        own = self.schema.methods.get(name)
+        own = other if name.startswith(BUILT_IN) else self.schema.methods.get(name)
         if own is None or own.is_internal or own.is_retired:
             if own is None:
                 problem = f"{self.name} has no such {other.kind}; to use another class, declare a field of that type"
@@ -237,8 +237,7 @@ class ActiveSchema:
         if found := program.mismatches(schema):
             raise ConfigurationError(
                 f"incompatible program: version {version} of {name} does not match the schema of its state: "
-                f"{'; '.join(found)}. A running chain cannot change its class: run the old class, write its state "
-                "with `Node.export`, and start a new chain with that file as the `initial_state` of the new class"
+                f"{'; '.join(found)}. Run the old class, and give the new one the next `version`"
             )
         return program
 

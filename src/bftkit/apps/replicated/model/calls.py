@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
-from bftkit.apps.replicated.model.active_schema import Program
+from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.model.procedures import Procedure, procedure_of
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ApplicationError
@@ -17,8 +17,8 @@ R = TypeVar("R")
 class TypedCalls(ABC):
     """Mixin that provides `call`, `watch` and `within` for nodes and clusters."""
 
-    _program: Program | None = None
-    """The program that the node runs, against which `call` checks a method's signature."""
+    def _require_callable(self, procedure: Procedure) -> None:  # noqa: B027 - the check is optional
+        """Raise Rejected if the chain's class is known to have no compatible method."""
 
     @abstractmethod
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> bytes:
@@ -33,20 +33,46 @@ class TypedCalls(ABC):
         """
 
     @abstractmethod
-    async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
+    async def submit_call(self, call: Call, *, timeout: float = 10.0) -> bytes:
+        """Submit a command that has its idempotency key, and wait for its result. A repetition gets the same result.
+
+        Args:
+            call: The command with its lane, number and expiry.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The encoded result.
+        """
+
+    @abstractmethod
+    async def query(self, request: bytes, *, timeout: float = 5.0, stale: bool = False) -> bytes:
         """Query the state machine.
 
         Args:
             request: The encoded query.
             timeout: Maximum time to wait, in seconds.
+            stale: Whether the node answers at once from its own state, which may be behind.
 
         Returns:
             The encoded answer.
         """
 
     @abstractmethod
-    def _answers(self, request: bytes) -> AsyncGenerator[bytes, None]:
-        """Yield the fresh answer to an encoded query, and then its answer after each later block."""
+    def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
+        """Follow an encoded query. `watch` encodes and decodes for you, and omits repeated answers.
+
+        Args:
+            request: The encoded query.
+            stale: Whether the first answer may come from a state that is behind.
+
+        Returns:
+            The encoded answers: the current one, and then one after each block, unless the reader is too slow.
+        """
+
+    @property
+    def stale(self) -> "TypedCalls":
+        """A view whose queries and watches need no quorum, but may be behind: ``await node.stale.call(...)``."""
+        return _View(self, None, is_stale=True)
 
     def within(self, seconds: float) -> "TypedCalls":
         """Override the timeout for calls: ``await node.within(2).call(Bank.deposit, "eve", 5)``.
@@ -57,7 +83,7 @@ class TypedCalls(ABC):
         Returns:
             A view of this object that uses the timeout.
         """
-        return _Within(self, seconds)
+        return _View(self, seconds, is_stale=False)
 
     async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a command or query of a `Replicated` class.
@@ -78,10 +104,25 @@ class TypedCalls(ABC):
         """
         procedure = procedure_of(method)
         data = procedure.encode(args, kwargs)
-        if self._program is not None:
-            self._program.require_compatible(procedure)
+        self._require_callable(procedure)
         result = await (self.query(data) if procedure.is_query else self.submit(data))
         return cast(R, value_in(procedure, result))
+
+    async def resubmit(self, method: Callable[..., R], call: Call, /) -> R:
+        """Send a call again after `OutcomeUnknown`, through any node of the same account. It runs at most once.
+
+        Args:
+            method: The command, for the type of its result.
+            call: The `call` of the exception.
+
+        Returns:
+            The method's return value, whichever attempt has run it.
+
+        Raises:
+            CallExpired: It is too late. The call may have run, but no longer will.
+            Rejected, CommandFailed, OutcomeUnknown: As for `call`.
+        """
+        return cast(R, value_in(procedure_of(method), await self.submit_call(call)))
 
     async def watch(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
@@ -108,33 +149,39 @@ class TypedCalls(ABC):
         if not procedure.is_query:
             raise TypeError(f"cannot watch {procedure.name}: it is a command, not a query")
         request, last = procedure.encode(args, kwargs), None
-        if self._program is not None:
-            self._program.require_compatible(procedure)
-        async with aclosing(self._answers(request)) as answers:
+        self._require_callable(procedure)
+        async with aclosing(self.answers(request)) as answers:
             async for answer in answers:
                 if answer != last:
                     last = answer
                     yield value_in(procedure, answer)
 
 
-class _Within(TypedCalls):
-    """A view of a node or cluster that overrides its default timeout."""
+class _View(TypedCalls):
+    """A view of a node, cluster or client that overrides its default timeout, or allows stale reads."""
 
-    def __init__(self, target: TypedCalls, seconds: float) -> None:
-        self._target = target
-        self._seconds = seconds
-        self._program = target._program
+    def __init__(self, target: TypedCalls, seconds: float | None, *, is_stale: bool) -> None:
+        self._target, self._is_stale = target, is_stale
+        self._default = {} if seconds is None else {"timeout": seconds}
 
-    async def submit(self, command: bytes, *, timeout: float | None = None) -> bytes:
+    def _require_callable(self, procedure: Procedure) -> None:
+        self._target._require_callable(procedure)
+
+    async def submit(self, command: bytes, **options: float) -> bytes:
         """Submit one command, using this view's timeout by default."""
-        return await self._target.submit(command, timeout=self._seconds if timeout is None else timeout)
+        return await self._target.submit(command, **self._default | options)
 
-    async def query(self, request: bytes, *, timeout: float | None = None) -> bytes:
+    async def submit_call(self, call: Call, **options: float) -> bytes:
+        """Submit one call, using this view's timeout by default."""
+        return await self._target.submit_call(call, **self._default | options)
+
+    async def query(self, request: bytes, *, stale: bool = False, **options: float) -> bytes:
         """Run a query, using this view's timeout by default."""
-        return await self._target.query(request, timeout=self._seconds if timeout is None else timeout)
+        return await self._target.query(request, stale=stale or self._is_stale, **self._default | options)
 
-    def _answers(self, request: bytes) -> AsyncGenerator[bytes, None]:
-        return self._target._answers(request)
+    def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
+        """Follow a query."""
+        return self._target.answers(request, stale=stale or self._is_stale)
 
 
 def value_in(procedure: Procedure, result: bytes) -> Any:

@@ -16,6 +16,7 @@ from bftkit.apps.replicated.execution.user_code import require_standard_limits
 from bftkit.apps.replicated.model.active_schema import ActiveSchema, Calls, Program
 from bftkit.apps.replicated.model.checks import Checks, active_checks, checks_of
 from bftkit.apps.replicated.model.events import declared_events
+from bftkit.apps.replicated.model.governance import Governor, current_governor, is_built_in
 from bftkit.apps.replicated.model.hooks import (
     END_OF_BLOCK,
     ON_EVIDENCE,
@@ -273,6 +274,7 @@ class TypedMachine:
         """The rows that make up the replicated state."""
         self.timers: Timers = Timers(self._state, list(self._instances))
         self.schema: ActiveSchema = self.timers.schema
+        self.governor: Governor = Governor(self._state, self.schema)
         self.rows.put(initial)
 
     @property
@@ -330,6 +332,7 @@ class TypedMachine:
 
         def migrate(method: Callable[..., None]) -> None:
             self._state.limits = command_context().limits
+            current_governor.set(self.governor)
             run_migration(method, application)
 
         self.schema.upgrade(
@@ -343,6 +346,8 @@ class TypedMachine:
     def apply(self, command: bytes) -> bytes:
         """Execute an encoded command call and return the encoded result."""
         interface = self._instances[self.schema.program()].interface
+        if is_built_in(command):
+            return self.governor.execute(command, is_query=False)
         procedure, arguments = interface.commands.decode(command)
         if (context := current_context()) is not None:
             self._state.limits = context.limits
@@ -360,14 +365,18 @@ class TypedMachine:
             Exception: A check has raised it.
         """
         procedure, _ = self._find_command(command)
+        if is_built_in(command):
+            return self.governor.check_open(command)
         if procedure is None or procedure.is_internal or not procedure.is_open:
             raise rejection(ErrorCode.NOT_OPEN, self.interface.name, self.schema.selected.version)
         self._state.limits = command_context().limits
-        self._run_checks(procedure, command)
+        return self._run_checks(procedure, command)
 
     def query(self, request: bytes) -> bytes:
         """Run an encoded query call and return the encoded answer."""
         program = self.schema.program()
+        if is_built_in(request):
+            return self.governor.execute(request, is_query=True)
         procedure, arguments = program.queries.decode(request)
         if procedure is None or procedure.is_internal:
             raise rejection(ErrorCode.NO_SUCH_QUERY, self.interface.name)
@@ -383,6 +392,7 @@ class TypedMachine:
         self._run_hook(partial(call_genesis, methods, values=arguments), application)
 
     def _run_checks(self, procedure: Procedure, call: bytes) -> None:
+        current_governor.set(self.governor)
         for check in active_checks(self._instances[self.schema.selected].application, procedure.name):
             # Each check gets its own copy.
             _, arguments = self._find_command(call)
@@ -413,12 +423,14 @@ class TypedMachine:
 
     def _run_hook(self, hook: Callable[..., None], target: Replicated, *arguments: Any) -> None:
         self._state.limits = command_context().limits
+        current_governor.set(self.governor)
         self._state.run(hook, target, *arguments, may_write=True)
 
     def _run(self, procedure: Procedure, arguments: msgspec.Struct) -> bytes:
         state: ObjectState = self.application.__dict__[STATE]
         if state is not self._state:
             raise StateFailure(ApplicationError("another node uses the same application instance: create one per node"))
+        current_governor.set(self.governor)
         target = self._instances[self.schema.selected].targets[procedure.name]
         return state.run(procedure.execute, target, arguments, state.limits, may_write=not procedure.is_query)
 

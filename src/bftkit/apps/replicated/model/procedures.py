@@ -38,6 +38,8 @@ from bftkit.apps.replicated.model.values import (
     type_hints,
 )
 from bftkit.apps.replicated.state.rows import StateFailure
+from bftkit.core.bounds import Name
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
 P = ParamSpec("P")
@@ -45,6 +47,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 S = TypeVar("S", bound=Callable[[Random], bytes])
+
+BUILT_IN = "bftkit."
+"""The prefix of the names of the library's own methods and fields."""
 
 _MARK = "__bftkit_operation__"
 _SAMPLES = "__bftkit_samples__"
@@ -442,6 +447,21 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **
         TypeError: The arguments do not match the method's signature.
     """
     return procedure_of(method).encode(args, kwargs)
+
+
+def name_in(call: bytes) -> str:
+    """Return the name of the method in an encoded call, or "" if the call is malformed."""
+    try:
+        return _decode_name(call).name
+    except DECODE_ERRORS:
+        return ""
+
+
+class _Named(msgspec.Struct, array_like=True, gc=False):
+    name: Name
+
+
+_decode_name = msgspec.msgpack.Decoder(_Named).decode
 
 
 @cache

@@ -14,7 +14,7 @@ from bftkit.apps.replicated.execution.context import Caller, command_context
 from bftkit.apps.replicated.model.active_schema import ActiveSchema, Program
 from bftkit.apps.replicated.model.encoding import decode_plain, decoder_for
 from bftkit.apps.replicated.model.keys import KeyCodec, field_key
-from bftkit.apps.replicated.model.procedures import Procedure, procedure_of
+from bftkit.apps.replicated.model.procedures import BUILT_IN, Procedure, procedure_of
 from bftkit.apps.replicated.model.table import Table
 from bftkit.apps.replicated.model.transaction import ObjectState
 from bftkit.apps.replicated.model.values import ValueCodec
@@ -28,7 +28,7 @@ TIMERS_PER_BLOCK = 100
 Any others that are due run in the following blocks.
 """
 
-LIBRARY_FIELDS = "bftkit."
+LIBRARY_FIELDS = BUILT_IN
 """Name prefix reserved for the library's own fields in an application's state."""
 
 

@@ -1,126 +1,138 @@
-"""The five methods with which a `Validator` runs a replicated class.
+"""The methods with which a `Validator` runs a replicated class. They use no event loop, so the simulator runs them too.
 
-A block is valid if validators have signed all its transactions, no key has two of them, and each has a higher number
-than its key's last one in the block's ancestors. So no proposer can forge or repeat a command, and the work in a block
-is bounded.
+A block is valid if all its transactions are signed, and no account has more calls in it than its quota. Only the
+execution decides which calls run (`execution/lanes.py`), so no proposer can forge or repeat one. A call that a block
+passes over, but that may still run, stays in the mempools.
 
 A block is due if there is a transaction or a due timer. Every validator knows both, from its mempool and its state.
-The first block is due at once, so that the nodes compare their first states before any of them answers a query.
+The first block is due at once, so that the nodes compare their first states before any of them answers a query. It
+names the version of the class, so that a node with later versions can replay the chain.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
 from functools import partial
 from os import PathLike
-from typing import TypeVar
 
-import anyio
+import msgspec
 
-from bftkit.apps.replicated.execution.limits import Limits
-from bftkit.apps.replicated.execution.results import Result
+from bftkit.apps.replicated.model.governance import Governance
+from bftkit.apps.replicated.model.procedures import encode_call
+from bftkit.apps.replicated.node.events import EventBlock
 from bftkit.apps.replicated.node.state import State
 from bftkit.apps.replicated.node.transaction import Transaction, check, decode, decode_payload, encode_payload
-from bftkit.chain import (
-    Admission,
-    Block,
-    Certificate,
-    Executed,
-    FileStorage,
-    Mempool,
-    ProposalContext,
-    ValidatorConfig,
-)
+from bftkit.chain import Admission, Block, Certificate, Executed, FileStorage, Genesis, ProposalContext, Storage
 from bftkit.errors import TransactionRejected
-
-T = TypeVar("T")
-
-PENDING_TRANSACTIONS = 2
-"""Number of one validator's transactions in a mempool: its next one may arrive before the block with its last one."""
-
-OnBlock = Callable[[Transaction | None, list[Result]], None]
-"""Is called in the event loop after each commit, with this node's transaction in the block, if any, and its results."""
 
 
 class ClassApplication:
-    """The `Application` and the `Mempool` of one node."""
+    """The `Application` of one node, and the checks of its `Mempool`.
 
-    def __init__(self, state: State, config: ValidatorConfig, key: bytes, limits: Limits, on_block: OnBlock) -> None:
-        self._state, self._data_dir, self._key, self._on_block = state, config.data_dir, key, on_block
-        self._first_height = config.genesis.initial_height
+    Args:
+        state: The node's state, which is not open yet.
+        genesis: The chain's genesis.
+        data_dir: The directory of the state's database.
+        now_ms: Returns the Unix time in milliseconds. It only decides what the mempool admits.
+    """
+
+    def __init__(
+        self, state: State, genesis: Genesis, data_dir: str | PathLike[str] | Storage, now_ms: Callable[[], int]
+    ) -> None:
+        self._state, self._genesis, self._data_dir, self._now_ms = state, genesis, data_dir, now_ms
+        self.check: Callable[[bytes], Transaction] = partial(check, genesis.hash)
+        """The mempool's stateless check."""
         self.wants_blocks: bool = False
         """Whether a block is due even without work, so that the chain's time follows a test's clock."""
-        self._own: tuple[Transaction | None, list[Result]] = None, []
-        """This node's transaction in the executed block, and its results, which wait for the commit."""
-        signers = frozenset(config.genesis.validator_set.keys)
-        self.mempool: Mempool[Transaction] = Mempool(
-            partial(check, config.genesis.hash, signers, limits.max_command_bytes),
-            self._admit,
-            split=decode_payload,
-            max_per_sender=PENDING_TRANSACTIONS,
-        )
+        self.new_events: deque[EventBlock] = deque()
+        """The events of committed blocks, which the node takes from here."""
+        self._load: dict[str, int] = {}
+        """The bytes that each account has had in recent blocks, halved with each block."""
 
-    def _numbers_after(self, pending: Sequence[Block]) -> Mapping[bytes, int]:
-        """Return the number of each validator's last transaction, once the pending blocks are executed."""
-        newer = {each.key: each.number for block in pending for each in _transactions_of(block)}
-        return {**self._state.executed.numbers, **newer}
+    def admit(self, transaction: Transaction) -> Admission:
+        """Admit a transaction with a call that can run. An account that fills blocks gets a low priority."""
+        state = self._state.committed
+        if len(transaction.calls) > (quota := state.charter.limits.max_calls_per_block):
+            raise TransactionRejected(f"it has {len(transaction.calls):,} calls, but max_calls_per_block is {quota:,}")
+        self._state.require_runnable(transaction, self._now_ms())
+        return Admission(sender=transaction.key, priority=-self._load.get(state.share_of(transaction), 0).bit_length())
 
-    async def _admit(self, transaction: Transaction) -> Admission:
-        if not _is_new(transaction, self._state.executed.numbers):
-            raise TransactionRejected("its number has been used")
-        return Admission(sender=transaction.key)
-
-    async def tip(self) -> int:
+    def tip(self) -> int:
         """Open the state. The validator has locked the data directory by now."""
         place = self._data_dir
-        await in_thread(lambda: self._state.open(FileStorage(place) if isinstance(place, str | PathLike) else place))
+        self._state.open(FileStorage(place) if isinstance(place, str | PathLike) else place)
         return self._state.committed.position.height
 
-    async def propose(self, context: ProposalContext, /) -> bytes | None:
-        """Take the first new transaction of each validator, or propose an empty block if one is due."""
-        chosen: dict[bytes, bytes] = {}
-        numbers, is_due = self._numbers_after(context.pending), self._state.executed.is_due
+    def propose(self, context: ProposalContext, /) -> bytes | None:
+        """Take the transactions that fit into their accounts' quotas, or propose an empty block if one is due."""
+        state, chosen, calls = self._state.executed, list[bytes](), Counter[str]()
+        if context.height == self._genesis.initial_height:
+            return self._first_payload()
         for data in context.transactions:
-            if _is_new(transaction := decode(data), numbers):
-                chosen.setdefault(transaction.key, data)
+            share = state.share_of(transaction := decode(data))
+            if calls[share] + len(transaction.calls) <= state.charter.limits.max_calls_per_block:
+                calls[share] += len(transaction.calls)
+                chosen.append(data)
         # If a pending block runs the timer, only its execution shows when the next timer is due.
-        runs_timer = is_due(context.time_ms) and not any(is_due(block.time_ms) for block in context.pending)
-        is_needed = chosen or runs_timer or context.height == self._first_height or self.wants_blocks
-        return encode_payload([*chosen.values()]) if is_needed else None
+        runs_timer = state.is_due(context.time_ms) and not any(state.is_due(each.time_ms) for each in context.pending)
+        return encode_payload(chosen) if chosen or runs_timer or self.wants_blocks else None
 
-    async def validate(self, block: Block, pending: Sequence[Block], /) -> bool:
-        """Accept a block that has at most one transaction of each validator, which must be signed and new."""
-        numbers = self._numbers_after(pending)
+    def _first_payload(self) -> bytes:
+        return msgspec.msgpack.encode(self._state.executed.program.version)
+
+    def validate(self, block: Block, pending: Sequence[Block], /) -> bool:
+        """Accept a block whose transactions are signed, and within their accounts' quotas."""
         try:
-            encoded = decode_payload(block.payload)
-            if len(encoded) > len(numbers):
-                return False
-            transactions = await self.mempool.check(encoded)
+            return all(map(self.check, self.signatures_in(block)))
         except TransactionRejected:
             return False
-        keys = {each.key for each in transactions}
-        return len(keys) == len(transactions) and all(_is_new(each, numbers) for each in transactions)
 
-    async def execute(self, block: Block, /) -> Executed:
-        """Execute a block. A correct validator has accepted it, so its transactions need no further check."""
-        transactions = _transactions_of(block)
-        results = await in_thread(partial(self._state.execute, block, transactions, self._key))
-        self._own = next((each for each in transactions if each.key == self._key), None), results
-        return Executed(block.height, self._state.executed.app_hash)
+    def signatures_in(self, block: Block) -> list[bytes]:
+        """Make the cheap checks of a block, and return its transactions, whose signatures are not verified yet.
 
-    async def commit(self, block: Block, certificate: Certificate, /) -> None:
-        """Store the executed block, and only then deliver its results."""
-        await in_thread(self._state.commit)
-        own, self._own = self._own, (None, [])
-        self._on_block(*own)
+        Raises:
+            TransactionRejected: The block is invalid.
+        """
+        state, calls, encoded = self._state.executed, Counter[str](), decode_payload(block.payload)
+        if block.height == self._genesis.initial_height and block.payload != self._first_payload():
+            raise TransactionRejected("the first block must name this node's version of the class")
+        for transaction in map(decode, encoded):
+            calls[share := state.share_of(transaction)] += len(transaction.calls)
+            if calls[share] > state.charter.limits.max_calls_per_block:
+                raise TransactionRejected("an account has more calls than max_calls_per_block")
+        return encoded
 
+    def execute(self, block: Block, /) -> Executed:
+        """Execute a block. A correct validator has accepted it, so its signatures need no further check."""
+        transactions = [*map(decode, encoded := decode_payload(block.payload))]
+        load = Counter({share: length // 2 for share, length in self._load.items() if length > 1})
+        for data, transaction in zip(encoded, transactions, strict=True):
+            load[self._state.committed.share_of(transaction)] += len(data)
+        self._load = load
+        effects = self._state.execute(block, transactions)
+        state, change = self._state.executed, effects.change
+        return Executed(
+            block.height,
+            state.app_hash,
+            validators=state.charter.validators if change and change.validators else None,
+            engine=change.engine if change else None,
+            engine_options=change.engine_options if change and change.engine else None,
+            unapplied=[encoded[index] for index in effects.unapplied],
+        )
 
-def _transactions_of(block: Block) -> list[Transaction]:
-    return [*map(decode, decode_payload(block.payload))]
+    def commit(self, block: Block, certificate: Certificate, /) -> None:
+        """Store the executed block. Only then can a reader find its results."""
+        if (events := self._state.commit().events) is not None:
+            self.new_events.append(events)
 
+    def confirmation(self, key: bytes) -> bytes | None:
+        """Return the command with which a validator confirms the pending change, or None if it has none to send.
 
-def _is_new(transaction: Transaction, numbers: Mapping[bytes, int]) -> bool:
-    return transaction.number > numbers[transaction.key]
-
-
-async def in_thread(function: Callable[[], T]) -> T:
-    """Call a function in a thread, even if the program around the node occupies all of anyio's default threads."""
-    return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1))
+        Raises:
+            ConfigurationError: This node cannot run the version to which the change upgrades.
+        """
+        state = self._state.committed
+        if (change := state.charter.pending) is None or key not in state.charter.validators_after(change):
+            return None
+        schema = self._state.next_schema(state) if change.version else b""
+        is_sent = state.charter.ready.get(key) == schema
+        return None if is_sent else encode_call(Governance.ready, state.charter.serial, schema)

@@ -12,8 +12,10 @@ import anyio
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.apps.replicated.execution.blocks import MAX_TIME_MS
+from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.model.calls import TypedCalls
+from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.node import Node
 from bftkit.chain import Genesis, MemoryNetwork, MemoryStorage, ValidatorConfig
@@ -44,13 +46,14 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
     ) -> None:
         self.genesis: Genesis = genesis
         """The chain's genesis."""
-        self._keys, self._factory = keys, factory
+        self._keys, self._factories = list(keys), [factory] * len(keys)
+        self._accounts: dict[int, str | None] = {}
         self._ahead_s = 0.0
         self._options: dict[str, Any] = {"clock": self._clock, **options}
         self._configs = [ValidatorConfig(genesis, MemoryStorage(), workers=0) for _ in keys]
         # A node that never runs checks the class, the engine and the other arguments now.
         config = replace(self._configs[0], engine=genesis.engine, engine_options=genesis.engine_options)
-        self._program = Node(config, keys[0], factory(), **self._options)._program  # noqa: SLF001
+        Node(config, keys[0], factory(), **self._options)
         self._network = MemoryNetwork()
         self._tasks: TaskGroup | None = None
         self._nodes: dict[int, Node] = {}
@@ -58,7 +61,7 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         """For each node that has been started and has not ended: the request to stop, and its completion."""
 
     @classmethod
-    def in_memory(
+    def in_memory(  # noqa: PLR0913 - all but two are optional keywords
         cls,
         nodes: int | Sequence[PrivateKey],
         factory: Callable[[], Replicated],
@@ -66,6 +69,8 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         engine: str = "pbft",
         engine_options: Mapping[str, Any] | None = None,
         majority_engines: Collection[str] = (),
+        accounts: Sequence[str] | None = None,
+        application_governs: bool = False,
         genesis_arguments: Mapping[str, Any] | None = None,
         initial_state: str | os.PathLike[str] | None = None,
         limits: Limits | None = None,
@@ -73,12 +78,14 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         """Create a cluster whose nodes have equal power.
 
         Args:
-            nodes: The number of nodes, or their keys. A node's public key is the `caller()` of its commands.
+            nodes: The number of nodes, or their keys. A node both votes and signs calls with its key.
             factory: Returns a new instance of the class whenever a node starts. Usually it is the class itself.
             engine: The name of the first engine.
             engine_options: Its options that differ from the defaults.
             majority_engines: As in `Genesis`. With `["raft"]`, three Raft nodes serve calls while one is down, but a
                 single Byzantine node could fork the chain.
+            accounts: The account of each node. By default, all nodes belong to the account "local".
+            application_governs: Whether changes come from `govern` instead of from approvals.
             genesis_arguments: The arguments of the class's `@genesis` method.
             initial_state: A file that `Node.export` has written.
             limits: The limits on the sizes of calls, rows and results.
@@ -97,12 +104,17 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         keys = [SigningKey.generate() for _ in range(nodes)] if isinstance(nodes, int) else list(nodes)
         if len(powers := {key.public_key: 1 for key in keys}) < len(keys):
             raise ConfigurationError("each node needs a key of its own")
+        names = ["local"] * len(keys) if accounts is None else list(accounts)
+        if len(names) != len(keys) or isinstance(accounts, str):
+            raise ConfigurationError(f"`accounts` must be a list with the account of each of the {len(keys)} nodes")
+        signers = {name: [key.hex() for key, own in zip(powers, names, strict=True) if own == name] for name in names}
         genesis = Genesis(
             "in-memory",
             powers,
             engine=engine,
             engine_options=engine_options or {},
             majority_engines=majority_engines,
+            app_state={"accounts": signers, "application_governs": application_governs},
             max_payload_bytes=2 << 20,  # a transaction may take half a payload, and the longest command must fit
         )
         return cls(
@@ -130,11 +142,32 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
                     self._tasks = None
                 tasks.cancel_scope.cancel()
 
-    async def start_node(self, index: int) -> Node:
+    async def add_node(self, key: PrivateKey | None = None, *, account: str | None = None) -> Node:
+        """Start a further node with the next index. It is a full node until a change gives it power.
+
+        Args:
+            key: Its key, or None for a new one.
+            account: The account for which it signs calls, once that account has the key.
+
+        Returns:
+            The node.
+
+        Raises:
+            NotReady: The cluster is not running.
+        """
+        self._running()
+        self._accounts[index := len(self._keys)] = account
+        self._keys.append(key or SigningKey.generate())
+        self._factories.append(self._factories[0])
+        self._configs.append(ValidatorConfig(self.genesis, MemoryStorage(), workers=0))
+        return await self.start_node(index)
+
+    async def start_node(self, index: int, factory: Callable[[], Replicated] | None = None) -> Node:
         """Start a stopped node again, on its stored blocks and state.
 
         Args:
             index: The node's index, from 0.
+            factory: The class with which the node runs from now on, such as the next version.
 
         Returns:
             The node. Its calls wait until it has caught up.
@@ -148,7 +181,10 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         tasks = self._running()
         if index not in range(len(self._keys)) or index in self._stopping:
             raise ConfigurationError(f"cannot start node {index!r}: it is running, or is not in the cluster")
-        self._stopping[index] = anyio.Event(), anyio.Event()
+        self._stopping[index], self._factories[index] = (
+            (anyio.Event(), anyio.Event()),
+            factory or self._factories[index],
+        )
         node: Node = await tasks.start(self._run, index)
         return node
 
@@ -171,9 +207,8 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         key, (should_stop, has_stopped) = self._keys[index], self._stopping[index]
         try:
             with closing(self._network.connect(key.public_key)) as transport:
-                async with Node(
-                    self._configs[index], key, self._factory(), transport=transport, **self._options
-                ) as node:
+                options = {"transport": transport, "account": self._accounts.get(index), **self._options}
+                async with Node(self._configs[index], key, self._factories[index](), **options) as node:
                     self._nodes[index] = node
                     task_status.started(node)
                     await should_stop.wait()
@@ -240,28 +275,53 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
         """
         return await self._first().submit(command, timeout=timeout)
 
-    async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
+    async def submit_call(self, call: Call, *, timeout: float = 10.0) -> bytes:
+        """Submit a call at the first running node, with the errors of `Node.submit_call`.
+
+        Args:
+            call: The command with its name, lane, number and expiry.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The encoded result.
+        """
+        return await self._first().submit_call(call, timeout=timeout)
+
+    async def query(self, request: bytes, *, timeout: float = 5.0, stale: bool = False) -> bytes:
         """Run an encoded query at the first running node, with the errors of `Node.query`.
 
         Args:
             request: The result of `encode_call`.
             timeout: Maximum time to wait, in seconds.
+            stale: Whether the answer may be out of date.
 
         Returns:
             The encoded answer.
         """
-        return await self._first().query(request, timeout=timeout)
+        return await self._first().query(request, timeout=timeout, stale=stale)
 
-    async def _answers(self, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
+        """Follow an encoded query at the first running node, and at the next one if that node stops.
+
+        Args:
+            request: The result of `encode_call`.
+            stale: Whether the first answer of each node may be out of date.
+
+        Yields:
+            The encoded answers, as `Node.answers` does.
+        """
         while True:
             node = self._first()
             try:
-                async with aclosing(node._answers(request)) as answers:  # noqa: SLF001
+                async with aclosing(node.answers(request, stale=stale)) as answers:
                     async for answer in answers:
                         yield answer
             except NotReady:
                 if node in self.nodes:
                     raise
+
+    def _require_callable(self, procedure: Procedure) -> None:
+        self._first()._require_callable(procedure)  # noqa: SLF001
 
     def _running(self) -> TaskGroup:
         if self._tasks is None:

@@ -42,6 +42,17 @@ class FailureLog:
             error, text = None, f"{text}; its traceback, which ends at {place}, cannot be formatted"
         _logger.warning("%s: %s", self._node, text, exc_info=error)
 
+    def note_call(self, height: int, name: str, caller: str) -> None:
+        """Log a command before it runs, so that an operator can find one that ends the process."""
+        _logger.debug("%s: block %d runs %r for %r", self._node, height, name, caller)
+
+    def note_trouble(self, kind: str, text: str) -> None:
+        """Log a warning, unless one of the same kind was logged recently."""
+        logged_at, now = self._latest.get((kind, ""), (None, 0))[0], time.monotonic()
+        if logged_at is None or now - logged_at >= PAUSE_S:
+            self._latest[kind, ""] = now, 0
+            _logger.warning("%s: %s", self._node, text)
+
     def note_large_field(self, field: str, size: int) -> None:
         """Log that a plain field has grown to `size` bytes."""
         _logger.warning("%s: %s", self._node, large_field_warning(field, size))

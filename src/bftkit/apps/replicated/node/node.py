@@ -4,36 +4,59 @@ import math
 import os
 import threading
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 import anyio
 import msgspec
 
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
+from bftkit.apps.replicated.execution.events import with_shapes
+from bftkit.apps.replicated.execution.lanes import PERIOD_MS, Call
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result, value_of
+from bftkit.apps.replicated.model.active_schema import Program
 from bftkit.apps.replicated.model.calls import TypedCalls
+from bftkit.apps.replicated.model.events import events_of, require_event_class
+from bftkit.apps.replicated.model.governance import ACCOUNT_NAME, BUILT_IN_PROCEDURES
 from bftkit.apps.replicated.model.machine import state_machine_of
+from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
-from bftkit.apps.replicated.node.application import ClassApplication, in_thread
+from bftkit.apps.replicated.node.application import ClassApplication
+from bftkit.apps.replicated.node.events import EventBlock, EventFeed
 from bftkit.apps.replicated.node.failure_log import FailureLog
-from bftkit.apps.replicated.node.sender import Sender
-from bftkit.apps.replicated.node.state import FirstState, State
-from bftkit.apps.replicated.node.transaction import COMMAND_OVERHEAD_BYTES, Transaction, command_room
-from bftkit.chain import Transport, Validator, ValidatorConfig
+from bftkit.apps.replicated.node.founding import first_change, parse_skip
+from bftkit.apps.replicated.node.readers import Readers
+from bftkit.apps.replicated.node.sender import Chain, Sender
+from bftkit.apps.replicated.node.state import FirstState, Outcome, State, command_limit
+from bftkit.apps.replicated.node.transaction import (
+    LanePool,
+    Transaction,
+    command_room,
+    decode_payload,
+    longest_transaction,
+)
+from bftkit.chain import Block, Mempool, ProposalContext, Transport, Validator, ValidatorConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
     ApplicationError,
+    ClientError,
     ConfigurationError,
     NoQuorum,
     NotReady,
+    OutcomeUnknown,
+    Rejected,
     StateDiverged,
     StorageError,
+    TransactionRejected,
     single_error,
 )
+
+T = TypeVar("T")
 
 TIMER_POLL_S = 0.05, 1.0
 """The shortest and the longest time between two comparisons of the next timer with the clock, in seconds."""
@@ -41,9 +64,36 @@ TIMER_POLL_S = 0.05, 1.0
 GARBAGE_PAUSE_S = 0.02
 """The time for blocks and queries between two steps that remove deleted rows from the database, in seconds."""
 
+CONFIRMATION_S = 2.0
+"""How long a node waits for the block with its confirmation of a change, before it sends a current one, in seconds."""
+
+
+class _Application(ClassApplication):
+    """Proposes and validates in the event loop, where the mempool knows which signatures it has verified."""
+
+    mempool: Mempool[Transaction]
+
+    async def propose(self, context: ProposalContext, /) -> bytes | None:  # type: ignore[override]  # either is allowed
+        return super().propose(context)
+
+    async def validate(self, block: Block, pending: Sequence[Block], /) -> bool:  # type: ignore[override]  # likewise
+        try:
+            await self.mempool.check(self.signatures_in(block))
+        except TransactionRejected:
+            return False
+        return True
+
+
+@dataclass
+class _Answer:
+    """The answer to one query in one state, for all who watch it."""
+
+    lock: anyio.Lock = field(default_factory=partial(anyio.Lock, fast_acquire=True))
+    value: bytes | None = None
+
 
 class Node(TypedCalls, anyio.AsyncContextManagerMixin):
-    """A validator that runs a replicated class inside ``async with``, and calls it for the program around it.
+    """A validator or full node that runs a replicated class inside ``async with``, and calls it for its program.
 
     If the node fails, the body of ``async with`` is cancelled and the error is raised from it, as for `Validator`. A
     new `Node` on the same data directory continues. Call the methods in the event loop that runs the node.
@@ -53,11 +103,16 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
 
     Args:
         config: The genesis and this node's settings. The state is stored in its `data_dir`.
-        key: The key of a validator in the genesis. It also signs this node's calls, so it is their `caller()`.
+        key: The node's key, with which it votes while it has power.
         application: A new instance of the class.
+        call_key: The key that signs this node's calls. By default, `key` does.
+        account: The account for which the call key signs. By default, it is the one in the genesis that has this key.
+            A node without an account signs for its key alone, so it can call only commands that are `open_to_all`.
         genesis_arguments: The arguments of the class's `@genesis` method, which makes the first state.
         initial_state: A file that `export` has written. It replaces `@genesis`, and is read before the first block.
-        limits: The limits on the sizes of calls, rows and results. They never change.
+        limits: The limits in the first state. Governance changes them later.
+        skip: The commands, timers and hooks that do not run, each as "HEIGHT/NAME" or "FIRST-LAST/NAME". All nodes need
+            the same. Use it only for a block at which every node crashes.
         transport: Your own connections to the other nodes, as for `Validator`.
         clock: Returns the Unix time in seconds, as for `Validator`.
 
@@ -65,38 +120,67 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
         ConfigurationError: The class cannot be replicated, or an argument is invalid.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - all but three are optional keywords
         self,
         config: ValidatorConfig,
         key: PrivateKey,
         application: Replicated,
         *,
+        call_key: PrivateKey | None = None,
+        account: str | None = None,
         genesis_arguments: Mapping[str, Any] | None = None,
         initial_state: str | os.PathLike[str] | None = None,
         limits: Limits | None = None,
+        skip: Iterable[str] = (),
         transport: Transport | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        _check_arguments(config, key)
+        self._key, self._call_key, self._clock = key, key if call_key is None else call_key, clock
+        _check_arguments(config, key, self._call_key)
         if genesis_arguments and initial_state is not None:
             raise ConfigurationError("initial_state excludes genesis_arguments, because @genesis does not run")
-        machine = state_machine_of(application)
-        self._program = machine.interface.program
-        self._key, self._clock, self._limits = key, clock, _checked_limits(limits, config)
-        first = FirstState(self._limits, genesis_arguments, initial_state)
+        self.account: str = _account_of(config, self._call_key, account)
+        """The account for which this node signs calls, or "" if it has none."""
+        self._machine = machine = state_machine_of(application)
+        first = FirstState(_checked_limits(limits, config), genesis_arguments, initial_state)
         self._log = FailureLog(key.public_key.hex()[:8])
-        self._state = State(machine, config.genesis, first, self._log)
-        self._application = ClassApplication(self._state, config, key.public_key, self._limits, self._on_block)
+        self._state = State(machine, config.genesis, first, self._log, parse_skip(skip))
+        self._application = served = _Application(self._state, config.genesis, config.data_dir, self.now_ms)
+        served.mempool = Mempool(served.check, served.admit, split=decode_payload)
         self.validator: Validator = Validator(
-            config, key, self._application, transport=transport, mempool=self._application.mempool, clock=clock
+            config, key, served, transport=transport, mempool=served.mempool, clock=clock
         )
         """The validator, for its status, its blocks, its metrics and hot swaps."""
+        self._lanes = LanePool()
         self._sender: Sender | None = None
-        self._ordered_at = 0
-        """The height of the last block with a transaction of this node."""
 
     def __repr__(self) -> str:
         return f"<Node {self._key.public_key.hex()[:12]} of {self.validator.config.genesis.chain_id}>"
+
+    def now_ms(self) -> int:
+        """Read the node's clock.
+
+        Returns:
+            The Unix time in milliseconds.
+        """
+        return int(self._clock() * 1_000)
+
+    @property
+    def limits(self) -> Limits:
+        """The limits in the committed state of a node that has started."""
+        return self._state.committed.charter.limits
+
+    @property
+    def program(self) -> Program:
+        """The version of the class that runs the committed state of a node that has started."""
+        return self._state.committed.program
+
+    @property
+    def procedures(self) -> Mapping[str, Procedure]:
+        """The commands and queries that can be called in that version, and the built-in ones, by name."""
+        return _procedures_of(self.program)
+
+    # --- Commands ----------------------------------------------------------------------------------------------------
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> bytes:
         """Submit an encoded command, and wait until this node has committed it. `call` encodes and decodes for you.
@@ -113,18 +197,97 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             CommandFailed: The command has raised another exception. The state has not changed.
             OutcomeUnknown: The timeout has expired or the node has stopped. The command may still be executed once.
             NotReady: Likewise, but the command will never be executed.
+            TransactionRejected: This node's key may not sign the call.
         """
         self._require_short(command, ErrorCode.COMMAND_TOO_LARGE)
-        return value_of(await self._order(command, timeout))
+        result = await self._running().order(call := self._lanes.new_call(command, self.now_ms(), timeout), timeout)
+        self._lanes.release(call)
+        return value_of(result)
 
-    async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
+    async def submit_call(self, call: Call, *, timeout: float = 10.0) -> bytes:
+        """Sign a call for a name in this node's account, and wait for its result. A repetition gets the first result.
+
+        Args:
+            call: The command with its name, lane, number and expiry.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The encoded result.
+
+        Raises:
+            Rejected, CommandFailed, TransactionRejected: As for `submit`.
+            CallConflict: Another call has used the lane with the same or a higher number.
+            CallExpired: The call has expired, and this node has no result for it.
+            QuotaExceeded: The name has used up its part of `max_lane_bytes`.
+            OutcomeUnknown: The timeout has expired, or the node has stopped.
+            NotReady: The node is not running.
+            ValueError: An attribute of the call is invalid, or it expires more than an hour ahead.
+        """
+        try:  # a constructor checks no bounds, and one bad call must not spoil a transaction
+            call = _decode_call(msgspec.msgpack.encode(call))
+        except (msgspec.MsgspecError, OverflowError, TypeError, UnicodeError) as error:
+            raise ValueError(f"invalid call: {error}") from None
+        self._require_short(call.command, ErrorCode.COMMAND_TOO_LARGE)
+        if call.expires_ms > self.now_ms() + PERIOD_MS:
+            raise ValueError("a call must expire within an hour; compare the clocks of the caller and the node")
+        if call.name and not self.account:
+            raise TransactionRejected("this node has no account, so it cannot sign for a name")
+        sender = self._running()
+        try:
+            return value_of(await sender.order(call, timeout))
+        except NotReady:
+            raise OutcomeUnknown("the call has no result yet, and this node could not send it in time", call) from None
+
+    async def submit_transaction(self, data: bytes, *, timeout: float = 10.0) -> list[Result]:
+        """Pass on a transaction that another key has signed, and wait until all its calls have results.
+
+        Args:
+            data: The signed transaction.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            For each call, the encoded result or the failure.
+
+        Raises:
+            TransactionRejected: The transaction is invalid, or its key may not sign a call now. That is not final.
+            CallConflict, CallExpired, QuotaExceeded: As for `submit_call`, for one of the calls.
+            OutcomeUnknown: The timeout has expired, or the node has stopped.
+            NotReady: The node is not running.
+        """
+        sender, transaction = self._running(), self._application.check(data)
+        if len(data) > longest_transaction(self.validator.config.genesis):
+            raise TransactionRejected(f"the transaction has {len(data):,} bytes, which is too long for this chain")
+        if len(transaction.calls) > self.limits.max_calls_per_block:
+            raise TransactionRejected("the transaction has more calls than max_calls_per_block")
+        with anyio.move_on_after(timeout), suppress(NotReady):
+            return await sender.relay(data, transaction)
+        raise OutcomeUnknown("the transaction has no result yet; its calls may still be executed, at most once")
+
+    async def _outcomes(self, transaction: Transaction) -> list[Outcome]:
+        def look_up() -> tuple[list[Outcome], int]:
+            return self._state.outcomes(transaction, self.now_ms()), self._state.committed.position.height
+
+        if transaction.key == self._call_key.public_key:
+            outcomes, height = await _in_thread(look_up)
+        else:  # a stranger's transaction may need a check
+            outcomes, height = await self._readers.run("\0" + self._state.committed.share_of(transaction), look_up)
+        with suppress(NotReady):  # the results are final even if the validator stops now
+            await self.validator.wait_for_height(height)  # so that its status and its blocks include the calls
+        return outcomes
+
+    # --- Reads -------------------------------------------------------------------------------------------------------
+
+    async def query(self, request: bytes, *, timeout: float = 5.0, stale: bool = False, name: str = "") -> bytes:
         """Run an encoded query, which sees every command that has returned at any node before this call.
 
-        The node waits at `Validator.barrier`, which needs no block, and then runs the query on its own state.
+        The node waits at `Validator.barrier`, which needs no block, and then runs the query on its own state. All
+        queries together get half of the node's time. One is interrupted after 5 s, or after 0.3 s if a block waits.
 
         Args:
             request: The result of `encode_call`.
             timeout: Maximum time to wait for the other nodes, in seconds.
+            stale: Whether to skip the barrier, so that the answer may be out of date.
+            name: Who asks. Different names take turns, so that the queries of one cannot hold up the others.
 
         Returns:
             The encoded answer.
@@ -132,20 +295,71 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
         Raises:
             Rejected: The query has refused the call, or the request or the answer is too long.
             CommandFailed: The query has raised another exception.
-            NotReady: The timeout has expired, or the node is not running.
+            NoQuorum: This is a full node that too few validators admit, so it serves only stale reads.
+            NotReady: The timeout has expired, the query was interrupted, or the node is not running.
         """
         self._require_short(request, ErrorCode.QUERY_TOO_LARGE)
-        await self._catch_up(timeout)
-        return await self._read(request)
+        await self._catch_up(timeout, stale=stale)
+        return await self._read(request, name)
 
-    async def _answers(self, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def answers(self, request: bytes, *, stale: bool = False, name: str = "") -> AsyncGenerator[bytes, None]:
+        """Follow an encoded query, with the errors of `query`. The node runs equal queries once for each block.
+
+        Args:
+            request: The result of `encode_call`.
+            stale: Whether to skip the barrier before the first answer.
+            name: Who asks, as for `query`.
+
+        Yields:
+            The encoded answer, and then the answer after each block that the class sees. A slow reader skips some.
+        """
         self._require_short(request, ErrorCode.QUERY_TOO_LARGE)
-        await self._catch_up(math.inf)
+        await self._catch_up(math.inf, stale=stale)
+        has_changed, answer = self._has_changed, _Answer()
         while True:
             self._running()  # a node that is stopping can still be read, but announces no further block
-            has_block = self._has_block
-            yield await self._read(request)
-            await has_block.wait()
+            async with answer.lock:
+                answer.value = value = await self._read(request, name) if answer.value is None else answer.value
+            yield value
+            await has_changed.wait()
+            has_changed = self._has_changed
+            answer = self._answers.get(request) or self._answers.setdefault(request, _Answer())
+
+    async def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock, None]:
+        """Follow the committed blocks that have events. No reader misses one, and none delays the node.
+
+        Args:
+            after: The height after which to start. By default, it is that of the last block when the iteration begins.
+
+        Yields:
+            The encoded events of each block, with its height. All readers share these objects, so do not change them.
+
+        Raises:
+            BlockPruned: This node no longer has the next block's events, or has skipped that block.
+            NotReady: The node is not running, or has stopped.
+        """
+        self._running()
+        async with aclosing(
+            self._feed.follow(self._state.committed.position.height if after is None else after)
+        ) as blocks:
+            async for block in blocks:
+                yield block
+
+    async def events(self, kind: type[T], *, after: int | None = None) -> AsyncGenerator[tuple[int, list[T]], None]:
+        """Follow the events of one class, with the errors of `event_blocks`.
+
+        Args:
+            kind: An event class, or `bytes`.
+            after: The height after which to start, as for `event_blocks`.
+
+        Yields:
+            The height of each block with such events, after which a reader can resume, and these events.
+        """
+        require_event_class(kind)
+        async with aclosing(self.event_blocks(after)) as blocks:
+            async for block in blocks:
+                if found := events_of(kind, with_shapes(block.events)):
+                    yield block.height, found
 
     async def export(self, path: str | os.PathLike[str], *, stale_ok: bool = False, timeout: float = 5.0) -> None:
         """Write the state to a new file as JSON Lines, from which a new chain can start as its `initial_state`.
@@ -166,7 +380,7 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
         self._running()
         if not stale_ok:
             await self._catch_up(timeout)
-        await anyio.to_thread.run_sync(self._state.export, Path(path), limiter=self._readers)
+        await _in_thread(partial(self._state.export, Path(path)))
 
     @contextmanager
     def _empty_blocks(self) -> Iterator[None]:
@@ -187,15 +401,24 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
         while (await self.validator.block(self._state.committed.position.height))[0].time_ms < time_ms:
             await self.validator.wait_for_height(self._state.committed.position.height + 1)
         if self._state.committed.header.time_ms < time_ms:
-            await self._order(b"", math.inf)  # the class refuses an empty command, but sees its block
+            with suppress(Rejected):
+                await self.submit(b"", timeout=math.inf)  # the class refuses an empty command, but sees its block
         while self._state.committed.is_due(time_ms):
-            await self._has_block.wait()
+            await self._has_changed.wait()
+
+    def _require_callable(self, procedure: Procedure) -> None:
+        """Accept a method of the active version, or of the newest, to which the chain may have upgraded already."""
+        with suppress(Rejected):
+            if self._sender is not None:
+                return self.program.require_compatible(procedure)
+        return self._machine.interface.program.require_compatible(procedure)
 
     def _require_short(self, call: bytes, code: ErrorCode) -> None:
         if type(call) is not bytes:
             raise TypeError(f"expected the bytes that `encode_call` returns, not {type(call).__name__}; or use `call`")
-        if len(call) > self._limits.max_command_bytes:
-            raise rejection(code, len(call), self._limits.max_command_bytes)
+        self._running()
+        if len(call) > (limit := min(command_limit(call, self.limits), self._state.committed.charter.command_room)):
+            raise rejection(code, len(call), limit)
 
     def _running(self) -> Sender:
         if self._sender is None:
@@ -206,12 +429,13 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             )
         return self._sender
 
-    async def _catch_up(self, timeout: float) -> None:
+    async def _catch_up(self, timeout: float, *, stale: bool = False) -> None:
         """Wait until this node has committed every block that any node had committed, and at least the first one."""
         self._running()
         with anyio.move_on_after(timeout):
             try:
-                await self.validator.barrier()
+                if not stale:
+                    await self.validator.barrier()
                 return await self.validator.wait_for_height(self.validator.config.genesis.initial_height)
             except NoQuorum:
                 raise
@@ -219,40 +443,47 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
                 raise NotReady("the query has no answer: the node has stopped", is_final=True) from None
         raise NotReady(f"the query has no answer: no quorum has confirmed this node's state within {timeout:g} s")
 
-    async def _order(self, command: bytes, timeout: float) -> Result:
-        result = await self._running().order(command, timeout)
-        with suppress(NotReady):  # the result is final even if the validator stops now
-            await self.validator.wait_for_height(self._ordered_at)  # so that its status and its blocks include the call
-        return result
-
-    async def _read(self, request: bytes) -> bytes:
-        return await anyio.to_thread.run_sync(self._state.query, request, limiter=self._readers)
+    async def _read(self, request: bytes, name: str = "") -> bytes:
+        return await self._readers.run(name, partial(self._state.query, request))
 
     # --- Lifetime ----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def __asynccontextmanager__(self) -> AsyncIterator[Self]:
-        key, state = self._key, self._state
-        self._loop_thread, self._has_block = threading.get_ident(), anyio.Event()
-        self._readers = anyio.CapacityLimiter(1)
-        """Queries take turns, so a block waits for at most one of them."""
+        state, validator, mempool = self._state, self.validator, self._application.mempool
+        self._loop_thread, self._readers = threading.get_ident(), Readers(self._machine.rows.lock)
+        self._has_changed = anyio.Event()
+        """Is set and replaced after each committed block that changes the state."""
+        self._answers: dict[bytes, _Answer] = {}
+        """The watched queries, since then."""
+        chain = Chain(
+            validator.config.genesis,
+            mempool,
+            self._outcomes,
+            validator.barrier,
+            lambda: self.limits.max_calls_per_block,
+        )
         try:
             with single_error():
-                async with self.validator, anyio.create_task_group() as tasks:
-                    ahead_ms = state.committed.header.time_ms - self._clock() * 1_000
-                    if ahead_ms > self.validator.config.clock_drift_ms:
+                async with validator, anyio.create_task_group() as tasks:
+                    ahead_ms = state.committed.header.time_ms - self.now_ms()
+                    if ahead_ms > validator.config.clock_drift_ms:
                         self._log.note_future_time(ahead_ms / 1_000)
-                    sender = Sender(key, self.validator.config.genesis, lambda: state.committed.numbers[key.public_key])
-                    self._sender = sender
-                    tasks.start_soon(sender.run, self._application.mempool)
-                    tasks.start_soon(self._wake_for_timers)
-                    tasks.start_soon(self._collect_garbage)
+                    self._feed = EventFeed(state.committed.position.height, self._stored_events)
+                    self._sender = sender = Sender(chain, self._call_key, self.account)
+                    confirmer = Sender(chain, self._key, "")
+                    for each in (sender, confirmer):
+                        tasks.start_soon(each.run, tasks)
+                    tasks.start_soon(self._confirm_changes, confirmer)
+                    for task in (self._follow_blocks, self._wake_for_timers, self._collect_garbage):
+                        tasks.start_soon(task)
                     try:
                         yield self
                     finally:
                         self._sender = None
                         sender.close()
-                        self._has_block.set()
+                        self._feed.close()
+                        self._has_changed.set()
                     tasks.cancel_scope.cancel()
         except StateDiverged as error:
             error.add_note(
@@ -267,21 +498,54 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             raise
         finally:
             with closing(state), anyio.CancelScope(shield=True):  # `asyncio.Task.cancel` can skip the thread
-                await in_thread(state.close)
+                await _in_thread(state.close)
 
-    def _on_block(self, transaction: Transaction | None, results: list[Result]) -> None:
-        if self._sender is not None and transaction is not None:
-            self._ordered_at = self._state.committed.position.height
-            self._sender.on_final(transaction, results)
-        self._has_block.set()
-        self._has_block = anyio.Event()
+    async def _follow_blocks(self) -> None:
+        """Wake the readers after each block."""
+        seen, events = None, self._application.new_events
+        while True:
+            state = self._state.committed
+            self._feed.skip_to(state.position.events_after)
+            while events:
+                self._feed.add(events.popleft())
+            if seen is None or state.trees != seen.trees:
+                self._answers = {}
+                self._has_changed.set()
+                self._has_changed = anyio.Event()
+            seen = state
+            await self.validator.wait_for_height(state.position.height + 1)
+
+    async def _stored_events(self, after: int) -> list[EventBlock]:
+        return await self._readers.run("\0events", partial(self._state.events, after))
+
+    async def _confirm_changes(self, sender: Sender) -> None:
+        """Admit the validators of a pending change as peers, and confirm the change if this node can run it."""
+        while True:
+            has_changed, charter = self._has_changed, self._state.committed.charter
+            following = charter.validators_after(charter.pending) if charter.pending else {}
+            self.validator.expect_validators([key for key in following if key not in charter.validators])
+            if (change := charter.pending) and (key := self._key.public_key) in following:
+                try:
+                    running = self.validator.status().engine
+                    options = change.engine_options if change.engine else msgspec.json.decode(running.options)
+                    self.validator.check_engine(change.engine or running.name, options, following)
+                    if command := await _in_thread(partial(self._application.confirmation, key)):
+                        await sender.order(self._lanes.new_call(command, self.now_ms(), 0), CONFIRMATION_S)
+                except ConfigurationError as error:
+                    self._log.note_trouble(f"change {charter.serial}", f"cannot confirm the pending change: {error}")
+                except (ClientError, TransactionRejected):  # no quorum has ordered it, or the change has ended
+                    await anyio.sleep(TIMER_POLL_S[0])
+                    continue
+            while self._state.committed.charter is charter:
+                await has_changed.wait()
+                has_changed = self._has_changed
 
     async def _collect_garbage(self) -> None:
         """Free the space of a cleared table, also while the chain is idle."""
         while True:
             while not self._state.has_garbage:
-                await self._has_block.wait()
-            await in_thread(self._state.collect)
+                await self._has_changed.wait()
+            await _in_thread(self._state.collect)
             await anyio.sleep(GARBAGE_PAUSE_S)
 
     async def _wake_for_timers(self) -> None:
@@ -291,26 +555,46 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
         """
         shortest, longest = TIMER_POLL_S
         while True:
-            has_block, now_ms, due_ms = self._has_block, int(self._clock() * 1_000), self._state.committed.due_ms
+            has_changed, now_ms, due_ms = self._has_changed, self.now_ms(), self._state.committed.due_ms
             if self._state.committed.is_due(now_ms):
                 self.validator.wake()
             with anyio.move_on_after(
                 None if due_ms is None else min(max((due_ms - now_ms) / 1_000, shortest), longest)
             ):
-                await has_block.wait()
+                await has_changed.wait()
 
 
-def _check_arguments(config: object, key: object) -> None:
+_decode_call = msgspec.msgpack.Decoder(Call).decode
+
+
+async def _in_thread(function: Callable[[], T]) -> T:
+    """Call a function in a thread, even if the program around the node occupies all of anyio's default threads."""
+    return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1))
+
+
+@cache
+def _procedures_of(program: Program) -> Mapping[str, Procedure]:
+    own = program.commands.procedures + program.queries.procedures
+    return {each.name: each for each in own if not each.is_internal} | {**BUILT_IN_PROCEDURES}
+
+
+def _check_arguments(config: object, key: object, call_key: object) -> None:
     if not isinstance(config, ValidatorConfig):
         raise ConfigurationError(f"config must be a ValidatorConfig, such as read_config(path), not {config!r:.200}")
     if config.state_sync is not None:
         raise ConfigurationError("a Node does not support state_sync: it replays the blocks that it has missed")
-    if not isinstance(public_key := getattr(key, "public_key", None), bytes):
-        raise ConfigurationError(f"key must be a SigningKey or another private key, not a {type(key).__name__}")
-    if public_key not in config.genesis.validator_set:
-        raise ConfigurationError(
-            f"the key {public_key.hex()} has no power in the genesis; only a validator runs a Node"
-        )
+    for name, each in {"key": key, "call_key": call_key}.items():
+        if not isinstance(getattr(each, "public_key", None), bytes):
+            raise ConfigurationError(f"{name} must be a SigningKey or another private key, not a {type(each).__name__}")
+
+
+def _account_of(config: ValidatorConfig, call_key: PrivateKey, account: object) -> str:
+    accounts = first_change(config.genesis).accounts
+    if account is None:
+        return next((name for name, keys in accounts.items() if call_key.public_key in keys), "")
+    if not isinstance(account, str) or not ACCOUNT_NAME.fullmatch(account):
+        raise ConfigurationError(f"an account has 1 to 32 lowercase letters, digits or hyphens, not {account!r:.80}")
+    return account
 
 
 def _checked_limits(limits: Limits | None, config: ValidatorConfig) -> Limits:
@@ -318,7 +602,7 @@ def _checked_limits(limits: Limits | None, config: ValidatorConfig) -> Limits:
         checked = msgspec.convert(msgspec.to_builtins(limits or Limits()), Limits)  # a constructor checks no bounds
     except (TypeError, msgspec.ValidationError) as error:
         raise ConfigurationError(f"invalid limits: {error}") from None
-    if (excess := checked.max_command_bytes + COMMAND_OVERHEAD_BYTES - command_room(config.genesis)) > 0:
+    if (excess := checked.max_command_bytes - command_room(config.genesis)) > 0:
         raise ConfigurationError(
             f"a transaction has no room for the longest command: lower max_command_bytes by {excess:,}, or raise "
             "max_payload_bytes in the genesis, of which a transaction may take half, up to 1 MiB"

@@ -1,152 +1,191 @@
-"""Collect a node's calls into signed transactions, and give each call its result.
+"""Sign this node's calls, relay those of other keys, and find the results in the committed state.
 
-One transaction is in flight at a time, and the calls that arrive meanwhile share the next one. Its number follows that
-of the node's last final transaction. A node that has restarted may not know that number yet, or may have left a
-transaction with its peers. If a block then has another transaction of this node whose number is at least as high, the
-one in flight can never be executed, so its calls can safely be signed again.
+A node signs at once if its last transaction is final, and otherwise collects calls for a moment. When a transaction
+has left the mempool, for whatever reason, each call's lane shows what has become of it. A call that can still run is
+sent again. It keeps its lane and its number, so it runs at most once however many transactions carry it.
 """
 
 import logging
-import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain
+from typing import Final
 
 import anyio
+from anyio.abc import TaskGroup
 
+from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import Result
-from bftkit.apps.replicated.node.transaction import (
-    COMMAND_OVERHEAD_BYTES,
-    MAX_COMMANDS,
-    NONCE_BYTES,
-    Transaction,
-    command_room,
-    sign,
-)
+from bftkit.apps.replicated.node.state import Outcome
+from bftkit.apps.replicated.node.transaction import MAX_CALLS, Transaction, command_room, sign
 from bftkit.chain import Genesis, Mempool
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import NotReady, OutcomeUnknown, TransactionRejected
 
-RETRY_S = 0.1
+LINGER_S: Final = 0.005
+"""How long a node collects calls while one of its transactions is not final, in seconds."""
+
+RETRY_S: Final = 0.1
 """The pause after the mempool has dropped a transaction, or the key has failed, in seconds."""
 
-REPORT_INTERVAL_S = 10
+MAX_FLIGHTS: Final = 8
+BATCH_BYTES: Final = 1 << 17
+"""The number of this node's transactions in the mempool, and the size from which one takes no further call."""
+
+REPORT_INTERVAL_S: Final = 10
 """Minimum time between two warnings about the key."""
 
+_CALL_OVERHEAD_BYTES = 32
 _logger = logging.getLogger("bftkit.application")
 
 
 @dataclass(eq=False)
-class _Call:
-    command: bytes
-    result: Result | None = None
+class _Waiter:
+    call: Call
+    outcome: Outcome = None
+    is_sent: bool = False
     has_ended: anyio.Event = field(default_factory=anyio.Event)
 
 
 @dataclass(frozen=True)
-class _Flight:
-    transaction: Transaction
-    calls: dict[_Call, None]
-    """The calls in the order of their commands. Those that have timed out stay, so that the results match."""
-    has_ended: anyio.Event = field(default_factory=anyio.Event)
+class Chain:
+    """What a sender needs of its node."""
+
+    genesis: Genesis
+    mempool: Mempool[Transaction]
+    outcomes: Callable[[Transaction], Awaitable[list[Outcome]]]
+    """Returns what has become of each call in the committed state."""
+    barrier: Callable[[], Awaitable[object]]
+    max_calls: Callable[[], int]
+    """Returns the account's quota for one block."""
 
 
 class Sender:
-    """Sends the calls of one node while `run` is active. It holds one transaction, and one call for each caller.
+    """Sends the calls of one node while `run` is active.
 
     Args:
-        key: The validator's key.
-        genesis: The chain's genesis.
-        last_number: Returns the number of this node's last transaction in its state.
+        chain: The node.
+        key: The call key.
+        account: The account for which the key signs, or "" if it signs only for itself.
     """
 
-    def __init__(self, key: PrivateKey, genesis: Genesis, last_number: Callable[[], int]) -> None:
-        self._key, self._genesis, self._last_number = key, genesis, last_number
-        self._waiting: dict[_Call, None] = {}
-        """The calls that are in no transaction, in the order of their arrival."""
-        self._has_calls = anyio.Event()
-        self._flight: _Flight | None = None
-        self._is_closed = False
+    def __init__(self, chain: Chain, key: PrivateKey, account: str) -> None:
+        self._chain, self._key, self._account = chain, key, account
+        self._waiters: dict[_Waiter, None] = {}
+        self._queue: dict[_Waiter, None] = {}
+        """The waiters whose calls are in no transaction, in the order of their arrival."""
+        self._flights, self._has_news, self._is_closed = 0, anyio.Event(), False
+        self._has_landed = anyio.Event()
 
-    async def order(self, command: bytes, timeout: float) -> Result:
-        """Send a command, and return its result when this node has committed a block with it.
+    async def order(self, call: Call, timeout: float) -> Result:
+        """Send a call, and return its result once this node has committed it.
 
         Raises:
-            OutcomeUnknown: The command has been sent, and then the timeout has expired or the node has stopped.
-            NotReady: Likewise, but the command has not been sent.
+            OutcomeUnknown: The call has been sent, and then the timeout has expired or the node has stopped.
+            NotReady: Likewise, but this attempt has not sent it.
+            CallConflict, CallExpired, QuotaExceeded, TransactionRejected: The call does not run.
         """
-        call = _Call(command)
+        waiter = _Waiter(call)
         try:
             if not self._is_closed:
-                self._waiting[call] = None
-                self._has_calls.set()
+                self._waiters[waiter] = self._queue[waiter] = None
+                self._has_news.set()
                 with anyio.move_on_after(timeout):
-                    await call.has_ended.wait()
+                    await waiter.has_ended.wait()
         finally:
-            call.has_ended.set()
-            self._waiting.pop(call, None)
-        if call.result is not None:
-            return call.result
+            self._waiters.pop(waiter, None)
+            self._queue.pop(waiter, None)
+        if isinstance(waiter.outcome, Exception):
+            raise waiter.outcome
+        if waiter.outcome is not None:
+            return waiter.outcome
         reason = "the node has stopped" if self._is_closed else f"no block has ordered it within {timeout:g} s"
-        if self._flight is not None and call in self._flight.calls:
-            raise OutcomeUnknown(f"the command has no result: {reason}; it may still be executed, at most once")
+        if waiter.is_sent:
+            raise OutcomeUnknown(f"the command has no result: {reason}; it may still be executed, at most once", call)
         raise NotReady(f"the command was not executed: {reason}", is_final=self._is_closed)
 
-    async def run(self, mempool: Mempool[Transaction]) -> None:
+    async def relay(self, data: bytes, transaction: Transaction) -> list[Result]:
+        """Submit a signed transaction until all its calls have results.
+
+        Raises:
+            CallConflict, CallExpired, QuotaExceeded, TransactionRejected: One of the calls does not run.
+            NotReady: The node has stopped.
+        """
+        while True:
+            outcomes = await self._deliver(data, transaction)
+            if error := next((each for each in outcomes if isinstance(each, Exception)), None):
+                raise error
+            if None not in outcomes:
+                return [each for each in outcomes if each is not None and not isinstance(each, Exception)]
+            await anyio.sleep(RETRY_S)
+
+    async def _deliver(self, data: bytes, transaction: Transaction) -> list[Outcome]:
+        with suppress(TransactionRejected):  # another mempool may still have it, so only the state decides
+            await (await self._chain.mempool.submit(data)).finalized()
+        outcomes = await self._chain.outcomes(transaction)
+        if any(isinstance(each, TransactionRejected) for each in outcomes):
+            with suppress(NotReady):  # this node may lack the block that has added the key, or that a check needs
+                await self._chain.barrier()
+            outcomes = await self._chain.outcomes(transaction)
+        return outcomes
+
+    async def run(self, tasks: TaskGroup) -> None:
         """Send transactions until cancelled. While the key cannot sign, the calls wait."""
         next_report = anyio.current_time()
         while True:
-            while not self._waiting:
-                self._has_calls = anyio.Event()
-                await self._has_calls.wait()
-            flight = self._next_flight()
+            while not self._queue or self._flights >= MAX_FLIGHTS:
+                self._has_news = anyio.Event()
+                await self._has_news.wait()
+            if self._flights and len(self._queue) < self._most_calls():
+                self._has_landed = anyio.Event()
+                with anyio.move_on_after(LINGER_S):
+                    await self._has_landed.wait()
+            if not (waiters := self._next_batch()):
+                continue
+            transaction = Transaction(self._key.public_key, self._account, tuple(each.call for each in waiters))
             try:
-                data = sign(flight.transaction, self._key, self._genesis.hash)
+                data = sign(transaction, self._key, self._chain.genesis.hash)
             except Exception as error:
                 if anyio.current_time() >= next_report:
                     next_report = anyio.current_time() + REPORT_INTERVAL_S
                     _logger.warning("%s: the key cannot sign the calls: %s", self._key.public_key.hex()[:8], error)
                 await anyio.sleep(RETRY_S)
                 continue
-            for call in flight.calls:
-                del self._waiting[call]
-            self._flight = flight
-            while not flight.has_ended.is_set():
-                receipt = await mempool.submit(data)
-                with suppress(TransactionRejected):  # another mempool may still have it, so only a block decides
-                    await receipt.finalized()
-                with anyio.move_on_after(RETRY_S):
-                    await flight.has_ended.wait()
+            for waiter in waiters:
+                waiter.is_sent = True
+                del self._queue[waiter]
+            self._flights += 1
+            tasks.start_soon(self._fly, data, transaction, waiters)
 
-    def _next_flight(self) -> _Flight:
-        calls: dict[_Call, None] = {}
-        room = command_room(self._genesis)
-        for call in self._waiting:
-            room -= len(call.command) + COMMAND_OVERHEAD_BYTES
-            if room < 0 or len(calls) == MAX_COMMANDS:
+    def _most_calls(self) -> int:
+        return min(MAX_CALLS, self._chain.max_calls()) if self._account else 1
+
+    def _next_batch(self) -> list[_Waiter]:
+        waiters, room, most = list[_Waiter](), min(BATCH_BYTES, command_room(self._chain.genesis)), self._most_calls()
+        for waiter in self._queue:
+            call = waiter.call
+            room -= len(call.command) + 4 * (len(call.name) + len(call.lane)) + _CALL_OVERHEAD_BYTES
+            if waiters and (room < 0 or len(waiters) == most):
                 break
-            calls[call] = None
-        commands = tuple(call.command for call in calls)
-        transaction = Transaction(self._key.public_key, self._last_number() + 1, os.urandom(NONCE_BYTES), commands)
-        return _Flight(transaction, calls)
+            waiters.append(waiter)
+        return waiters
 
-    def on_final(self, transaction: Transaction, results: list[Result]) -> None:
-        """Handle a transaction of this node's key in a committed block, and the results of its commands."""
-        flight = self._flight
-        if flight is None or transaction.number < flight.transaction.number:
-            return
-        if transaction == flight.transaction:
-            for call, result in zip(flight.calls, results, strict=True):
-                call.result = result
-                call.has_ended.set()
-        else:
-            self._waiting = {call: None for call in chain(flight.calls, self._waiting) if not call.has_ended.is_set()}
-        self._flight = None
-        flight.has_ended.set()
+    async def _fly(self, data: bytes, transaction: Transaction, waiters: list[_Waiter]) -> None:
+        with suppress(NotReady):  # the node is stopping, and `close` ends the calls
+            for waiter, outcome in zip(waiters, await self._deliver(data, transaction), strict=True):
+                if outcome is not None:
+                    waiter.outcome = outcome
+                    waiter.has_ended.set()
+            if again := [each for each in waiters if each.outcome is None]:
+                await anyio.sleep(RETRY_S)
+                self._queue = dict.fromkeys(each for each in again if each in self._waiters) | self._queue
+        self._flights -= 1
+        self._has_news.set()
+        if not self._flights:
+            self._has_landed.set()
 
     def close(self) -> None:
         """End all calls, and refuse further ones."""
         self._is_closed = True
-        for call in chain(self._flight.calls if self._flight else (), self._waiting):
-            call.has_ended.set()
+        for waiter in self._waiters:
+            waiter.has_ended.set()

@@ -1,53 +1,85 @@
 """An instance of a class with its database: the first state, the execution of blocks, and queries.
 
-The library's tree has these rows, so the app hash covers them::
+Besides the lanes, the library's tree has these rows, so the app hash covers them::
 
-    origin        the name of the class and its limits, which never change
-    header        the last block that has run commands or timers
-    number KEY    the number of the last transaction that a validator has signed
+    origin    the name of the class
+    header    the last block that the class has seen, and that block's time in the chain
 """
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from bftkit.apps.replicated.execution.blocks import BlockHeader, after_block
-from bftkit.apps.replicated.execution.context import Caller
+from bftkit.apps.replicated.execution.context import Caller, CommandContext
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.first_state import run_genesis
+from bftkit.apps.replicated.execution.lanes import Call, Fate, Lanes
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result, value_of
-from bftkit.apps.replicated.execution.user_code import CommandRunner
+from bftkit.apps.replicated.execution.user_code import CommandRunner, failure_of
 from bftkit.apps.replicated.export.files import read_export, write_export
+from bftkit.apps.replicated.model.active_schema import Program
+from bftkit.apps.replicated.model.governance import Change, Charter, is_built_in
 from bftkit.apps.replicated.model.machine import TypedMachine
+from bftkit.apps.replicated.model.procedures import name_in
 from bftkit.apps.replicated.model.schema import decode_schema
+from bftkit.apps.replicated.node.events import EventBlock, blobs_of, read_page
 from bftkit.apps.replicated.node.failure_log import FailureLog
-from bftkit.apps.replicated.node.transaction import Transaction
+from bftkit.apps.replicated.node.founding import Skip, first_change
+from bftkit.apps.replicated.node.transaction import Transaction, command_room
 from bftkit.apps.replicated.state.rows import StateFailure
 from bftkit.apps.replicated.state.store import StateStore, stored_label
 from bftkit.apps.replicated.state.stream import Trees
 from bftkit.chain import Block, Database, Genesis, Storage
 from bftkit.core.ids import canonical, digest_of
-from bftkit.errors import ConfigurationError, NotReady
+from bftkit.errors import (
+    ApplicationError,
+    BlockPruned,
+    CallConflict,
+    CallExpired,
+    ClientError,
+    ConfigurationError,
+    NotReady,
+    QuotaExceeded,
+    Rejected,
+    TransactionRejected,
+)
+
+T = TypeVar("T")
 
 DATABASE_FILE: Final = "state.db"
 """The name of the database in the data directory."""
 
-_ORIGIN, _HEADER, _NUMBER = b"origin", b"header", b"number "
+QUERY_LIMIT_S: Final = 5.0
+BLOCKING_LIMIT_S: Final = 0.3
+"""How long a query may run, in seconds, and how long if the validator is waiting for it. A check gets the second."""
+
+SLOW_BLOCK_S: Final = 0.5
+"""The time for one caller's commands in a block from which the caller is logged, in seconds."""
+
+Outcome = Result | ClientError | TransactionRejected | None
+"""A call's certified result, or why it does not run, or None if a block may run it."""
+
+_ORIGIN, _HEADER = b"origin", b"header"
 
 
 @dataclass(frozen=True)
 class FirstState:
     """How the state before the first block is made. It must be the same for all nodes."""
 
-    limits: Limits
-    genesis_arguments: Mapping[str, Any] | None
-    export: str | os.PathLike[str] | None
+    limits: Limits = field(default_factory=Limits)
+    genesis_arguments: Mapping[str, Any] | None = None
+    export: str | os.PathLike[str] | None = None
 
 
 class _Position(msgspec.Struct, frozen=True, array_like=True):
@@ -56,22 +88,28 @@ class _Position(msgspec.Struct, frozen=True, array_like=True):
     genesis_hash: bytes
     height: int
     block_hash: bytes
+    events_after: int
+    """The database has the events of all blocks above this height."""
 
 
 @dataclass(frozen=True)
 class Summary:
-    """The state after one block of the chain, without its rows."""
+    """The state after one block of the chain, without the rows of the class. Any thread may read it."""
 
     position: _Position
     trees: Trees
     header: BlockHeader
     """The last block that the class has seen."""
-    numbers: Mapping[bytes, int]
-    """The number of each validator's last transaction."""
+    time_ms: int
+    """That block's time in the chain. The class sees a later one if its state was imported with a later one."""
     due_ms: int | None
     """The Unix time in milliseconds at which the next timer is due, or None if there is no timer."""
+    program: Program
+    revision: bytes | None
+    charter: Charter
+    accounts: Mapping[str, list[bytes]]
 
-    @property
+    @cached_property
     def app_hash(self) -> bytes:
         """The hash of all rows."""
         return digest_of("app hash", self.trees.roots)
@@ -79,6 +117,29 @@ class Summary:
     def is_due(self, time_ms: int) -> bool:
         """Return whether a next block with this time would run a timer."""
         return self.due_ms is not None and self.due_ms <= max(time_ms, self.header.time_ms)
+
+    def share_of(self, transaction: Transaction) -> str:
+        """Return whose quotas a transaction uses: its account's, its validator's, or "" for those of all other keys."""
+        if transaction.account:
+            return transaction.account if transaction.key in self.accounts.get(transaction.account, ()) else ""
+        pending = self.charter.pending
+        is_validator = pending and pending.validators.get(transaction.key, self.charter.validators.get(transaction.key))
+        return transaction.key.hex() if is_validator and is_built_in(transaction.calls[0].command) else ""
+
+
+@dataclass
+class Effects:
+    """What a block does besides changing rows."""
+
+    unapplied: list[int] = field(default_factory=list)
+    """The indices of the transactions with a call that a later block may run."""
+    change: Change | None = None
+    """The pending change, if it has taken effect."""
+    events: EventBlock | None = None
+
+
+class _Interrupted(BaseException):
+    """Ends a query or a check that has exceeded its time. `except Exception` in the class does not catch it."""
 
 
 class State:
@@ -93,51 +154,77 @@ class State:
     committed: Summary
     """The state in the database, which readers see."""
 
-    def __init__(self, machine: TypedMachine, genesis: Genesis, first: FirstState, log: FailureLog) -> None:
-        self._machine, self._rows = machine, machine.rows
-        self._genesis, self._first = genesis, first
+    def __init__(
+        self, machine: TypedMachine, genesis: Genesis, first: FirstState, log: FailureLog, skip: Sequence[Skip] = ()
+    ) -> None:
+        self._machine, self._rows, self._governor = machine, machine.rows, machine.governor
+        self._genesis, self._first, self._log, self._skip = genesis, first, log, skip
         self._runner = CommandRunner(machine, log.note)
         machine.report_large_fields(log.note_large_field)
         self._database: Database | None = None
+        self._effects = Effects()
+        self._is_wanted = False
+        """Whether the validator is waiting for the lock of the rows."""
+
+    # --- Opening -----------------------------------------------------------------------------------------------------
 
     def open(self, storage: Storage) -> None:
         """Load the stored state or, before the first block, make the first one.
 
         Raises:
-            ConfigurationError: The first state is invalid, or the stored one has another chain, class or limits.
+            ConfigurationError: The first state is invalid, or the stored one has another chain or class.
             StorageError: The database is damaged, or the disk has failed.
         """
-        with self._rows.lock:
-            try:
-                self._database = storage.open_database(DATABASE_FILE)
-                label = stored_label(self._database)
-                position = msgspec.msgpack.decode(label, type=_Position) if label else None
-                # Until a block has confirmed the first state, it is made again, so that an operator can correct it.
-                if position is None or position.block_hash == position.genesis_hash:
-                    self._create(self._database)
-                else:
-                    self._load(self._database, position)
-            except StateFailure as failure:
-                raise failure.error from None
+        with self._rows.lock, _unwrapped():
+            self._database = storage.open_database(DATABASE_FILE)
+            label = stored_label(self._database)
+            position = msgspec.msgpack.decode(label, type=_Position) if label else None
+            # Until a block has confirmed the first state, it is made again, so that an operator can correct it.
+            if position is None or position.block_hash == position.genesis_hash:
+                self._create(self._database, self._machine.application_version)
+            else:
+                self._load(self._database, position)
 
-    def _create(self, database: Database) -> None:
+    def _create(self, database: Database, version: int) -> None:
         machine, first, genesis, header = self._machine, self._first, self._genesis, BlockHeader()
         if genesis.parent_hash and genesis.initial_height > 1:
             raise ConfigurationError(
                 f"the genesis continues a halted chain, but {DATABASE_FILE} is missing; copy it from a stopped node"
             )
+        if version not in machine.schema.programs or (first.export and version != machine.application_version):
+            raise ConfigurationError(
+                f"the chain has started with version {version} of {machine.name}; start this node with that version"
+            )
         if first.export is None:
-            run_genesis(machine, first.genesis_arguments or {}, machine.application_version, first.limits)
+            run_genesis(machine, first.genesis_arguments or {}, version, first.limits, self._found)
             self._store = StateStore.create(self._rows, database)
         else:
             self._rows.clear()
             self._store = StateStore.create(self._rows, database)
             header = read_export(Path(first.export), machine, first.limits, self._store.commit)
-        origin = canonical((machine.interface.name, first.limits))
-        self._rows.put_library({_ORIGIN: origin, _HEADER: canonical(header)})
-        position = _Position(genesis.hash, genesis.initial_height - 1, genesis.hash)
+            self._found()
+        self._rows.put_library({_ORIGIN: canonical(machine.name), _HEADER: canonical((header, 0))})
+        position = _Position(genesis.hash, genesis.initial_height - 1, genesis.hash, genesis.initial_height - 1)
         self._store.commit(canonical(position))
-        self.executed = self.committed = self._summary(position, header, dict.fromkeys(genesis.validator_set.keys, 0))
+        self.executed = self.committed = self._summary(position, header, 0)
+
+    def _found(self) -> None:
+        try:
+            self._governor.found(self._under_genesis(Charter(limits=self._first.limits)), first_change(self._genesis))
+        except Rejected as error:
+            raise ConfigurationError(f"invalid app_state in the genesis: {error}") from None
+
+    def _under_genesis(self, charter: Charter) -> Charter:
+        genesis = self._genesis
+        return replace(
+            charter,
+            validators=genesis.validator_set.powers,
+            excluded=sorted(genesis.excluded),
+            majority=bool(genesis.majority_engines),
+            command_room=command_room(genesis),
+            pending=None,
+            ready={},
+        )
 
     def _load(self, database: Database, position: _Position) -> None:
         # The genesis of a restarted chain names the last block of the halted one.
@@ -147,75 +234,189 @@ class State:
                 "data directory of its own, and let a node commit the last block of a halted chain before its restart"
             )
         self._store, get = StateStore(self._rows, database), self._rows.library.get
-        self._require_program(*msgspec.msgpack.decode(get(_ORIGIN) or b"", type=tuple[str, Limits]))
-        header = msgspec.msgpack.decode(get(_HEADER) or b"", type=BlockHeader)
-        numbers = {key: int.from_bytes(get(_NUMBER + key) or b"") for key in self._genesis.validator_set.keys}
-        self.executed = self.committed = self._summary(position, header, numbers)
+        if (name := msgspec.msgpack.decode(get(_ORIGIN) or b"", type=str)) != self._machine.name:
+            raise ConfigurationError(f"the stored state belongs to {name}, not to {self._machine.name}")
+        header, time_ms = msgspec.msgpack.decode(get(_HEADER) or b"", type=tuple[BlockHeader, int])
+        self.executed = self.committed = self._summary(position, header, time_ms)
 
-    def _require_program(self, name: str, limits: Limits) -> None:
-        machine = self._machine
-        if name != machine.interface.name:
-            raise ConfigurationError(f"the stored state belongs to {name}, not to {machine.interface.name}")
-        if limits != self._first.limits:
-            raise ConfigurationError(f"the limits of a chain never change: pass {limits}")
-        if (version := decode_schema(machine.schema.encoded()).version) != machine.application_version:
-            raise self._rows.fail(
-                ConfigurationError(
-                    f"the stored state has version {version} of {name}, but the class has version "
-                    f"{machine.application_version}; run version {version}, or export the state and start a new chain"
-                )
-            )
-        machine.schema.program()  # compares the schemas
+    def _summary(
+        self, position: _Position, header: BlockHeader, time_ms: int, parent: Summary | None = None
+    ) -> Summary:
+        program, revision = self._machine.schema.program(), self._governor.revision
+        rules = (parent.charter, parent.accounts) if parent and parent.revision == revision else self._governor.read()
+        due_ms = self._runner.next_due_ms()
+        return Summary(position, self._rows.flush(), header, time_ms, due_ms, program, revision, *rules)
 
-    def _summary(self, position: _Position, header: BlockHeader, numbers: Mapping[bytes, int]) -> Summary:
-        return Summary(position, self._rows.flush(), header, numbers, self._runner.next_due_ms())
+    # --- Blocks ------------------------------------------------------------------------------------------------------
 
-    def execute(self, block: Block, transactions: Sequence[Transaction], own_key: bytes) -> list[Result]:
-        """Apply the next block in memory, and return the results of the commands that `own_key` has signed.
+    def execute(self, block: Block, transactions: Sequence[Transaction]) -> Effects:
+        """Apply the next block in memory.
 
-        The class sees only the blocks that have commands or due timers, so an empty block does not run its hooks.
+        The class sees only the blocks that have transactions, evidence or due timers, so that others run no hooks.
 
         Raises:
             ApplicationError: A command raised an exception that may be specific to this machine.
+            ConfigurationError: The block upgrades the class to a version that this node does not have.
             StorageError: The database is damaged, or the disk has failed.
         """
-        results: list[Result] = []
-        own: list[Result] = []
+        with self._whole_block():
+            if block.height == self._genesis.initial_height:
+                self._begin_chain(msgspec.msgpack.decode(block.payload, type=int))
+            parent, effects = self.committed, Effects()
+            header, time_ms = parent.header, parent.time_ms
+            if transactions or block.evidence or parent.is_due(block.time_ms):
+                time_ms, seen_ms = block.time_ms, max(block.time_ms, header.time_ms)
+                header = BlockHeader(header.height + 1, seen_ms, block.header.parent_hash, block.proposer.hex())
+                self._run(block, header, transactions, effects)
+                self._rows.put_library({_HEADER: canonical((header, time_ms))})
+            position = _Position(self._genesis.hash, block.height, block.hash, parent.position.events_after)
+            state = self._summary(position, header, time_ms, parent)
+            if state.revision != parent.revision and self._conclude(block, state, effects):
+                state = self._summary(position, header, time_ms)
+            self.executed, self._effects = state, effects
+            self._show(parent)
+        return effects
+
+    def _begin_chain(self, version: int) -> None:
+        """Take over the version with which the chain has started, or the validators with which it has restarted."""
+        if (position := self.committed.position).block_hash != position.genesis_hash:
+            self._governor.found(self._under_genesis(self.committed.charter), None)
+        elif version != self.committed.program.version and self._database is not None:
+            self._create(self._database, version)
+
+    def _run(self, block: Block, header: BlockHeader, transactions: Sequence[Transaction], effects: Effects) -> None:
+        parent, runner = self.committed, self._runner
+        version, limits, results = parent.program.version, parent.charter.limits, list[Result]()
+        runner.skipped = [each.name for each in self._skip if each.first <= block.height <= each.last]
+        lanes, seconds, running = Lanes(self._rows, parent.time_ms, limits), dict[Caller, float](), list[str]()
 
         def calls() -> Iterator[tuple[Caller, bytes]]:
-            for transaction in transactions:
-                for command in transaction.commands:
-                    yield Caller(transaction.key.hex()), command
-                    if transaction.key == own_key:
-                        own.append(results[-1])
-                    results[-1] = b""  # short commands of another validator may have long results
+            for index, transaction in enumerate(transactions):
+                share, is_applied = parent.share_of(transaction), True
+                for call in transaction.calls:
+                    caller, started = transaction.caller_of(call), time.monotonic()
+                    if (fate := lanes.fate(share, caller, call, block.time_ms)) is not Fate.RUNS:
+                        is_applied &= fate in (Fate.USED, Fate.EXPIRED)
+                        continue
+                    lanes.count(share)
+                    running[:] = [name := name_in(call.command), str(caller)]
+                    self._log.note_call(block.height, *running)
+                    is_skipped = name in runner.skipped  # then not even its check runs
+                    if (transaction.account or not is_skipped) and self._refusal(transaction, call, header):
+                        is_applied = False
+                    elif is_skipped:
+                        lanes.record(share, caller, call, failure_of(rejection(ErrorCode.SKIPPED, name)))
+                    elif len(call.command) > (limit := command_limit(call.command, limits)):
+                        error = rejection(ErrorCode.COMMAND_TOO_LARGE, len(call.command), limit)
+                        lanes.record(share, caller, call, failure_of(error))
+                    else:
+                        yield caller, call.command
+                        lanes.record(share, caller, call, results[-1])
+                        results[-1] = b""
+                    seconds[caller], running[:] = seconds.get(caller, 0) + time.monotonic() - started, []
+                effects.unapplied += [] if is_applied else [index]
 
-        with self._whole_block():
-            parent, header = self.committed, self.committed.header
-            numbers = {each.key: each.number for each in transactions}
-            changes = {_NUMBER + key: number.to_bytes(8) for key, number in numbers.items()}
-            if transactions or parent.is_due(block.time_ms):
-                time_ms = max(block.time_ms, header.time_ms)  # an imported state may have a later time
-                header = BlockHeader(header.height + 1, time_ms, block.header.parent_hash, block.proposer.hex())
-                self._runner.run(header, self._machine.application_version, self._first.limits, calls(), results)
-                changes[_HEADER] = canonical(header)
-            self._rows.put_library(changes)
-            position = _Position(self._genesis.hash, block.height, block.hash)
-            self.executed = self._summary(position, header, {**parent.numbers, **numbers})
-            self._rows.show(parent.trees)
-        return own
+        lanes.begin(block.time_ms)
+        try:
+            runner.run(header, version, limits, calls(), results, [each.validator for each in block.evidence])
+        except ApplicationError as error:
+            name, caller = running or (runner.emitted.hook, "the chain")
+            error.add_note(
+                f"Block {block.height} was running {name} for {caller}. If every node stops there and you cannot fix "
+                f'the class, start all nodes with skip=["{block.height}/{name}"].'
+            )
+            raise
+        if seconds and seconds[slowest := max(seconds, key=seconds.__getitem__)] >= SLOW_BLOCK_S:
+            self._log.note_trouble("slow", f"the calls of {str(slowest)!r} took {seconds[slowest]:.1f} s in one block")
+        if runner.emitted.events:
+            effects.events = EventBlock(block.height, header.time_ms, list(runner.emitted.events))
 
-    def commit(self) -> None:
+    def _refusal(self, transaction: Transaction, call: Call, header: BlockHeader) -> str | None:
+        """Return why a key may not sign a call in the current state, if it may not."""
+        if transaction.account:
+            if self._governor.signs_for(transaction.key, transaction.account):
+                return None
+            return f"the key {transaction.key.hex()} does not sign for the account {transaction.account!r}"
+        version, limits = self.committed.program.version, self.committed.charter.limits
+        if len(call.command) > command_limit(call.command, limits):
+            return "the command is longer than max_command_bytes"
+        failure = self._runner.check_open(
+            header, CommandContext(transaction.caller_of(call), version, limits), call.command
+        )
+        return None if failure is None else f"the call is refused: {failure}"
+
+    def _conclude(self, block: Block, state: Summary, effects: Effects) -> bool:
+        """End the pending change if the validators that it needs have confirmed it, and return whether they have."""
+        if (change := state.charter.pending) is None:
+            return False
+        majority = (change.engine or block.header.engine.name) in self._genesis.majority_engines
+        if (schema := state.charter.confirmed_schema(majority=majority)) is None:
+            return False
+        if self._governor.conclude():
+            effects.change = change
+            if change.version:
+                if self.next_schema(state) != schema:
+                    raise ConfigurationError(
+                        f"block {block.height} upgrades {self._machine.name} to version {change.version}, but this "
+                        "node's class of that version has another schema than the validators'; install theirs"
+                    )
+                self._runner.upgrade(state.header, change.version, self._governor.read()[0].limits)
+        return True
+
+    def next_schema(self, state: Summary) -> bytes:
+        """Return the digest of the schema of the version after a state's.
+
+        Raises:
+            ConfigurationError: This node cannot upgrade the state to that version.
+        """
+        version, name = state.program.version + 1, self._machine.name
+        if (program := self._machine.schema.programs.get(version)) is None:
+            raise ConfigurationError(
+                f"this node lacks version {version} of {name}; restart it with that class, which must name the current "
+                "one as `previous`"
+            )
+        with self._rows.lock:
+            program.require_extends(decode_schema(self._machine.schema.encoded()))
+        return sha256(canonical(program.schema)).digest()
+
+    def commit(self) -> Effects:
         """Write the executed block to the database, and show it to readers.
 
         Raises:
             StorageError: The database is damaged, or the disk has failed.
         """
         with self._whole_block():
-            self._rows.show(self.executed.trees)
+            effects, self._effects = self._effects, Effects()
+            self._show(self.executed)
             # No sync is needed. After a power failure, the validator executes the lost blocks again.
-            self._store.commit(canonical(self.executed.position))
+            self._store.commit(canonical(self.executed.position), blobs_of(effects.events) if effects.events else {})
             self.committed = self.executed
+        return effects
+
+    def _show(self, state: Summary) -> None:
+        self._rows.show(state.trees)
+        if self.executed.program is not self.committed.program:
+            self._rows.generation += 1  # the machine selects its program again
+
+    @contextmanager
+    def _before_queries(self) -> Iterator[None]:
+        """Hold the lock for the validator, which cuts a long query short."""
+        self._is_wanted = True
+        with self._rows.lock, _unwrapped():
+            self._is_wanted = False
+            self._require_open()
+            yield
+
+    @contextmanager
+    def _whole_block(self) -> Iterator[None]:
+        """Keep all readers from seeing a part of a block, also after the block has failed."""
+        with self._before_queries():
+            try:
+                with _unwrapped():
+                    yield
+            except BaseException as error:
+                self._rows.fail(NotReady(f"the node has failed while it executed a block: {error}", is_final=True))
+                raise
 
     @property
     def has_garbage(self) -> bool:
@@ -232,16 +433,55 @@ class State:
             if self._database is not None:
                 self._store.collect()
 
-    @contextmanager
-    def _whole_block(self) -> Iterator[None]:
-        """Keep all readers from seeing a part of a block, also after the block has failed."""
-        with self._rows.lock:
+    # --- Reading -----------------------------------------------------------------------------------------------------
+
+    def require_runnable(self, transaction: Transaction, now_ms: int) -> None:
+        """Raise TransactionRejected unless a block on the committed state would run one of the calls."""
+        with self._before_queries():
+            for outcome in self._outcomes(transaction, now_ms):
+                if outcome is None:
+                    return
+        raise TransactionRejected(str(outcome) if isinstance(outcome, Exception) else "its calls have been executed")
+
+    def outcomes(self, transaction: Transaction, now_ms: int) -> list[Outcome]:
+        """Return what has become of each call in the committed state, whichever transaction has carried it.
+
+        Raises:
+            NotReady: The state is closed.
+            StorageError: The database is damaged.
+        """
+        with self._rows.lock, _unwrapped():
             self._require_open()
-            try:
-                yield
-            except BaseException as error:
-                self._rows.fail(NotReady(f"the node has failed while it executed a block: {error}", is_final=True))
-                raise
+            return list(self._outcomes(transaction, now_ms))
+
+    def _outcomes(self, transaction: Transaction, now_ms: int) -> Iterator[Outcome]:
+        state, share = self.committed, self.committed.share_of(transaction)
+        lanes, now_ms = Lanes(self._rows, state.time_ms, state.charter.limits), max(now_ms, state.time_ms)
+        for call in transaction.calls:
+            caller = transaction.caller_of(call)
+            if (row := lanes.row(caller, call)) is not None and row.number >= call.number:
+                conflict = f"the idempotency key {call.lane!r} belongs to another call, with the number {row.number}"
+                yield row.result if row.is_of(call) else CallConflict(conflict)
+            elif (fate := lanes.fate(share, caller, call, now_ms)) is Fate.EXPIRED:
+                yield CallExpired("the call has expired, and this node has no result for it", call)
+            elif fate is Fate.EARLY:
+                yield TransactionRejected("the call expires more than an hour ahead; compare the clocks")
+            elif (refusal := self._current_refusal(transaction, call, now_ms)) is not None:
+                yield TransactionRejected(refusal)
+            elif fate is Fate.OVER_QUOTA:
+                text = f"{str(caller)!r} has used up its part of max_lane_bytes until the next full hour"
+                self._log.note_trouble("quota", text)
+                yield QuotaExceeded(text, call)
+            else:
+                yield None
+
+    def _current_refusal(self, transaction: Transaction, call: Call, now_ms: int) -> str | None:
+        header = self.committed.header
+        refusal = partial(self._refusal, transaction, call, replace(header, time_ms=max(now_ms, header.time_ms)))
+        try:
+            return refusal() if transaction.account else self._within(BLOCKING_LIMIT_S, refusal)
+        except (ApplicationError, NotReady) as error:
+            return str(error)
 
     def query(self, request: bytes) -> bytes:
         """Run a query on the committed state.
@@ -249,16 +489,52 @@ class State:
         Raises:
             Rejected: The query has refused the request, or its answer is too long.
             CommandFailed: The query has raised another exception.
+            NotReady: The state is closed, or the query has taken too long.
+            StorageError: The database is damaged.
+        """
+        with self._rows.lock:
+            self._require_open()
+            header, limits = self.committed.header, self.committed.charter.limits
+            with after_block(header, limits):
+                answer = value_of(self._within(QUERY_LIMIT_S, partial(self._runner.query, request, header.height)))
+        if len(answer) > limits.max_answer_bytes and not is_built_in(request):
+            raise rejection(ErrorCode.ANSWER_TOO_LARGE, len(answer), limits.max_answer_bytes)
+        return answer
+
+    def _within(self, limit_s: float, function: Callable[[], T]) -> T:
+        """Call a function that only reads, and interrupt it at its next access to a row once its time is up."""
+        started, objects, is_late = time.monotonic(), self._machine.timers.state, False
+
+        def on_access(_key: bytes, _size: int) -> None:
+            nonlocal is_late
+            if is_late := is_late or time.monotonic() - started > (BLOCKING_LIMIT_S if self._is_wanted else limit_s):
+                raise _Interrupted
+
+        objects.on_access = on_access
+        try:
+            result = function()
+            if not is_late:
+                return result
+        except ApplicationError:
+            if not is_late:
+                raise
+        finally:
+            objects.on_access = None
+        raise NotReady(f"the node has interrupted the class after {time.monotonic() - started:.1f} s", is_final=True)
+
+    def events(self, after: int) -> list[EventBlock]:
+        """Return the first committed blocks with events above a height.
+
+        Raises:
+            BlockPruned: This node lacks the events of the block after that height.
             NotReady: The state is closed.
             StorageError: The database is damaged.
         """
-        limits = self._first.limits
-        with self._rows.lock, after_block(header := self.committed.header, limits):
-            self._require_open()
-            answer = value_of(self._runner.query(request, header.height))
-        if len(answer) > limits.max_answer_bytes:
-            raise rejection(ErrorCode.ANSWER_TOO_LARGE, len(answer), limits.max_answer_bytes)
-        return answer
+        with self._rows.lock:
+            database, first = self._require_open(), self.committed.position.events_after
+            if max(after, self._genesis.initial_height - 1 if not self._genesis.parent_hash else 0) < first:
+                raise BlockPruned(f"this node has the events after block {first}, not those after block {after}")
+            return read_page(database, after)
 
     def export(self, path: Path) -> None:
         """Write the committed rows to a new file.
@@ -270,17 +546,32 @@ class State:
         """
         with self._rows.lock:
             self._require_open()
-            write_export(path, self._machine, self.committed.header, self._first.limits)
+            write_export(path, self._machine, self.committed.header, self.committed.charter.limits)
 
-    def _require_open(self) -> None:
+    def _require_open(self) -> Database:
         if self._database is None:
             raise NotReady("the node has stopped", is_final=True)
         if self._rows.failure is not None:
             raise self._rows.failure
+        return self._database
 
     def close(self) -> None:
         """Close the database, after the running block or query."""
+        self._is_wanted = True
         with self._rows.lock:
             database, self._database = self._database, None
             if database is not None:
                 database.close()
+
+
+def command_limit(call: bytes, limits: Limits) -> int:
+    """Return the maximum length of a command or query. A low limit does not keep governance from raising it again."""
+    return max(limits.max_command_bytes, Limits().max_command_bytes if is_built_in(call) else 0)
+
+
+@contextmanager
+def _unwrapped() -> Iterator[None]:
+    try:
+        yield
+    except StateFailure as failure:
+        raise failure.error from None

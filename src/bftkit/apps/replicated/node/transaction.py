@@ -1,57 +1,86 @@
-"""The transactions of a replicated class, and the payload of a block.
+"""The one format in which calls are signed, and the payload of a block.
 
 ::
 
-    transaction   signature (64 bytes) | msgpack array: key, number, nonce, commands
-    payload       msgpack array of transactions, or empty
+    transaction   signature (64 bytes) | msgpack array: key, account, calls
+    call          msgpack array: name, lane, number, expires_ms, command
+    payload       msgpack array of transactions, or empty; in the first block, the version of the class
 
 The signature covers a label, the hash of the genesis, and the SHA-256 digest of the array.
 """
 
+import os
 from hashlib import sha256
 from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
+from bftkit.apps.replicated.execution.context import Caller
+from bftkit.apps.replicated.execution.lanes import PERIOD_MS, Call
 from bftkit.chain import Genesis
-from bftkit.core.bounds import Number, Payload, PublicKey, WireStruct
+from bftkit.core.bounds import Positive, PublicKey, WireStruct
 from bftkit.core.ids import DECODE_ERRORS, SIGNATURE_BYTES
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import KeyUnavailable, TransactionRejected
 from bftkit.signatures import SigningKey, verify
 
-MAX_COMMANDS: Final = 1_024
-"""Maximum number of commands in a transaction."""
+MAX_CALLS: Final = 1_024
+"""Maximum number of calls in a transaction."""
 MAX_TRANSACTION_BYTES: Final = 1 << 20
 """Length of the longest transaction that a `Mempool` takes."""
-NONCE_BYTES: Final = 16
-COMMAND_OVERHEAD_BYTES: Final = 5
-"""The longest encoding of a command's length."""
-_OVERHEAD_BYTES: Final = 160
-"""An upper bound on the length of a transaction, apart from its commands."""
-_LABEL: Final = b"bftkit/replicated/transaction/1\x00"
+DEFAULT_LIFETIME_MS: Final = 60_000
+"""The time after which a call expires, unless its caller waits longer. It also allows for a difference of clocks."""
+_OVERHEAD_BYTES: Final = 2_304
+"""An upper bound on the length of a transaction with one call, apart from the command."""
+_LABEL: Final = b"bftkit/replicated/transaction/2\x00"
 
 
 class Transaction(WireStruct, frozen=True):
-    """The commands that one node has collected."""
+    """The calls that one key has signed."""
 
     key: PublicKey
-    """The validator that has signed the transaction, which is the `caller()` of its commands."""
-    number: Number
-    """A block may contain the transaction only if the key's earlier transactions have lower numbers."""
-    nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
-    """Random bytes, so that a restarted node cannot mistake an old transaction for its new one."""
-    commands: Annotated[tuple[Payload, ...], Meta(min_length=1, max_length=MAX_COMMANDS)]
+    account: Annotated[str, Meta(max_length=32)]
+    """The account for which the key signs, which the state must confirm. Without one, the key signs for itself."""
+    calls: Annotated[tuple[Call, ...], Meta(min_length=1, max_length=MAX_CALLS)]
+
+    def caller_of(self, call: Call) -> Caller:
+        """Return the `caller()` of one of the calls."""
+        return Caller(self.account or self.key.hex(), call.name)
+
+
+class LanePool:
+    """Gives each call of one caller a lane, and uses a lane again once its call has a result. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._idle: list[tuple[str, int]] = []
+
+    def new_call(self, command: bytes, now_ms: int, timeout_s: float, name: str = "") -> Call:
+        """Return a call that does not expire while its caller waits, unless that takes almost an hour."""
+        try:
+            lane, number = self._idle.pop()
+        except IndexError:
+            lane, number = os.urandom(12).hex(), 1
+        lifetime_ms = min(max(DEFAULT_LIFETIME_MS, 1_000 * timeout_s), PERIOD_MS - DEFAULT_LIFETIME_MS)
+        return Call(name, lane, number, now_ms + int(lifetime_ms), command)
+
+    def release(self, call: Call) -> None:
+        """Make the lane of a call available. Its next call replaces this call's result in the state."""
+        self._idle.append((call.lane, call.number + 1))
 
 
 _decode_transaction = msgspec.msgpack.Decoder(Transaction).decode
-_decode_payload = msgspec.msgpack.Decoder(list[bytes]).decode
+_decode_payload = msgspec.msgpack.Decoder(list[bytes] | Positive).decode
+
+
+def longest_transaction(genesis: Genesis) -> int:
+    """Return the length of the longest transaction that a mempool takes."""
+    return min(MAX_TRANSACTION_BYTES, genesis.max_payload_bytes // 2)
 
 
 def command_room(genesis: Genesis) -> int:
-    """Return the number of bytes that the commands of one transaction may take, each with its overhead."""
-    return min(MAX_TRANSACTION_BYTES, genesis.max_payload_bytes // 2) - _OVERHEAD_BYTES
+    """Return the length of the longest command that fits into a transaction."""
+    return longest_transaction(genesis) - _OVERHEAD_BYTES
 
 
 def _signed_bytes(genesis_hash: bytes, body: bytes) -> bytes:
@@ -78,29 +107,28 @@ def decode(data: bytes) -> Transaction:
         TransactionRejected: The transaction is malformed.
     """
     try:
-        return _decode_transaction(data[SIGNATURE_BYTES:])
+        transaction = _decode_transaction(data[SIGNATURE_BYTES:])
     except DECODE_ERRORS as error:
-        raise TransactionRejected(f"it is malformed: {error}") from None
+        raise TransactionRejected(f"the transaction is malformed: {error}") from None
+    if not transaction.account and (len(transaction.calls) > 1 or transaction.calls[0].name):
+        raise TransactionRejected("a transaction without an account must have one call, without a name")
+    return transaction
 
 
-def check(genesis_hash: bytes, signers: frozenset[bytes], max_command_bytes: int, data: bytes) -> Transaction:
-    """Decode a transaction, and make all checks that need no state. Worker processes run this function.
+def check(genesis_hash: bytes, data: bytes) -> Transaction:
+    """Decode a transaction, and verify its signature. Worker processes run this function.
 
     Raises:
-        TransactionRejected: The transaction is malformed or too long, or no validator has signed it for this chain.
+        TransactionRejected: The transaction is malformed, or its key has not signed it for this chain.
     """
     transaction = decode(data)
-    if transaction.key not in signers:
-        raise TransactionRejected("its key is not that of a validator")
-    if any(len(command) > max_command_bytes for command in transaction.commands):
-        raise TransactionRejected("one of its commands is too long")
     if not verify(transaction.key, _signed_bytes(genesis_hash, data[SIGNATURE_BYTES:]), data[:SIGNATURE_BYTES]):
-        raise TransactionRejected("its signature is invalid")
+        raise TransactionRejected("the transaction's signature is invalid, or is for another genesis")
     return transaction
 
 
 def encode_payload(transactions: list[bytes]) -> bytes:
-    """Return the payload of a block."""
+    """Return the payload of a block after the first."""
     return msgspec.msgpack.encode(transactions) if transactions else b""
 
 
@@ -111,6 +139,7 @@ def decode_payload(payload: bytes) -> list[bytes]:
         TransactionRejected: The payload is malformed.
     """
     try:
-        return _decode_payload(payload) if payload else []
+        decoded = _decode_payload(payload) if payload else []
     except DECODE_ERRORS as error:
         raise TransactionRejected(f"the payload is malformed: {error}") from None
+    return decoded if isinstance(decoded, list) else []

@@ -5,6 +5,7 @@ subtree that was deleted as a whole can be large, so it waits on a stack, and ea
 part of it apart. The stack is a chain of blobs numbered -1, -2 and so on.
 """
 
+from collections.abc import Mapping
 from hashlib import sha256
 from typing import TYPE_CHECKING, TypeVar
 
@@ -37,16 +38,23 @@ class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
     label: bytes
 
 
-def _sealed(number: int, value: object) -> bytes:
+def sealed(number: int, value: object) -> bytes:
     """Encode a value with a checksum that also covers its blob number."""
     data = canonical(value)
     return sha256(b"%d " % number + data).digest() + data
 
 
-def _unsealed(database: "Database", number: int, kind: type[T]) -> T:
+def unsealed(database: "Database", number: int, kind: type[T]) -> T:
+    """Read a blob that `sealed` has encoded.
+
+    Raises:
+        StateDamaged: The blob is missing or corrupt.
+    """
     blob = database.blob(number) or b""
     if sha256(b"%d " % number + blob[DIGEST_BYTES:]).digest() != blob[:DIGEST_BYTES]:
-        raise StateDamaged(f"corrupt catalogue of the state: blob {number} is missing or does not match its checksum")
+        raise StateDamaged(
+            f"corrupt catalogue or events of the state: blob {number} is missing or does not match its checksum"
+        )
     return msgspec.msgpack.decode(blob[DIGEST_BYTES:], type=kind)
 
 
@@ -56,7 +64,7 @@ def stored_label(database: "Database") -> bytes:
     Raises:
         StateDamaged: The catalogue is corrupt.
     """
-    return b"" if database.blob(_CATALOGUE) is None else _unsealed(database, _CATALOGUE, _Catalogue).label
+    return b"" if database.blob(_CATALOGUE) is None else unsealed(database, _CATALOGUE, _Catalogue).label
 
 
 class StateStore:
@@ -71,29 +79,30 @@ class StateStore:
     def __init__(self, rows: Rows, database: "Database") -> None:
         self._rows = rows
         self._database = database
-        self._catalogue = catalogue = _unsealed(database, _CATALOGUE, _Catalogue)
+        self._catalogue = catalogue = unsealed(database, _CATALOGUE, _Catalogue)
         rows.use(NodeStore(database, catalogue.last_number), catalogue.trees)
 
     @classmethod
     def create(cls, rows: Rows, database: "Database") -> "StateStore":
         """Move rows into a database, in place of any state that it has. The first state has an empty label."""
         if database.blob(_CATALOGUE) is not None:
-            old = _unsealed(database, _CATALOGUE, _Catalogue)
+            old = unsealed(database, _CATALOGUE, _Catalogue)
             database.commit({}, range(-old.garbage, old.last_number + 1))
         rows.flush()
         nodes, trees = load(database, rows.stream())
-        database.commit({_CATALOGUE: _sealed(_CATALOGUE, _Catalogue(trees, nodes.last_number, 0, b""))})
+        database.commit({_CATALOGUE: sealed(_CATALOGUE, _Catalogue(trees, nodes.last_number, 0, b""))})
         return cls(rows, database)
 
-    def commit(self, label: bytes = b"") -> None:
-        """Hash all changes, and write them atomically together with a label, which no root covers.
+    def commit(self, label: bytes = b"", blobs: Mapping[int, bytes] | None = None) -> None:
+        """Hash all changes, and write them atomically together with a label and other blobs, which no root covers.
 
         Raises:
             StorageFull: The disk is full, in which case the database has not changed.
         """
         with self._rows.lock:
             trees, nodes = self._rows.flush(), self._rows.nodes
-            self._write(nodes.new, nodes.replaced, nodes.detached, _Catalogue(trees, nodes.last_number, 0, label))
+            catalogue = _Catalogue(trees, nodes.last_number, 0, label)
+            self._write({**nodes.new, **(blobs or {})}, nodes.replaced, nodes.detached, catalogue)
             nodes.new, nodes.replaced, nodes.detached = {}, [], []
 
     @property
@@ -111,9 +120,9 @@ class StateStore:
         blobs = dict(new)
         if subtrees:
             garbage += 1
-            blobs[-garbage] = _sealed(-garbage, subtrees)
+            blobs[-garbage] = sealed(-garbage, subtrees)
         catalogue = replace(catalogue, garbage=garbage)
-        blobs[_CATALOGUE] = _sealed(_CATALOGUE, catalogue)
+        blobs[_CATALOGUE] = sealed(_CATALOGUE, catalogue)
         self._database.commit(blobs, replaced + removed)
         self._catalogue = catalogue
 
@@ -123,7 +132,7 @@ class StateStore:
         garbage = self._catalogue.garbage
         while len(removed) < count and (subtrees or garbage):
             if not subtrees:
-                subtrees = _unsealed(self._database, -garbage, list[Ref])
+                subtrees = unsealed(self._database, -garbage, list[Ref])
                 removed.append(-garbage)
                 garbage -= 1
             node = self._rows.nodes.read(ref := subtrees.pop())

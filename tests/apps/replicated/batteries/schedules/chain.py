@@ -13,6 +13,7 @@ import anyio
 from bftkit import NotReady, OutcomeUnknown
 from bftkit.apps.replicated import TypedCalls
 from bftkit.apps.replicated.execution.blocks import milliseconds_of
+from bftkit.apps.replicated.execution.lanes import Call as Repeated
 from bftkit.apps.replicated.execution.results import Result, value_of
 from tests.apps.replicated.batteries.schedules.promises import Promises
 from tests.apps.replicated.batteries.timed import START, Timed
@@ -127,13 +128,16 @@ class Caller(TypedCalls):
             return value_of(call.result)
         raise OutcomeUnknown("no result has arrived") if is_sent else NotReady("the command was not sent")
 
-    async def query(self, request: bytes, *, timeout: float = TIMEOUT_S) -> bytes:
+    async def submit_call(self, call: Repeated, *, timeout: float = 10.0) -> bytes:
+        raise AssertionError("the batteries send no call again")
+
+    async def query(self, request: bytes, *, timeout: float = TIMEOUT_S, stale: bool = False) -> bytes:
         with anyio.move_on_after(timeout):
             await self._chain.is_up.wait()
             return await self._read(request)
         raise NotReady("the query has no answer")
 
-    async def _answers(self, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
         await self._chain.is_up.wait()
         while True:
             has_block = self._chain.has_block

@@ -1,0 +1,157 @@
+"""Run each call at most once, within its account's quotas (decision 0169).
+
+A caller puts each call into a *lane* of its choice, with a number and an expiry. One row for each lane holds its last
+number and result. A call runs if its number is higher, and if it expires within one period after the block's time. The
+rows of the last two periods count, so a row outlives every copy of its call, and nothing opens or closes a lane.
+
+The rows are in the library's tree, under a prefix for their period::
+
+    l LANE       the last call of a lane
+    s SHARE      the bytes of the rows of one account, or of all keys without an account
+    c CALLER     the bytes of the rows of one caller
+"""
+
+from enum import Enum, auto
+from hashlib import sha256
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from bftkit.apps.replicated.execution.context import Caller
+from bftkit.apps.replicated.execution.limits import Limits
+from bftkit.apps.replicated.execution.results import Result
+from bftkit.apps.replicated.state.rows import Rows
+from bftkit.core.bounds import Digest, Number, Payload, Positive, WireStruct
+from bftkit.core.ids import canonical
+
+PERIOD_MS: Final = 3_600_000
+"""How far ahead of a block's time a call may expire, in milliseconds."""
+
+ROW_OVERHEAD_BYTES: Final = 128
+"""What a row counts towards `Limits.max_lane_bytes`, besides its value."""
+
+BYTES_PER_CALL: Final = 16_384
+"""The length of a result that counts as a further call towards `Limits.max_calls_per_block`."""
+
+
+class Call(WireStruct, frozen=True):
+    """A command with its identity, which stays the same when the call is sent again, also through another node."""
+
+    name: Annotated[str, Meta(max_length=255)]
+    """The caller's name within its account."""
+    lane: Annotated[str, Meta(min_length=1, max_length=255)]
+    """The idempotency key. Each caller has lanes of its own."""
+    number: Positive
+    """The call runs only if all earlier calls in its lane have lower numbers."""
+    expires_ms: Number
+    """The Unix time in milliseconds from which no block runs the call. It may be at most one hour ahead."""
+    command: Payload
+    """The result of `encode_call`."""
+
+
+class LaneRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """The last call of a lane."""
+
+    number: Positive
+    digest: Digest
+    """The SHA-256 digest of the command."""
+    result: Result
+
+    def is_of(self, call: Call) -> bool:
+        """Return whether this row has the result of a call in its lane."""
+        return (self.number, self.digest) == (call.number, sha256(call.command).digest())
+
+
+class Fate(Enum):
+    """What a block does with a call. Unless it runs, nothing is written."""
+
+    RUNS = auto()
+    USED = auto()
+    """The lane has a call with this number or a higher one."""
+    EXPIRED = auto()
+    EARLY = auto()
+    """The call expires more than a period ahead."""
+    BLOCK_FULL = auto()
+    OVER_QUOTA = auto()
+    """The caller's rows are too long for the rest of the period."""
+
+
+decode_row = msgspec.msgpack.Decoder(LaneRow).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def lane_id(caller: Caller, lane: str) -> bytes:
+    """Return the 24 bytes that identify a caller's lane."""
+    return sha256(_encode((caller.account, caller.name, lane))).digest()[:24]
+
+
+def _prefix(period: int) -> bytes:
+    return b"period %d/" % period
+
+
+def row_key(period: int, lane: bytes) -> bytes:
+    """Return the key of a lane's row in one period."""
+    return _prefix(period) + b"l" + lane
+
+
+class Lanes:
+    """The lanes of a state, during one block or between two.
+
+    Args:
+        rows: The state.
+        time_ms: The time of the last block that has had calls or timers.
+        limits: The quotas.
+    """
+
+    def __init__(self, rows: Rows, time_ms: int, limits: Limits) -> None:
+        self._rows, self._limits, self._period = rows, limits, time_ms // PERIOD_MS
+        self._calls: dict[str, int] = {}
+        """What each share has used of this block."""
+
+    def begin(self, time_ms: int) -> None:
+        """Start a block, and delete the periods in which no call that may still run can have its row."""
+        before, self._period = self._period, time_ms // PERIOD_MS
+        for period in (before - 1, before):
+            if period < self._period - 1:
+                self._rows.library.delete_prefix(_prefix(period))
+
+    def row(self, caller: Caller, call: Call) -> LaneRow | None:
+        """Return the last call of a call's lane, if there is one."""
+        get, lane = self._rows.library.get, lane_id(caller, call.lane)
+        data = get(row_key(self._period, lane)) or get(row_key(self._period - 1, lane))
+        return decode_row(data) if data else None
+
+    def fate(self, share: str, caller: Caller, call: Call, time_ms: int) -> Fate:
+        """Return what a block with this time does with a call. All callers of one `share` have a common quota."""
+        if (row := self.row(caller, call)) is not None and row.number >= call.number:
+            return Fate.USED
+        if call.expires_ms <= time_ms:
+            return Fate.EXPIRED
+        if call.expires_ms > time_ms + PERIOD_MS:
+            return Fate.EARLY
+        # A caller may have as much as its share has left, so it takes at most half (Choudhury and Hahne, 1998).
+        if sum(map(self._bytes_of, _usage_keys(time_ms // PERIOD_MS, share, caller))) >= self._limits.max_lane_bytes:
+            return Fate.OVER_QUOTA
+        return Fate.BLOCK_FULL if self._calls.get(share, 0) >= self._limits.max_calls_per_block else Fate.RUNS
+
+    def count(self, share: str, calls: int = 1) -> None:
+        """Count work towards a share's quota for this block."""
+        self._calls[share] = self._calls.get(share, 0) + calls
+
+    def record(self, share: str, caller: Caller, call: Call, result: Result) -> None:
+        """Write the row of a call that has run."""
+        library, key = self._rows.library, row_key(self._period, lane_id(caller, call.lane))
+        old, new = library.get(key), canonical(LaneRow(call.number, sha256(call.command).digest(), result))
+        library.put(key, new)
+        self.count(share, len(new) // BYTES_PER_CALL)
+        if growth := len(new) + (-len(old) if old else ROW_OVERHEAD_BYTES):
+            for usage in _usage_keys(self._period, share, caller):
+                library.put(usage, (self._bytes_of(usage) + growth).to_bytes(8))
+
+    def _bytes_of(self, usage: bytes) -> int:
+        return int.from_bytes(self._rows.library.get(usage) or b"")
+
+
+def _usage_keys(period: int, share: str, caller: Caller) -> tuple[bytes, bytes]:
+    return _prefix(period) + b"s" + share.encode(), _prefix(period) + b"c" + lane_id(caller, "")

@@ -1,0 +1,120 @@
+"""The events of committed blocks: stored beside the state, and the recent ones in memory for all readers."""
+
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Final
+
+import anyio
+import msgspec
+
+from bftkit.apps.replicated.execution.events import BlockEvent
+from bftkit.apps.replicated.state.store import sealed, unsealed
+from bftkit.chain import Database
+from bftkit.core.bounds import Number
+from bftkit.errors import NotReady
+
+FIRST_BLOB: Final = 1 << 60
+"""The events of a block are in the blob with this number plus its height. No tree node has so high a number."""
+
+PAGE_BLOCKS: Final = 64
+PAGE_BYTES: Final = 1 << 20
+"""A read from the database ends after so many blocks, or with the block that exceeds this size."""
+
+RECENT_BYTES: Final = 16 << 20
+"""The size of the events in memory, apart from those of the last block."""
+
+
+class EventBlock(msgspec.Struct, frozen=True, array_like=True):
+    """The events of one block."""
+
+    height: Number
+    """The block's height in the chain, after which a reader can resume."""
+    time_ms: Number
+    """The block's time in Unix milliseconds."""
+    events: list[BlockEvent]
+    """In the order of their emission. Only the first event of each kind has its `shape`."""
+
+
+def blobs_of(block: EventBlock) -> dict[int, bytes]:
+    """Return the blob that stores a block's events, by its number."""
+    return {FIRST_BLOB + block.height: sealed(FIRST_BLOB + block.height, block)}
+
+
+def read_page(database: Database, after: int) -> list[EventBlock]:
+    """Return the first stored blocks above a height.
+
+    Raises:
+        StorageError: The database is damaged.
+    """
+    page, room, number = list[EventBlock](), PAGE_BYTES, FIRST_BLOB + after
+    while room > 0 and len(page) < PAGE_BLOCKS and (found := database.next_number(number + 1)) is not None:
+        page.append(unsealed(database, number := found, EventBlock))
+        room -= _size_of(page[-1])
+    return page
+
+
+def _size_of(block: EventBlock) -> int:
+    return sum(256 + len(each.data) + len(each.shape) for each in block.events)
+
+
+class EventFeed:
+    """Gives each reader every block with events, in order. A reader that falls behind reads from the database.
+
+    Args:
+        height: The last committed block.
+        read: Returns the first stored blocks above a height, or raises `BlockPruned`.
+    """
+
+    def __init__(self, height: int, read: Callable[[int], Awaitable[list[EventBlock]]]) -> None:
+        self._read, self._is_closed, self._has_news = read, False, anyio.Event()
+        self._recent: deque[EventBlock] = deque()
+        self._floor = height
+        """`_recent` has all blocks with events above this height."""
+        self._bytes = 0
+
+    def add(self, block: EventBlock) -> None:
+        """Announce the events of a committed block."""
+        while self._recent and (self._bytes > RECENT_BYTES or len(self._recent) >= PAGE_BLOCKS):
+            self._floor = (oldest := self._recent.popleft()).height
+            self._bytes -= _size_of(oldest)
+        self._recent.append(block)
+        self._bytes += _size_of(block)
+        self._notify()
+
+    def skip_to(self, height: int) -> None:
+        """Note that the node has not executed the blocks up to a height, so that readers cannot pass over them."""
+        if height > self._floor:
+            self._recent, self._floor, self._bytes = deque(), height, 0
+            self._notify()
+
+    def close(self) -> None:
+        """End all readers."""
+        self._is_closed = True
+        self._notify()
+
+    def _notify(self) -> None:
+        self._has_news.set()
+        self._has_news = anyio.Event()
+
+    async def follow(self, after: int) -> AsyncGenerator[EventBlock, None]:
+        """Yield the blocks with events above a height."""
+        while not self._is_closed:
+            has_news, floor = self._has_news, self._floor
+            if after < floor:
+                if not (page := await self._read(after)):
+                    after = floor
+            elif not (page := self._above(after)):
+                await has_news.wait()
+            for block in page:
+                after = block.height
+                yield block
+        raise NotReady("the node has stopped", is_final=True)
+
+    def _above(self, after: int) -> list[EventBlock]:
+        """Return the next block in memory. A reader that stalls thus keeps only one from being freed."""
+        found: list[EventBlock] = []
+        for block in reversed(self._recent):
+            if block.height <= after:
+                break
+            found = [block]
+        return found

@@ -1,0 +1,355 @@
+"""A change needs the approvals of accounts, and takes effect only when the validators that it needs can run it."""
+
+from dataclasses import replace
+
+import anyio
+import pytest
+
+from bftkit import (
+    Cluster,
+    ConfigurationError,
+    Rejected,
+    SigningKey,
+    Table,
+    TransactionRejected,
+    command,
+    genesis,
+    query,
+)
+from bftkit.apps.replicated import Change, ErrorCode, Governance, encode_call, govern, governance, migration
+from bftkit.testing import Sandbox
+from tests.apps.replicated.node.blocks import ACCOUNTS, SECOND, SIGNERS, STRANGER, Blocks, genesis_with
+from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, call
+
+NEW = SigningKey(b"new".ljust(32))
+JOINING = Change(validators={NEW.public_key: 1})
+PUBLIC = [key.public_key for key in KEYS]
+
+
+class Second(Diary, name="Diary", version=2, previous=Diary):
+    note: str = ""
+
+    @migration
+    def convert(self) -> None:
+        self.note = f"{len(self.entries)} entries"
+
+    @query
+    def read(self) -> list[str]:
+        return [*self.entries.values(), self.note]
+
+
+class Rival(Diary, name="Diary", version=2, previous=Diary):
+    other: int = 0
+
+
+def adopt(chain, change):
+    for account in ACCOUNTS[:3]:
+        chain.call(Governance.approve, change, account=account)
+
+
+def confirm(chain, *keys, like=None):
+    """Run a block with the confirmations that these validators' nodes would send, and return its result."""
+    assert (like or chain).status.pending
+    commands = [((like or chain).application.confirmation(key.public_key), key) for key in keys]
+    return chain.run(*(chain.signed(chain.new_call(each), account="", key=key) for each, key in commands))
+
+
+def refused(code, function, *arguments, **options):
+    with pytest.raises(Rejected) as refusal:
+        function(*arguments, **options)
+    assert refusal.value.code == code
+
+
+# --- Approvals ---
+
+
+def test_a_change_needs_a_quorum_of_accounts_that_approve_the_same():
+    chain, change = Blocks(), Change(limits={"max_key_bytes": 99})
+    assert chain.call(Governance.approve, change) == chain.call(Governance.approve, change, key=SECOND) == 2
+    assert chain.call(Governance.approve, Change(limits={"max_key_bytes": 98}), account="bank") == 2
+    assert chain.call(Governance.approve, change, account="city") == 1
+    chain.call(Governance.approve, None)
+    assert chain.call(Governance.approve, change, account="bank") == 1
+    assert (chain.status.limits.max_key_bytes, sorted(chain.status.approvals)) == (4_096, ["bank", "city"])
+    chain.call(Governance.approve, Change(threshold=1), account="dock")
+    assert chain.call(Governance.approve, change) == 0
+    assert (chain.status.limits.max_key_bytes, chain.status.approvals) == (99, {})
+    assert chain.call(Governance.approve, change, account="dock") == 0 and not chain.status.approvals
+
+
+@pytest.mark.parametrize(
+    ("rules", "threshold"), [({}, 3), ({"app_state": {"threshold": 2}}, 2), ({"majority_engines": ["raft"]}, 3)]
+)
+def test_the_threshold_follows_the_genesis_and_the_accounts(rules, threshold):
+    chain = Blocks(genesis=genesis_with(**rules))
+    assert chain.status.threshold == threshold
+    adopt(chain, Change(accounts={"dock": []}))
+    assert chain.status.threshold == (2 if rules else 3)
+
+
+def test_a_key_without_an_account_approves_nothing():
+    chain = Blocks()
+    for method, arguments in ((Governance.approve, [JOINING]), (Governance.change_keys, [[NEW.public_key], []])):
+        with pytest.raises(TransactionRejected, match="no such open command"):
+            chain.call(method, *arguments, account="", key=KEYS[0])
+
+
+@pytest.mark.parametrize(
+    ("change", "code"),
+    [
+        (Change(accounts={"Acme": PUBLIC}), ErrorCode.INVALID_ACCOUNT),
+        (Change(accounts={PUBLIC[0].hex(): PUBLIC}), ErrorCode.INVALID_ACCOUNT),
+        (Change(accounts={"new": [bytes(32)]}), ErrorCode.INVALID_KEYS),
+        (Change(accounts={"new": PUBLIC * 17}), ErrorCode.INVALID_KEYS),
+        (Change(accounts={name: [] for name in ACCOUNTS}), ErrorCode.INVALID_ACCOUNT_COUNT),
+        (Change(accounts={f"n{each}": PUBLIC[:1] for each in range(253)}), ErrorCode.INVALID_ACCOUNT_COUNT),
+        (Change(threshold=5), ErrorCode.INVALID_ACCOUNT_COUNT),
+        (Change(validators=dict.fromkeys(PUBLIC, 0)), ErrorCode.INVALID_VALIDATORS),
+        (Change(validators={bytes(32): 1}), ErrorCode.INVALID_VALIDATORS),
+        (Change(validators={NEW.public_key: 1 << 60}), ErrorCode.INVALID_VALIDATORS),
+        (Change(validators={STRANGER.public_key: 1}), ErrorCode.INVALID_VALIDATORS),
+        (Change(engine=""), ErrorCode.INVALID_ENGINE),
+        (Change(engine_options={"a": 1}), ErrorCode.INVALID_ENGINE),
+        (Change(engine="raft", engine_options={"a": "a" * 50_000}), ErrorCode.INVALID_ENGINE),
+        (Change(limits={"max_rows": 1}), ErrorCode.INVALID_LIMIT),
+        (Change(limits={"max_calls_per_block": 0}), ErrorCode.INVALID_LIMIT),
+        (Change(limits={"max_command_bytes": 1 << 19}), ErrorCode.INVALID_LIMIT),
+        (Change(version=3), ErrorCode.INVALID_VERSION),
+        (Change(version=0), ErrorCode.INVALID_VERSION),
+    ],
+    ids=lambda each: getattr(each, "name", ""),
+)
+def test_an_invalid_change_is_refused(change, code):
+    refused(code, Blocks(genesis=genesis_with(excluded=[STRANGER.public_key])).call, Governance.approve, change)
+
+
+def test_no_limit_locks_the_governance_in():
+    chain, names = (
+        Blocks(),
+        ("max_command_bytes", "max_key_bytes", "max_row_bytes", "max_result_bytes", "max_answer_bytes"),
+    )
+    for value in (1, 4_000):
+        adopt(chain, Change(limits=dict.fromkeys(names, value)))
+        assert chain.status.limits.max_row_bytes == value
+    assert chain.call(Diary.write, "a") == 1
+
+
+# --- Accounts ---
+
+
+def test_an_account_changes_its_own_keys_at_once():
+    chain = Blocks()
+    removal = chain.new_call(encode_call(Governance.change_keys, [NEW.public_key], [SECOND.public_key]))
+    return_ = chain.new_call(encode_call(Governance.change_keys, [SECOND.public_key], []))
+    chain.run(chain.signed(removal), chain.signed(return_, chain.new_call(), key=SECOND))
+    assert (chain.status.accounts["acme"], chain.entries) == ([SIGNERS["acme"].public_key, NEW.public_key], [])
+    assert chain.call(Diary.context, key=NEW)[0] == ("acme", "")
+    refused(ErrorCode.INVALID_KEYS, chain.call, Governance.change_keys, [], chain.status.accounts["acme"])
+
+
+def test_the_others_remove_an_account_or_replace_its_keys():
+    chain = Blocks()
+    adopt(chain, Change(accounts={"dock": [], "city": [NEW.public_key], "east": [STRANGER.public_key]}))
+    assert [bool(chain.refusal(chain.signed(account=name))) for name in ("dock", "city", "east")] == [True, True, False]
+
+
+# --- Validators and engines ---
+
+
+def test_a_new_validator_gets_power_only_when_it_and_a_quorum_have_confirmed():
+    chain = Blocks()
+    adopt(chain, JOINING)
+    assert confirm(chain, *KEYS).validators is None and chain.status.waiting_for == [NEW.public_key]
+    assert confirm(chain, NEW).validators == dict.fromkeys([*PUBLIC, NEW.public_key], 1)
+    assert (chain.status.pending, chain.run(chain.signed()).validators) == (None, None)
+
+
+@pytest.mark.parametrize(("engine", "needed"), [("pbft", 3), ("raft", 2)])
+def test_a_removal_waits_for_a_quorum_of_the_remaining_validators(engine, needed):
+    chain = Blocks(genesis=genesis_with(engine=engine, majority_engines=["raft"]))
+    adopt(chain, Change(validators={PUBLIC[3]: 0}))
+    assert chain.application.confirmation(PUBLIC[3]) is None
+    assert [confirm(chain, key).validators is not None for key in KEYS[:needed]] == [False] * (needed - 1) + [True]
+
+
+@pytest.mark.parametrize("without", [0, 1])
+def test_a_swap_waits_for_all_validators_except_those_that_it_names(without):
+    chain = Blocks()
+    adopt(chain, Change(engine="hotstuff", engine_options={"a": 1}, without=PUBLIC[:without]))
+    results = [confirm(chain, key) for key in KEYS[::-1][: 4 - without]]
+    assert [each.engine for each in results] == [None] * (3 - without) + ["hotstuff"]
+    assert (results[-1].engine_options, results[-1].validators) == ({"a": 1}, None)
+
+
+def test_only_a_coming_validator_confirms_and_only_the_pending_change():
+    chain = Blocks()
+    adopt(chain, JOINING)
+    stale = chain.application.confirmation(NEW.public_key)
+    assert chain.refusal(chain.signed(chain.new_call(stale), account=""))
+    refused(ErrorCode.NOT_AWAITED, chain.call, Governance.ready, 1, b"")
+    confirm(chain, *KEYS)
+    assert chain.refusal(chain.signed(chain.new_call(stale), account="", key=KEYS[0]))
+    adopt(chain, Change())
+    assert chain.status.pending is None
+    adopt(chain, JOINING)
+    assert len(chain.status.waiting_for) == 5
+    assert chain.refusal(chain.signed(chain.new_call(stale), account="", key=NEW))
+
+
+def test_strangers_cannot_use_up_the_quota_of_the_confirmations():
+    chain = Blocks(max_calls_per_block=1)
+    adopt(chain, JOINING)
+    command = chain.application.confirmation(NEW.public_key)
+    offered = [chain.signed(chain.new_call(command), account="", key=key) for key in (STRANGER, SECOND, NEW, *KEYS)]
+    assert chain.run(*chain.proposed(offered)).validators
+
+
+def test_a_change_that_needs_no_validator_passes_a_pending_one_and_may_invalidate_it():
+    chain = Blocks()
+    adopt(chain, Change(engine="raft", threshold=4))
+    adopt(chain, Change(accounts={"dock": []}))
+    assert chain.status.pending and "dock" not in chain.status.accounts
+    assert (confirm(chain, *KEYS).engine, chain.status.pending) == (None, None)
+
+
+def test_a_restarted_chain_has_the_validators_of_its_new_genesis_and_no_pending_change():
+    chain = Blocks()
+    adopt(chain, JOINING)
+    last = chain.made[-1]
+    changes = {"validators": dict.fromkeys(PUBLIC[:3], 2), "parent_hash": last.hash, "initial_height": last.height + 1}
+    chain = chain.restarted(genesis=replace(chain.genesis, **changes))
+    assert (chain.status.validators, chain.status.pending) == (changes["validators"], None)
+
+
+# --- Upgrades ---
+
+
+def upgrading() -> Blocks:
+    chain = Blocks()
+    chain.call(Diary.write, "a")
+    adopt(chain, Change(version=2))
+    with pytest.raises(ConfigurationError, match="lacks version 2 of Diary"):
+        chain.application.confirmation(PUBLIC[0])
+    return chain.restarted(Second)
+
+
+def test_readers_see_an_upgrade_only_after_the_commit_of_the_last_confirmation():
+    chain = upgrading()
+    confirm(chain, *KEYS[:3])
+    last = chain.signed(chain.new_call(chain.application.confirmation(PUBLIC[3])), account="", key=KEYS[3])
+    chain.application.execute(block := chain.block(last, chain.signed()))
+    assert (chain.entries, chain.status.version) == (["a"], 1)
+    chain.application.commit(block, None)
+    assert (chain.entries, chain.status.version) == (["a", "a", "2 entries"], 2)
+    with pytest.raises(ConfigurationError, match="the state has version 2"):
+        chain.restarted(Diary)
+
+
+def test_validators_with_different_schemas_do_not_upgrade_until_they_agree():
+    chain = upgrading()
+    confirm(chain, *KEYS[1:])
+    confirm(chain, KEYS[0], like=upgrading().restarted(Rival))
+    assert chain.status.version == 1
+    confirm(chain, KEYS[0])
+    assert chain.status.version == 2
+
+
+@pytest.mark.parametrize(("factory", "words"), [(Diary, "lacks version 2"), (Rival, "another schema")])
+def test_a_node_without_the_validators_class_stops_at_the_upgrade_and_continues_with_it(factory, words):
+    chain, correct = upgrading().restarted(factory), upgrading()
+    with pytest.raises(ConfigurationError, match=words):
+        confirm(chain, *KEYS, like=correct)
+    chain = chain.restarted(Second)
+    confirm(chain, *KEYS)
+    assert chain.entries == ["a", "1 entries"]
+
+
+def test_a_node_with_the_next_version_replays_a_chain_from_its_first_version():
+    old, late = Blocks(), Blocks(Second)
+    old.call(Diary.write, "a")
+    late.state._database.commit({}, [0])
+    late.state.open(type("Open", (), {"open_database": lambda *_: late.state._database})())
+    assert not late.application.validate(old.made[0], ())
+    assert [late.apply(block) for block in old.made][-1].app_hash == old.state.committed.app_hash
+
+
+# --- The application governs ---
+
+
+class Staking(Diary):
+    stakes: Table[bytes, int]
+
+    @genesis
+    def start(self) -> None:
+        self.stakes.update(governance().validators)
+
+    @command
+    def stake(self, key: bytes, power: int, *, fails: bool = False) -> None:
+        self.stakes[key] = power
+        govern(Change(validators=dict(self.stakes.items())))
+        if fails:
+            raise Rejected("it has failed")
+
+    @command
+    def fail(self) -> None:
+        self.stake(NEW.public_key, 1, fails=True)
+
+
+def test_either_the_application_or_the_accounts_govern():
+    chain = Blocks(Staking)
+    refused(ErrorCode.ACCOUNTS_GOVERN, chain.call, Staking.stake, PUBLIC[0], 2)
+    adopt(chain, Change(application_governs=True))
+    refused(ErrorCode.APPLICATION_GOVERNS, chain.call, Governance.approve, JOINING)
+    refused("Rejected", chain.call, Staking.fail)
+    assert chain.status.pending is None
+
+
+def test_frequent_changes_of_stake_keep_their_confirmations():
+    chain = Blocks(Staking, genesis_with(app_state={"application_governs": True}))
+    for number, key in enumerate(KEYS[:3]):
+        chain.call(Staking.stake, PUBLIC[3], (2, 3, 1)[number])
+        result = confirm(chain, key)
+    assert result.validators == dict.fromkeys(PUBLIC, 1)
+
+
+def test_a_sandbox_shows_what_a_class_has_asked_for():
+    sandbox = Sandbox(Staking())
+    sandbox.call(Staking.stake, NEW.public_key, 1)
+    assert sandbox.call(Governance.status).pending == JOINING
+
+
+# --- With nodes ---
+
+
+async def settle(cluster, change):
+    for node in cluster.nodes[:3]:
+        await call(node, Governance.approve, change)
+    with anyio.fail_after(PATIENCE_S):
+        while (await call(cluster.nodes[0], Governance.status)).pending:
+            await anyio.sleep(0.02)
+
+
+@pytest.mark.anyio
+@pytest.mark.full
+async def test_a_consortium_replaces_a_dead_member_swaps_its_engine_and_upgrades(caplog):
+    async with Cluster.in_memory(KEYS, Diary, accounts=ACCOUNTS) as cluster:
+        await cluster.stop_node(3)
+        east = await cluster.add_node(NEW, account="east")
+        accounts = {"dock": [], "east": [NEW.public_key]}
+        await settle(
+            cluster, Change(validators={PUBLIC[3]: 0, NEW.public_key: 1}, accounts=accounts, engine="hotstuff")
+        )
+        assert (await call(east, Diary.context))[0] == ("east", "")
+        assert east.validator.status().engine.name == "hotstuff"
+        for index in (0, 1, 2, 4):
+            await cluster.stop_node(index)
+            await call(cluster, Diary.write, "a")
+            await cluster.start_node(index, Second)
+        await settle(cluster, Change(version=2))
+        assert (await call(await cluster.add_node(), Second.read))[-1] == "4 entries"
+        for node in cluster.nodes[:3]:
+            await call(node, Governance.approve, Change(engine="paxos"))
+        with anyio.fail_after(PATIENCE_S):
+            while "cannot confirm the pending change" not in caplog.text:
+                await anyio.sleep(0.02)
+        assert await call(cluster, Diary.write, "b") == 5 and not (await call(cluster, Governance.status)).ready

@@ -1,0 +1,151 @@
+"""Readers miss no event, and cannot keep a node from its blocks or from other readers."""
+
+import threading
+import time
+from contextlib import aclosing
+
+import anyio
+import pytest
+
+from bftkit import NotReady, query
+from bftkit.apps.replicated import EventBlock, encode_call
+from bftkit.apps.replicated.node import events, state
+from bftkit.apps.replicated.node.events import EventFeed
+from bftkit.apps.replicated.node.readers import Readers
+from bftkit.errors import BlockPruned
+from tests.apps.replicated.node.blocks import Blocks
+from tests.apps.replicated.node.parts import PATIENCE_S, Diary, Group, call
+
+runs: list[str] = []
+
+
+class Slow(Diary):
+    @query
+    def spin(self) -> None:
+        while True:
+            try:
+                runs.append("spin")
+                list(self.entries.values())
+                self.entries.get(len(runs))
+            except Exception:  # noqa: S112 - an interruption must pass this
+                continue
+
+    @query
+    def counted(self) -> int:
+        runs.append("counted")
+        return len(self.entries)
+
+
+@pytest.fixture(autouse=True)
+def _no_runs():
+    runs.clear()
+
+
+# --- Events ---
+
+
+@pytest.mark.anyio
+async def test_a_reader_gets_each_event_from_memory_or_from_the_disk_also_after_a_restart(monkeypatch):
+    async def announce(texts):
+        for text in texts:
+            await call(node, Diary.announce, text)
+            await call(node, Diary.write, "no event")
+
+    async def take(reader, count):
+        with anyio.fail_after(PATIENCE_S):
+            return [await anext(reader) for _ in range(count)]
+
+    monkeypatch.setattr(events, "PAGE_BLOCKS", 2)
+    group = Group(1)
+    async with group.node() as node, aclosing(node.events(bytes, after=0)) as slow:
+        await announce("a")
+        seen = await take(slow, 1)
+        await announce("bcdef")
+        seen += await take(slow, 5)
+    assert [found for _, found in seen] == [[each.encode()] for each in "abcdef"]
+    async with group.node() as node:
+        resumed = node.events(bytes, after=seen[2][0])
+        assert await take(resumed, 3) == seen[3:]
+        await announce("g")
+        assert (await take(resumed, 1))[0][1] == [b"g"]
+    with pytest.raises(NotReady):
+        await anext(resumed)
+
+
+def test_the_events_of_a_block_that_is_not_committed_are_invisible():
+    chain = Blocks()
+    chain.application.execute(block := chain.block(chain.signed(chain.new_call(encode_call(Diary.announce, "a")))))
+    assert not chain.state.events(0) and not chain.application.new_events
+    chain.application.commit(block, None)
+    assert chain.state.events(0) == list(chain.application.new_events) != []
+
+
+@pytest.mark.anyio
+async def test_a_reader_cannot_pass_over_blocks_that_its_node_has_skipped():
+    async def read(after):
+        raise BlockPruned
+
+    feed = EventFeed(1, read)
+    feed.add(first := EventBlock(2, 0, []))
+    reader = feed.follow(1)
+    assert await anext(reader) is first
+    feed.skip_to(5)
+    feed.add(EventBlock(6, 0, []))
+    with pytest.raises(BlockPruned):
+        await anext(reader)
+
+
+# --- Queries ---
+
+
+def test_a_query_is_interrupted_after_its_time(monkeypatch, caplog):
+    monkeypatch.setattr(state, "QUERY_LIMIT_S", 0.01)
+    chain = Blocks(Slow)
+    with pytest.raises(NotReady, match="interrupted"):
+        chain.call(Slow.spin)
+    assert "in spin" in caplog.text and chain.call(Diary.write, "a") == 1
+
+
+def test_a_block_cuts_a_long_query_short(monkeypatch):
+    def spin():
+        with pytest.raises(NotReady, match="interrupted"):
+            chain.call(Slow.spin)
+
+    monkeypatch.setattr(state, "QUERY_LIMIT_S", PATIENCE_S)
+    monkeypatch.setattr(state, "BLOCKING_LIMIT_S", 0.01)
+    chain, started = Blocks(Slow), time.monotonic()
+    (thread := threading.Thread(target=spin)).start()
+    while not runs:
+        time.sleep(0.001)
+    assert chain.call(Diary.write, "a") == 1 and time.monotonic() - started < PATIENCE_S
+    thread.join()
+
+
+@pytest.mark.anyio
+async def test_readers_take_turns_by_name_and_get_half_of_the_time():
+    def read(name):
+        starts.append((name, time.monotonic()))
+        time.sleep(0.02)
+
+    readers, starts = Readers(threading.RLock()), []
+    async with anyio.create_task_group() as tasks, readers._turn:
+        for name in "eeeea":
+            tasks.start_soon(readers.run, name, lambda name=name: read(name))
+        await anyio.wait_all_tasks_blocked()
+    assert [name for name, _ in starts].index("a") <= 1 and starts[-1][1] - starts[0][1] > 4 * 0.04 - 0.01
+    assert not readers._locks
+
+
+@pytest.mark.anyio
+async def test_equal_watches_share_one_query_for_each_block():
+    async with Group(1).node(0, Slow()) as node:
+        await call(node, Diary.write, "a")
+        await anyio.wait_all_tasks_blocked()
+        watches = [node.watch(Slow.counted) for _ in range(20)]
+        assert [await anext(each) for each in watches] == [1] * 20
+        await call(node, Diary.write, "b")
+        await anyio.wait_all_tasks_blocked()
+        runs.clear()
+        assert ([await anext(each) for each in watches], runs) == ([2] * 20, ["counted"])
+        for each in watches:
+            await each.aclose()
