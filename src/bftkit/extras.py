@@ -6,17 +6,18 @@ EXTRAS = {
     "click": "cli",
     "distributed": "dask",
     "google": "abci",
+    "httptools": "http",
     "matplotlib": "plots",
     "pkcs11": "hsm",
     "psutil": "cli",
     "py_arkworks_bls12381": "bls",
     "rich": "cli",
     "rich_click": "cli",
-    "starlette": "abci",
+    "starlette": "http",
     "time_machine": "cli",
-    "uvicorn": "abci",
+    "uvicorn": "http",
     "uvloop": "fast",
-    "websockets": "abci",
+    "websockets": "http",
 }
 """Maps each optional module to the extra that installs it."""
 

@@ -31,3 +31,10 @@ def test_the_database_holds_the_sum(page: Page) -> None:
     with closing(sqlite3.connect(page.directory / "state.sqlite")) as database:
         assert database.execute("SELECT * FROM entries").fetchall() == [("alice", 12)]
     assert "alice has 17" in page.shell("rm state.sqlite* && python add.py alice 5"), "a lost database is rebuilt"
+
+
+@pytest.mark.processes
+@pytest.mark.page("docs/library/serve-http.md")
+def test_the_http_guide_runs(page: Page) -> None:
+    page.replacements["8080"] = base_port()
+    page.run()

@@ -1,4 +1,4 @@
-"""The RPC server of ABCI uses only the documented modules of its HTTP libraries."""
+"""The servers import only the documented modules of their HTTP libraries."""
 
 import ast
 from collections.abc import Iterable, Iterator
@@ -7,7 +7,7 @@ import pytest
 
 from tests.house.sources import ROOT, Source, check, product
 
-LIBRARIES = {"h11", "uvicorn", "websockets"}
+LIBRARIES = {"h11", "httptools", "uvicorn", "websockets"}
 DOCUMENTED = {"uvicorn"}
 
 

@@ -3,6 +3,7 @@
 Start with `node/application.py`, which runs a class on a `Validator`. `__init__.pyi` lists the public names.
 
 * `node`: the transactions, `Node` and `Cluster`.
+* `http`: the API that each node serves.
 * `model`: `Replicated`, tables, indexes, timers and schemas.
 * `execution`: runs the commands of a block, and turns their exceptions into results.
 * `state`: the Merkle tree of rows, whose root is the app hash.

@@ -1,0 +1,15 @@
+"""The HTTP API that each node serves itself (decision 0171). It needs the extra `http`.
+
+Start with `api.py`, which has the routes.
+
+* `server.py`, `config.py`: `serve`, its settings, and HTTPS.
+* `connections.py`: accepts connections, and bounds what their peers can make the node hold.
+* `tokens.py`, `users.py`: the token file; who may do what, and how much at once.
+* `streams.py`: the WebSockets for watches and events.
+* `documents.py`, `problems.py`, `description.py`: values as JSON, errors, and the OpenAPI description.
+* `watched_files.py`: reloads the tokens and the certificates.
+"""
+
+import lazy_loader
+
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -1,0 +1,392 @@
+"""The routes of the API, as an ASGI application."""
+
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from urllib.parse import parse_qsl
+
+import anyio
+import msgspec
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Gauge, generate_latest
+from starlette.requests import ClientDisconnect, HTTPConnection, Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+from starlette.websockets import WebSocket, WebSocketDisconnect
+
+from bftkit.apps.replicated.execution.lanes import Call
+from bftkit.apps.replicated.execution.results import Result
+from bftkit.apps.replicated.http.config import HttpConfig
+from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES, connection_of
+from bftkit.apps.replicated.http.description import JSON, KEY_PATTERN, MSGPACK, describe
+from bftkit.apps.replicated.http.documents import Version, failure_in, json_form, result_json
+from bftkit.apps.replicated.http.problems import PROBLEM_JSON, Problem, ProblemCode, problem_of
+from bftkit.apps.replicated.http.streams import Stream, Streams
+from bftkit.apps.replicated.http.tokens import READ, RELAY
+from bftkit.apps.replicated.http.users import User, Users
+from bftkit.apps.replicated.model.procedures import Procedure
+from bftkit.apps.replicated.node.node import Node
+from bftkit.core.ids import DECODE_ERRORS, canonical
+from bftkit.errors import CommandFailed, NotReady, Rejected
+
+DEFAULT_EXPIRY_MS = 60_000
+
+_OFFENCES = {
+    ProblemCode.UNAUTHORIZED: "has been refused",
+    ProblemCode.FORBIDDEN: "lacks a right",
+    ProblemCode.TOO_LARGE: "has sent a body that is too large",
+    ProblemCode.BUSY: "has reached its limit",
+    ProblemCode.QUOTA: "has met a quota of the chain",
+    ProblemCode.TRANSACTION_REJECTED: "has sent an invalid transaction",
+}
+"""The problems for which the log names the user."""
+
+Route = Callable[[Request, User, str], Awaitable[Response]]
+"""Answers a request. The string is the part of the path after the route's name."""
+
+
+class _Method(msgspec.Struct, array_like=True):
+    """The start of an encoded call."""
+
+    name: str
+
+
+_decode_method = msgspec.msgpack.Decoder(_Method).decode
+
+
+class Api:
+    """Serves one node."""
+
+    def __init__(self, node: Node, config: HttpConfig) -> None:
+        self._node, self._config = node, config
+        self.users: Users = Users(node.account, config)
+        self.streams: Streams = Streams(node, self.users)
+        self._active = Version(node.program, node.procedures)
+        self._description: tuple[Version, bytes] | None = None
+        self._routes: dict[str, tuple[tuple[str, ...], tuple[str, ...], Route]] = {
+            # For each route: its HTTP methods, and the rights of which it needs one. Any valid token may read what a
+            # client needs to know before its first call. A call's right depends on its body.
+            "calls/": (("GET", "POST"), (), self._call),
+            "transactions": (("POST",), (RELAY,), self._transaction),
+            "blocks/": (("GET",), (READ,), self._block),
+            "metrics": (("GET",), (READ,), self._metrics),
+            "status": (("GET",), (), self._status),
+            "schema": (("GET",), (), self._schema),
+            "openapi.json": (("GET",), (), self._openapi),
+        }
+        self.registry: CollectorRegistry = CollectorRegistry()
+        node.validator.export_metrics(self.registry)
+        self._responses = Counter("bftkit_http_responses", "The responses, by code.", ["code"], registry=self.registry)
+        streams = Gauge("bftkit_http_websockets", "The open WebSockets.", registry=self.registry)
+        streams.set_function(lambda: len(self.streams.open))
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve one request or one WebSocket."""
+        with suppress(ClientDisconnect, WebSocketDisconnect):
+            if scope["type"] == "http":
+                await self._serve_request(Request(scope, receive), send)
+            else:
+                await self._serve_stream(Stream(WebSocket(scope, receive, send)))
+
+    @property
+    def _version(self) -> Version:
+        if self._active.procedures is not self._node.procedures:
+            self._active = Version(self._node.program, self._node.procedures)
+        return self._active
+
+    @contextmanager
+    def _admitted(self, request: HTTPConnection) -> Iterator[User]:
+        user = self.users.identify(request)
+        with connection_of(request.scope).held(user.title), user.request(self._config.max_requests):
+            yield user
+
+    def _problem(self, request: HTTPConnection, error: Exception) -> Problem:
+        problem = problem_of(error)
+        self._responses.labels(problem.code.name.lower()).inc()
+        if offence := _OFFENCES.get(problem.code):
+            connection_of(request.scope).report(offence, f"{str(problem)!r:.200}")
+        elif problem.code is ProblemCode.DEFECT:
+            connection_of(request.scope).report("has met an internal error", error=error)
+        return problem
+
+    async def _serve_request(self, request: Request, send: Send) -> None:
+        connection = connection_of(request.scope)
+        with ExitStack() as admission:  # lasts until the peer has read the response
+            try:
+                if request.scope["path"] in ("/livez", "/readyz"):
+                    response = self._probe(request.scope["path"])
+                else:
+                    user = admission.enter_context(self._admitted(request))
+                    response = await self._route(request, user)
+                    admission.enter_context(user.holding(len(response.body)))
+                self._responses.labels("ok").inc()
+            except ClientDisconnect:
+                raise
+            except Exception as error:
+                problem = self._problem(request, error)
+                response = Response(problem.encode(), problem.code.status, problem.headers, PROBLEM_JSON)
+            response.raw_headers.append((b"cache-control", b"no-store"))
+            with connection.waiting_for_peer():
+                await response(request.scope, request.receive, send)
+                del response
+                await connection.drain()
+
+    async def _route(self, request: Request, user: User) -> Response:
+        name, slash, rest = request.scope["path"][1:].partition("/")
+        if name + slash not in self._routes:
+            raise Problem(ProblemCode.NOT_FOUND, "no such route; /openapi.json lists the routes")
+        methods, rights, route = self._routes[name + slash]
+        if request.method not in methods:
+            raise Problem(ProblemCode.METHOD_NOT_ALLOWED, f"use {' or '.join(methods)}", allow=", ".join(methods))
+        user.require(*rights)
+        return await route(request, user, rest)
+
+    async def _body(self, request: Request, user: User) -> bytes:
+        parts, size, declared = [], 0, float(request.headers.get("content-length", 0))  # it may have too many digits
+        with connection_of(request.scope).waiting_for_peer():
+            if declared <= MAX_BODY_BYTES:
+                async for part in request.stream():
+                    parts.append(part)
+                    if (size := size + len(part)) > MAX_BODY_BYTES:
+                        break
+        if max(size, declared) > MAX_BODY_BYTES:
+            raise Problem(ProblemCode.TOO_LARGE, f"the body has more than {MAX_BODY_BYTES:,} bytes")
+        user.require()  # the token may have been revoked while the body was arriving
+        return b"".join(parts)
+
+    # --- Calls -------------------------------------------------------------------------------------------------------
+
+    async def _procedure(self, name: str) -> Procedure:
+        if name not in self._node.procedures:  # this node may not have committed an upgrade yet
+            with anyio.move_on_after(self._config.timeout_s), suppress(NotReady):
+                await self._node.validator.barrier()
+        if (procedure := self._node.procedures.get(name)) is None:
+            program = self._node.program
+            raise Problem(ProblemCode.NOT_FOUND, f"version {program.version} of {program.name} has no method {name!r}")
+        return procedure
+
+    async def _from_url(self, user: User, procedure: Procedure, parameters: dict[str, str]) -> tuple[bytes, bool]:
+        """Return the encoded query in a URL, and whether its answer may be stale."""
+        calls = self._version.json_calls(procedure)
+        stale = "stale" not in calls.fields and _is_stale(parameters)
+        size = sum(map(len, parameters.values()))
+        return await self.users.convert(user, size, partial(calls.from_url, parameters)), stale
+
+    async def _call(self, request: Request, user: User, name: str) -> Response:
+        procedure, parameters = await self._procedure(name), _parameters(request)
+        if request.method == "GET" and not procedure.is_query:
+            raise Problem(ProblemCode.METHOD_NOT_ALLOWED, f"{name} is a command; use POST", allow="POST")
+        user.require_method(procedure)
+        if request.method == "GET":
+            data, stale = await self._from_url(user, procedure, parameters)
+        else:
+            stale = procedure.is_query and _is_stale(parameters)
+            _require_none(parameters)
+            data = await self._body(request, user)
+            if not _is_msgpack(request):
+                data = await self.users.convert(
+                    user, len(data), partial(self._version.json_calls(procedure).from_body, data)
+                )
+        _authorize(user, procedure, data)
+        result: Result
+        try:
+            if procedure.is_query:
+                result = await self._node.query(data, timeout=self._config.timeout_s, stale=stale, name=user.title)
+            else:
+                result = await self._submit(request, user, data)
+        except (Rejected, CommandFailed) as error:
+            if not _wants_msgpack(request):
+                raise
+            return Response(msgspec.msgpack.encode(failure_in(error)), media_type=MSGPACK)
+        if _wants_msgpack(request):
+            return Response(msgspec.msgpack.encode(result), media_type=MSGPACK)
+        procedure = self._node.procedures.get(name, procedure)  # an upgrade may have overtaken the call
+        body = await self.users.convert(user, len(result), partial(result_json, procedure, result))
+        return Response(body, media_type=JSON)
+
+    async def _submit(self, request: Request, user: User, command: bytes) -> bytes:
+        lane, number, expires = (
+            _header(request, each) for each in ("Idempotency-Key", "Bftkit-Number", "Bftkit-Expires")
+        )
+        now_ms, timeout = self._node.now_ms(), self._config.timeout_s
+        if lane is None and number is None and expires is None:
+            call = user.lanes.new_call(command, now_ms, timeout, user.name)
+        elif lane is None or not re.fullmatch(KEY_PATTERN, lane):
+            raise Problem(ProblemCode.MALFORMED, "Idempotency-Key must have 1 to 255 visible ASCII characters")
+        else:
+            expires_ms = _number("Bftkit-Expires", expires, now_ms + DEFAULT_EXPIRY_MS)
+            call = Call(user.name, lane, _number("Bftkit-Number", number, 1), expires_ms, command)
+        has_result = True
+        try:
+            return await self._node.submit_call(call, timeout=timeout)
+        except ValueError as error:
+            raise Problem(ProblemCode.MALFORMED, str(error)) from None
+        except BaseException as error:
+            has_result = isinstance(error, Rejected | CommandFailed)
+            raise
+        finally:
+            if lane is None and has_result:
+                user.lanes.release(call)
+
+    async def _transaction(self, request: Request, user: User, _: str) -> Response:
+        data = await self._body(request, user)
+        results = await self._node.submit_transaction(data, timeout=self._config.timeout_s)
+        encoded = msgspec.msgpack.encode(results)
+        if _wants_msgpack(request):
+            return Response(encoded, media_type=MSGPACK)
+        body = await self.users.convert(
+            user, len(data) + len(encoded), partial(self._version.results_json, data, results)
+        )
+        return Response(body, media_type=JSON)
+
+    # --- The chain and the node --------------------------------------------------------------------------------------
+
+    async def _block(self, request: Request, user: User, which: str) -> Response:
+        latest = self._node.validator.status().height
+        height = latest if which == "latest" else _number("the height", which, 0)
+        if not self._node.validator.config.genesis.initial_height <= height <= latest:
+            raise Problem(ProblemCode.NOT_FOUND, f"this node has no block {height}; its height is {latest}")
+        async with user.reading:  # so that a user's requests do not hold many blocks at once
+            block, certificate = await self._node.validator.block(height)
+            if _wants_msgpack(request):
+                return Response(msgspec.msgpack.encode((block, certificate)), media_type=MSGPACK)
+            body = await self.users.convert(
+                user, len(block.payload), partial(self._version.block_json, block, certificate)
+            )
+        return Response(body, media_type=JSON)
+
+    async def _status(self, *_: object) -> Response:
+        node, status, genesis = self._node, self._node.validator.status(), self._node.validator.config.genesis
+        document = {
+            "chain_id": genesis.chain_id,
+            "genesis_hash": genesis.hash,
+            "application": node.program.name,
+            "version": node.program.version,
+            "account": node.account,
+            "key": node.validator.public_key,
+            "now_ms": node.now_ms(),
+            "engine": status.engine.name,
+            "limits": node.limits,
+        }
+        shown = "height", "time_ms", "app_hash", "first_block", "is_catching_up", "power", "validators", "waiting_for"
+        document |= {name: getattr(status, name) for name in shown}
+        return Response(msgspec.json.encode(json_form(document)), media_type=JSON)
+
+    async def _schema(self, *_: object) -> Response:
+        return Response(canonical(self._node.program.schema), media_type=MSGPACK)
+
+    async def _openapi(self, _: Request, user: User, __: str) -> Response:
+        version = self._version
+        if self._description is None or self._description[0] is not version:
+            self._description = version, msgspec.json.encode(describe(version, is_public=self._config.public))
+        return Response(self._description[1], media_type=JSON)
+
+    async def _metrics(self, *_: object) -> Response:
+        return Response(generate_latest(self.registry), media_type=CONTENT_TYPE_LATEST)
+
+    def _probe(self, path: str) -> Response:
+        """Answer without a token, and therefore without any detail."""
+        if path == "/readyz":
+            status = self._node.validator.status()
+            heard = {*status.peers, self._node.validator.public_key}
+            silent = sum(power for key, power in status.validators.items() if key not in heard)
+            # A full node may follow the chain through a single peer.
+            is_connected = silent <= status.tolerated_power if status.power else bool(status.peers)
+            if status.is_catching_up or not is_connected:
+                raise Problem(ProblemCode.NOT_READY, "the node is catching up, or lacks peers")
+        return Response(b"ok\n", media_type="text/plain")
+
+    # --- WebSockets --------------------------------------------------------------------------------------------------
+
+    async def _serve_stream(self, stream: Stream) -> None:
+        socket, problem = stream.socket, None
+        await stream.accept()
+        with ExitStack() as admission:
+            try:
+                user, path = admission.enter_context(self._admitted(socket)), socket.scope["path"]
+                if path == "/events":
+                    await self._events(stream, user, _parameters(socket))
+                elif path.startswith("/watch/"):
+                    await self._watch(stream, user, path.removeprefix("/watch/"), _parameters(socket))
+                else:
+                    raise Problem(ProblemCode.NOT_FOUND, "the WebSockets are /events and /watch/NAME")
+            except Exception as error:
+                problem = self._problem(socket, error)
+            await stream.close(problem)
+
+    async def _events(self, stream: Stream, user: User, parameters: dict[str, str]) -> None:
+        after = _number("after", parameters.pop("after", None), self._node.validator.status().height)
+        _require_none(parameters)
+        await self.streams.follow(
+            stream, partial(user.require, READ), partial(self.streams.send_events, stream, user, after)
+        )
+
+    async def _watch(self, stream: Stream, user: User, name: str, parameters: dict[str, str]) -> None:
+        procedure = await self._procedure(name)
+        if not procedure.is_query:
+            raise Problem(ProblemCode.MALFORMED, f"cannot watch {name}: it is a command")
+        if stream.is_binary:
+            stale = _is_stale(parameters)
+            _require_none(parameters)
+            data = await stream.receive()
+        else:
+            data, stale = await self._from_url(user, procedure, parameters)
+        _authorize(user, procedure, data)
+        answers = self._node.answers(data, stale=stale, name=user.title)
+        send = partial(self.streams.send_answers, stream, user, name, answers)
+        await self.streams.follow(stream, partial(user.require_method, procedure), send)
+
+
+def _authorize(user: User, procedure: Procedure, call: bytes) -> None:
+    """Raise a Problem unless the user may make an encoded call. The node runs the method in these bytes."""
+    try:
+        name = _decode_method(call).name
+    except DECODE_ERRORS:
+        raise Problem(ProblemCode.MALFORMED, "a call is a msgpack array that starts with the method's name") from None
+    if name != procedure.name:
+        raise Problem(ProblemCode.MALFORMED, f"the URL names {procedure.name}, but the call is to {name!r}")
+    user.require_method(procedure)
+
+
+def _is_msgpack(request: Request) -> bool:
+    return request.headers.get("content-type", "").lower().startswith(MSGPACK)
+
+
+def _wants_msgpack(request: Request) -> bool:
+    accepted = request.headers.get("accept", "")
+    return MSGPACK in accepted or (JSON not in accepted and _is_msgpack(request))
+
+
+def _parameters(request: HTTPConnection) -> dict[str, str]:
+    try:
+        query = request.scope["query_string"].decode()
+        pairs = parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=256)
+    except ValueError as error:
+        raise Problem(ProblemCode.MALFORMED, f"invalid URL parameters: {error}") from None
+    if len(parameters := dict(pairs)) < len(pairs):
+        raise Problem(ProblemCode.MALFORMED, "a URL parameter is repeated")
+    return parameters
+
+
+def _is_stale(parameters: dict[str, str]) -> bool:
+    """Remove the parameter `stale`, and return its value."""
+    if (text := parameters.pop("stale", "false")) not in ("true", "false"):
+        raise Problem(ProblemCode.MALFORMED, "stale must be true or false")
+    return text == "true"
+
+
+def _require_none(parameters: dict[str, str]) -> None:
+    if parameters:
+        raise Problem(ProblemCode.MALFORMED, f"unknown URL parameter {next(iter(parameters))!r}")
+
+
+def _header(request: Request, name: str) -> str | None:
+    if len(values := request.headers.getlist(name)) > 1:
+        raise Problem(ProblemCode.MALFORMED, f"the header {name} is repeated")
+    return values[0] if values else None
+
+
+def _number(name: str, text: str | None, default: int) -> int:
+    if text is not None and not re.fullmatch(r"[0-9]{1,16}", text):
+        raise Problem(ProblemCode.MALFORMED, f"{name} must be a number of up to 16 digits")
+    return default if text is None else int(text)

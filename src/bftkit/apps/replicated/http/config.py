@@ -1,0 +1,65 @@
+"""The settings of a node's HTTP API."""
+
+import math
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass
+from urllib.parse import urlsplit
+
+from bftkit.errors import ConfigurationError
+
+
+@dataclass(frozen=True)
+class HttpConfig:
+    """Where a node serves its API, and to whom. By default, every request except the probes needs a token.
+
+    Raises:
+        ConfigurationError: A setting is invalid.
+    """
+
+    listen: str = "127.0.0.1:8080"
+    """The address, as "host:port". Port 0 selects a free port."""
+    _: KW_ONLY
+    tokens: str | os.PathLike[str] | None = None
+    """The path of a `TokenFile`. The server reloads it when it changes."""
+    public: bool = False
+    """Whether callers without a token have the rights `read` and `relay`. Set this only on a full node."""
+    origins: Collection[str] = ()
+    """The sites whose pages may call the API from a browser, such as "https://app.example.com", or "*" for all."""
+    tls_certificate: str | os.PathLike[str] | None = None
+    """The path of a certificate chain in PEM, to serve HTTPS. The server reloads the TLS files when they change."""
+    tls_key: str | os.PathLike[str] | None = None
+    """The path of its unencrypted private key, unless the key is in the file of the chain."""
+    tls_client_ca: str | os.PathLike[str] | None = None
+    """The path of the authorities of which each client must show a certificate. The token still names the caller."""
+    timeout_s: float = 10.0
+    """How long a request waits for the chain, in seconds."""
+    max_connections: int = 512
+    """Maximum number of connections. The process's limit on open files must be at least 512 higher."""
+    max_requests: int = 256
+    """Maximum number of one token's unanswered requests and open WebSockets. Callers without a token share one limit.
+
+    Keep it below `max_connections`, so that one token cannot take all connections.
+    """
+
+    def __post_init__(self) -> None:
+        split_address(self.listen)
+        if self.tokens is None and not self.public:
+            raise ConfigurationError("the API would refuse every caller: set `tokens`, or `public` on a full node")
+        if self.tls_certificate is None and (self.tls_key or self.tls_client_ca):
+            raise ConfigurationError("tls_key and tls_client_ca need tls_certificate")
+        if isinstance(self.origins, str):
+            raise ConfigurationError(f"origins must be a list, such as [{self.origins!r}]")
+        for name in ("timeout_s", "max_connections", "max_requests"):
+            if not isinstance(value := getattr(self, name), int | float) or not 0 < value < math.inf:
+                raise ConfigurationError(f"{name} must be a positive number, not {value!r}")
+
+
+def split_address(listen: str) -> tuple[str, int]:
+    """Split "host:port" into its host and its port, or raise ConfigurationError."""
+    with suppress(ValueError):
+        parts = urlsplit(f"//{listen}")
+        if parts.hostname and parts.port is not None and parts.netloc == listen:
+            return parts.hostname, parts.port
+    raise ConfigurationError(f"invalid listen address {listen!r}: expected HOST:PORT, such as 127.0.0.1:8080")

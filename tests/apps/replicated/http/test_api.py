@@ -1,0 +1,171 @@
+"""Calls, transactions and the other routes, in JSON and in msgpack."""
+
+import msgspec
+import pytest
+
+from bftkit import SigningKey, query
+from bftkit.apps.replicated import encode_call
+from bftkit.apps.replicated.execution.lanes import Call
+from bftkit.apps.replicated.execution.results import CommandFailure, Result
+from bftkit.apps.replicated.model.schema import decode_schema
+from bftkit.apps.replicated.node.transaction import Transaction, sign
+from bftkit.chain import Block, Certificate
+from tests.apps.replicated.http.parts import Market, code_of, message_of, result_of, running, site_at, until
+
+pytestmark = [pytest.mark.anyio, pytest.mark.network]
+
+
+def signed(node, command, key=None):
+    key = key or SigningKey.generate()
+    calls = (Call("", "lane", 1, node.now_ms() + 600_000, command),)
+    return sign(Transaction(key.public_key, "", calls), key, node.validator.config.genesis.hash)
+
+
+async def test_arguments_by_name_in_a_body_or_a_url():
+    async with running() as site:
+        assert result_of(await site.call("deposit", name="zoë", amount=2**60)) == str(2**60)
+        assert result_of(await site.call("deposit", name="al", amount="7", times=2)) == 14
+        assert result_of(await site.call("offer", name="al", number=1, offer={"price": 3}, picture="00ff")) is None
+        assert result_of(await site.call("who")) == [site.node.account, "eve"]
+        assert result_of(await site.call("balance", name="al")) == 14
+        assert result_of(await site.get("/calls/balance?name=zo%C3%AB&stale=true")) == str(2**60)
+        assert result_of(await site.get('/calls/page?only=["al"]&limit=null')) == {"al": 14}
+        stalls = [{"name": "a", "rent": 5}, {"name": "b", "rent": 7}]
+        assert result_of(await site.get("/calls/stalls")) == {'["north", 1]': stalls}
+        assert result_of(await site.get("/calls/blob?size=50000")) == "00" * 50_000
+        assert site.node.account in result_of(await site.get("/calls/bftkit.status"))["accounts"]
+
+
+async def test_a_failure_is_a_problem_in_json_and_a_result_in_msgpack():
+    async with running() as site:
+        rejected, failed = await site.call("deposit", name="al", amount=0), await site.call("divide", by=0)
+        assert (code_of(rejected), rejected.json()["detail"]) == ((409, "rejected"), "the amount must be positive")
+        assert (code_of(failed), failed.json()["error"]) == ((409, "failed"), "ZeroDivisionError")
+        assert result_of(await site.post("/calls/deposit", encode_call(Market.deposit, "al", 999))) == 999
+        assert (await site.get("/calls/balance?name=al")).json()["error"] == "TooRich"
+        for name, call, failure in [
+            ("balance", encode_call(Market.balance, "al"), CommandFailure("", "too rich", ("TooRich",))),
+            ("divide", encode_call(Market.divide, 0), CommandFailure("ZeroDivisionError")),
+        ]:
+            assert result_of(await site.post(f"/calls/{name}", call)) == failure
+
+
+async def test_an_idempotency_key_is_a_lane_of_its_token():
+    async with running() as site:
+        key, bob = {"Idempotency-Key": "k"}, site.add("bob")
+        for token, headers, balance in [
+            (None, key, 1),
+            (None, key, 1),
+            (bob, key, 2),
+            (None, key | {"Bftkit-Number": "2"}, 3),
+            (None, {}, 4),
+            (None, {}, 5),
+        ]:
+            assert result_of(await site.call("deposit", token, headers, name="al", amount=1)) == balance
+        assert code_of(await site.call("deposit", bob, key, name="al", amount=2)) == (422, "conflict")
+        expired = {"Idempotency-Key": "old", "Bftkit-Expires": "1"}
+        assert code_of(await site.call("deposit", None, expired, name="al", amount=1)) == (410, "expired")
+        assert await site.node.call(Market.balance, "al") == 5
+
+
+async def test_malformed_requests_are_refused_and_change_nothing():
+    async with running() as site:
+        for headers in [
+            {"Idempotency-Key": ""},
+            {"Idempotency-Key": "k" * 256},
+            {"Bftkit-Number": "1"},
+            *({"Idempotency-Key": "k", "Bftkit-Number": each} for each in ("0", "-1", "1.0", "9" * 16, "9" * 5_000)),
+            {"Idempotency-Key": "k", "Bftkit-Expires": "9" * 15},
+        ]:
+            assert code_of(await site.call("deposit", None, headers, name="al", amount=1)) == (400, "malformed")
+        for body in [b"{", b"[]", b"\xff", b'{"name":"al"}', b'{"name":"\\ud800","amount":1}', b"[" * 100_000]:
+            assert code_of(await site.request("POST", "/calls/deposit", content=body)) == (400, "malformed")
+        for body in [b"", b"\x90", b"\x91\x01", b"\x91\xa1\xff", b"\x92\xa7deposit" + b"\x91" * 50_000]:
+            assert code_of(await site.post("/calls/deposit", body)) == (400, "malformed")
+        for query in ["", "name=a&name=b", "name=a&other=1", "name=%ff", "name=a&stale=1"]:
+            assert code_of(await site.get(f"/calls/balance?{query}")) == (400, "malformed")
+        assert code_of(await site.call("deposit?amount=2", name="al", amount=1)) == (400, "malformed")
+        for path in ["/", "/calls", "/calls/", "/calls/close", "/status/x", "/blocks/0", "/blocks/99", "/%ff%00"]:
+            assert code_of(await site.get(path)) == (404, "not_found")
+        for method, path in [("GET", "/calls/who"), ("GET", "/transactions")]:
+            response = await site.request(method, path)
+            assert (code_of(response), response.headers["allow"]) == ((405, "method_not_allowed"), "POST")
+        assert await site.node.call(Market.page) == {}
+
+
+async def test_a_signed_transaction_is_relayed_and_runs_once():
+    async with running() as site:
+        key = SigningKey.generate()
+        data, account = signed(site.node, encode_call(Market.who), key), key.public_key.hex()
+        (result,) = msgspec.msgpack.decode((await site.post("/transactions", data)).content, type=list[Result])
+        assert msgspec.msgpack.decode(result) == [account, ""]
+        again = await site.post("/transactions", data, None, {"Accept": "application/json"})
+        assert again.json() == {"results": [{"result": [account, ""]}]}
+        for refused in (b"", bytes([data[0] ^ 1]) + data[1:-1] + b"x"):
+            assert code_of(await site.post("/transactions", refused)) == (400, "transaction_rejected")
+
+
+async def test_a_block_shows_its_calls():
+    async with running() as site:
+        await site.call("deposit", None, {"Idempotency-Key": "k"}, name="al", amount=1)
+        shown = (await site.get("/blocks/latest")).json()
+        caller = {"account": site.node.account, "name": "eve", "lane": "k", "number": 1}
+        assert shown["calls"] == [caller | {"method": "deposit", "arguments": {"name": "al", "amount": 1, "times": 1}}]
+        binary = await site.get(f"/blocks/{shown['height']}", headers={"Accept": "application/msgpack"})
+        block, certificate = msgspec.msgpack.decode(binary.content, type=tuple[Block, Certificate])
+        assert block.hash.hex() == certificate.block_hash.hex() == shown["hash"]
+        await site.post("/calls/deposit", call := msgspec.msgpack.encode(["deposit", 1.5]))
+        assert (await site.get("/blocks/latest")).json()["calls"][0]["data"] == call.hex()
+        assert (await site.get("/blocks/1")).json()["calls"] == []
+
+
+async def test_the_status_the_schema_and_the_metrics():
+    async with running() as site:
+        status, genesis = (await site.get("/status")).json(), site.cluster.genesis
+        assert (status["chain_id"], status["genesis_hash"]) == (genesis.chain_id, genesis.hash.hex())
+        assert (status["height"], status["account"], status["version"]) == (1, site.node.account, 1)
+        assert decode_schema((await site.get("/schema")).content) == site.node.program.schema
+        await site.get("/status", "wrong")
+        metrics = (await site.get("/metrics")).text
+        for line in ("bftkit_chain_height{", 'responses_total{code="unauthorized"} 1', "bftkit_http_connections 1"):
+            assert line in metrics
+
+
+async def test_a_node_without_a_quorum_is_alive_but_serves_only_stale_reads():
+    async with running(nodes=4, timeout_s=0.2) as site:
+        await site.node.call(Market.deposit, "al", 1)
+        while (await site.get("/readyz", "")).status_code != 200:
+            pass
+        for index in (1, 2):
+            await site.cluster.stop_node(index)
+        assert code_of(await site.get("/calls/balance?name=al")) == (503, "not_ready")
+        assert result_of(await site.get("/calls/balance?name=al&stale=true")) == 1
+        assert code_of(await site.call("deposit", name="al", amount=1)) == (504, "outcome_unknown")
+        while (await site.get("/readyz", "")).status_code != 503:
+            await site.get("/calls/balance?name=al")
+        assert (await site.get("/livez", "")).status_code == 200
+
+
+class NextMarket(Market, name="Market", version=2, previous=Market):
+    @query
+    def total(self) -> int:
+        return sum(self.accounts.values())
+
+
+async def test_the_api_follows_an_upgrade_that_a_token_has_approved():
+    async with running() as old:
+        await old.cluster.stop_node(0)
+        async with site_at(await old.cluster.start_node(0, NextMarket)) as site:
+            assert code_of(await site.get("/calls/total")) == (404, "not_found")
+            assert "/calls/total" not in (await site.get("/openapi.json")).json()["paths"]
+            async with site.socket("/watch/balance?name=al") as watch:
+                await message_of(watch)
+                assert (
+                    result_of(await site.call("bftkit.approve", site.add("chair", "govern"), change={"version": 2}))
+                    == 0
+                )
+                await until(lambda: site.node.program.version == 2)
+                await site.call("deposit", name="al", amount=3)
+                assert await message_of(watch) == (await site.get("/calls/total")).json() == {"result": 3}
+            assert "/calls/total" in (await site.get("/openapi.json")).json()["paths"]
+            assert decode_schema((await site.get("/schema")).content).version == 2

@@ -1,0 +1,102 @@
+"""Hostile peers cost bounded memory, are named in the log, and leave room for the others."""
+
+from contextlib import AsyncExitStack
+
+import anyio
+import pytest
+
+from bftkit.apps.replicated.http import connections, users
+from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES
+from tests.apps.replicated.http.parts import code_of, message_of, rest_of, result_of, running
+
+pytestmark = [pytest.mark.anyio, pytest.mark.network]
+
+CHUNKED = b"POST /livez HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"
+
+
+async def test_a_body_is_bounded_whether_or_not_it_declares_its_size():
+    async def chunks():
+        for _ in range(MAX_BODY_BYTES // 65_536 + 1):
+            yield bytes(65_536)
+
+    async with running() as site:
+        for content in (bytes(MAX_BODY_BYTES + 1), chunks()):
+            assert code_of(await site.post("/transactions", content)) == (413, "too_large")
+        assert code_of(await site.post("/transactions", bytes(MAX_BODY_BYTES))) == (400, "transaction_rejected")
+        async with site.raw(site.head("POST /calls/who", f"Content-Length: {'0' * 5_000}")) as (reader, _):
+            assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
+
+
+@pytest.mark.parametrize(
+    ("data", "offence"),
+    [
+        (b"GET /" + b"a" * 20_000, "too long"),
+        (b"GET /livez HTTP/1.1\r\nA: " + b"a" * 20_000 + b"\r\n\r\n", "too long"),
+        (CHUNKED + b"0\r\nA: " + b"a" * 20_000, "too long"),
+        (CHUNKED + b"1\r\na\r\n" * 10_000, "too long"),
+        (b"GET /livez HTTP/1.1\r\n" + b"A: a\r\n" * 200, "too many headers"),
+        (b"GET /livez HTTP/1.1\r\n\r\n" * 200, "pipelined"),
+    ],
+    ids=["url", "header", "trailer", "chunks", "headers", "pipeline"],
+)
+async def test_the_rest_of_a_request_is_bounded(data, offence):
+    async with running() as site, site.raw(data) as (reader, _):
+        await rest_of(reader)
+        await site.logs(offence)
+        assert result_of(await site.call("who"))
+
+
+async def test_garbage_reaches_no_log_of_uvicorn(caplog):
+    async with running() as site:
+        for data in (b"\x16\x03\x01", b"GET /\xff HTTP/1.1\r\n\r\n", b"GET / HTTP/1.1\r\nContent-Length: x\r\n\r\n"):
+            async with site.raw(data) as (reader, _):
+                assert (await rest_of(reader)).startswith(b"HTTP/1.1 400")
+    assert not [record for record in caplog.records if record.name.startswith(("uvicorn", "asyncio"))]
+
+
+async def test_silent_and_slow_peers_are_disconnected(monkeypatch):
+    monkeypatch.setattr(connections, "PEER_TIMEOUT_S", 0.2)
+    async with running() as site:
+        for data in (b"", b"GET /livez HTTP/1.1\r\n", site.head("GET /status")):
+            async with site.raw(data) as (reader, _):
+                await rest_of(reader)
+        while not site.log:  # on a slow machine, the deadline for the head may pass first
+            async with site.raw(site.head("POST /calls/who", "Content-Length: 2")) as (reader, _):
+                assert await rest_of(reader) == b""
+        assert site.log == ["the token eve sends or reads too slowly (from 127.0.0.1)"]
+
+
+async def test_silent_connections_displace_neither_a_websocket_nor_a_new_caller():
+    async with running(max_connections=8) as site, site.socket("/events") as socket, AsyncExitStack() as stack:
+        await message_of(socket)
+        silent = [(await stack.enter_async_context(site.raw()))[0] for _ in range(30)]
+        for reader in silent[:23]:
+            await rest_of(reader)
+        assert result_of(await site.call("deposit", name="al", amount=1)) == 1
+        assert (await message_of(socket))["events"]
+        assert "bftkit_http_connections 8.0" in (await site.get("/metrics")).text
+
+
+async def test_unread_responses_count_against_their_token_only(monkeypatch):
+    monkeypatch.setattr(users, "MAX_UNSENT_BYTES", 1 << 20)
+    async with running() as site:
+        path, binary = "/calls/blob?size=100000", "Accept: application/msgpack"
+        async with site.raw(site.head("GET /calls/blob?size=16000000", binary)) as (reader, _):
+            await reader.readuntil(b"\r\n\r\n")
+            assert code_of(await site.get(path)) == (429, "busy")
+            assert result_of(await site.call("who"))
+            assert result_of(await site.get(path, site.add("bob")))
+        while (await site.get(path)).status_code != 200:
+            await anyio.sleep(0.01)
+
+
+@pytest.mark.parametrize(
+    "frames", [b"\x89\x80mask" * 1_000, b"\x02\x80mask" + (b"\x00\xfe\x00\x80mask" + bytes(128)) * 100], ids=len
+)
+async def test_pings_and_fragments_are_bounded(frames):
+    async with running() as site, site.socket("/events") as socket:
+        await message_of(socket)
+        await (await socket.ping())
+        socket.transport.write(frames)
+        await socket.wait_closed()
+        await site.logs("the token eve has sent too many WebSocket frames")
