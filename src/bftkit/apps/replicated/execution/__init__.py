@@ -4,6 +4,7 @@ Like `bftkit.core`, this package is pure: its behaviour depends only on the bloc
 
 * `blocks.py`: `block()`, `now()`, `generation()` and `next_number()`.
 * `context.py`: `caller()` and `Caller`.
+* `lanes.py`: which calls run, and the quotas.
 * `error_codes.py`: the library's refusals; `error_classes.py`: an application's subclasses of `Rejected`.
 * `first_state.py`: running the `@genesis` methods.
 """

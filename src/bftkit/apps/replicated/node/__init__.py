@@ -1,9 +1,11 @@
-"""Run a class as the application of a `Validator` (decision 0157).
+"""Run a class as the application of a `Validator` (decisions 0157 and 0169).
 
 Start with `application.py`, which proposes, validates, executes and commits blocks.
 
-* `transaction.py`: the signed calls of one node.
-* `sender.py`: collects this node's calls into transactions, and gives each call its result.
+* `transaction.py`: the signed calls of one key.
 * `state.py`: the class with its database; its first state, its blocks and its queries.
+* `founding.py`: the first accounts, and the calls that the operators skip.
+* `sender.py`: signs this node's calls, and gives each call its result.
+* `readers.py`, `events.py`: the turns of queries; the stored events and their readers.
 * `node.py`, `cluster.py`: the public classes.
 """
