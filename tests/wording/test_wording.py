@@ -15,7 +15,7 @@ from bftkit.apps.replicated.execution.results import CommandFailure
 from tests.house.sources import ROOT, check, product
 from tests.wording.workload import trace
 
-REPLICATED = tuple(f"bftkit.apps.replicated.{name}" for name in ("batteries", "execution", "model", "state"))
+REPLICATED = tuple(f"bftkit.apps.replicated.{name}" for name in ("batteries", "execution", "model", "proofs", "state"))
 """The packages whose code a replica runs in a block or a query."""
 
 MAY_USE_SENTENCES = (

@@ -1,7 +1,7 @@
 """Provoke the library's errors in a replica, and record all that must be equal on every member."""
 
 from collections.abc import Callable
-from datetime import date
+from datetime import date, timedelta
 from decimal import Decimal
 from hashlib import sha256
 from typing import Annotated, Any, Literal
@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from bftkit import Caller, Index, Rejected, Replicated, SigningKey, Table, command, emit, now, schedule
-from bftkit.apps.replicated import BlockHeader, ErrorCode, Limits, encode_call
+from bftkit.apps.replicated import BlockHeader, Call, ErrorCode, Limits, Proof, encode_call
 from bftkit.apps.replicated.batteries.dictionary import Dict
 from bftkit.apps.replicated.batteries.ledger import Ledger, Transfer
 from bftkit.apps.replicated.batteries.queue import Queue
@@ -22,8 +22,10 @@ from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.execution.user_code import CommandRunner
 from bftkit.apps.replicated.model.governance import Change, Charter, Governance
 from bftkit.apps.replicated.model.machine import TypedMachine
+from bftkit.chain import TrustedHeader
 from bftkit.core.ids import canonical
 from tests.apps.replicated.model.hosted import run_block
+from tests.apps.replicated.proofs.chains import ALICE, Bank, Chain
 
 ANN, BOB = Caller("ann"), Caller("bob")
 LIMITS = Limits(max_row_bytes=4_000, max_result_bytes=5_000, max_answer_bytes=5_000)
@@ -140,10 +142,30 @@ def governance(found: dict[str, Any]) -> None:
     replica.calls(Governance.ready, (1, b""))
 
 
+class Auditor(Replicated):
+    @command
+    def audit(self, trusted: TrustedHeader, data: bytes, call: Call | None = None) -> None:
+        verified = Proof.decode(data).verify(trusted, trust_period=timedelta(days=1))
+        if call is None:
+            verified.row(Bank.accounts, "eve")
+        else:
+            verified.result(Bank.deposit, ALICE, call)
+
+
+def proofs(found: dict[str, Any]) -> None:
+    replica, chain, call = Replica(found, Auditor()), Chain(), Call("", "lane", 1, 0, b"")
+    old = chain.prove_row("eve")
+    chain.record(call, CommandFailure("ValueError"))
+    result, unsigned = chain.prove(lane="lane"), chain.prove_row("eve", signers=1)
+    trusted = result.verify(chain.genesis).trusted
+    replica.calls(Auditor.audit, *((trusted, data) for data in (b"", old.encode(), unsigned.encode(), result.encode())))
+    replica.calls(Auditor.audit, (trusted, result.encode(), call))
+
+
 def trace() -> dict[str, Any]:
     """Return the hashes, the codes that real conditions have provoked, and the reader's message for each code."""
     found: dict[str, Any] = {"hashes": [], "messages": {}}
-    for part in (calls_and_state, batteries, governance):
+    for part in (calls_and_state, batteries, governance, proofs):
         part(found)
     found["provoked"] = list(found["messages"])
     # Every code, including those whose conditions take long to arrange, is also raised by a command and by a timer,

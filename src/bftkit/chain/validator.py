@@ -4,7 +4,7 @@ import inspect
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
@@ -438,7 +438,7 @@ class Validator(anyio.AsyncContextManagerMixin):
                 yield final.block, final.certificate
                 first += 1
 
-    async def validator_changes(self, first: int = 0) -> AsyncIterator[tuple[Header, Certificate]]:
+    async def validator_changes(self, first: int = 0) -> AsyncGenerator[tuple[Header, Certificate], None]:
         """Read the final headers that change the validators, which `verify_headers` needs. Pruning keeps them.
 
         A node that has started from a trusted header lacks the changes before that header.

@@ -40,3 +40,5 @@ from .model.timers import schedule as schedule, unschedule as unschedule
 from .node.cluster import Cluster as Cluster
 from .node.events import EventBlock as EventBlock
 from .node.node import Node as Node
+from .proofs.proof import Proof as Proof, VerifiedProof as VerifiedProof
+from .proofs.requests import ProofRequest as ProofRequest, TypedProofs as TypedProofs

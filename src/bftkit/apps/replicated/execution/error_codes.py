@@ -86,6 +86,19 @@ class ErrorCode(StrEnum):
     )
     INDEX_NOT_READY = "index_not_ready", "index not ready: the index on {0}({1}) is still being built; try again later"
 
+    # Proofs
+    PROOF_MALFORMED = "proof_malformed", "malformed proof: expected the result of `Proof.encode`"
+    PROOF_NOT_FINAL = (
+        "proof_not_final",
+        "the proof is not certified by the validators that are trusted at height {0}: it is forged or of another "
+        "chain, lacks a change of the validators, or needs allow_majority",
+    )
+    TRUST_EXPIRED = "trust_expired", "the trust period of height {0} has ended: get a newer header that you trust"
+    PROOF_TOO_OLD = "proof_too_old", "the proof has height {0}, but height {1} is trusted already: request a new proof"
+    PROOF_MISMATCH = "proof_mismatch", "the proof is not about this row or call, or does not match its certificate"
+    PROOF_INCOMPATIBLE = "proof_incompatible", "the proved chain has no {0}, or its type is incompatible"
+    PROVED_FAILURE = "proved_failure", "the proof shows that the call has failed with {0}: {1}"
+
     # Batteries
     INVALID_TTL = "invalid_ttl", "time to live must be positive and at most {0} seconds, got {1}"
     INVALID_GRACE = "invalid_grace", "grace must be between 0 and {0} seconds, got {1}"

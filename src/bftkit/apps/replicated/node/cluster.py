@@ -14,10 +14,11 @@ from anyio.abc import TaskGroup, TaskStatus
 from bftkit.apps.replicated.execution.blocks import MAX_TIME_MS
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.limits import Limits
-from bftkit.apps.replicated.model.calls import TypedCalls
 from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.node import Node
+from bftkit.apps.replicated.proofs.proof import Proof
+from bftkit.apps.replicated.proofs.requests import ProofRequest, TypedProofs
 from bftkit.chain import Genesis, MemoryNetwork, MemoryStorage, ValidatorConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, NotReady, single_error
@@ -26,7 +27,7 @@ from bftkit.signatures import SigningKey
 _POLL_S = 0.01
 
 
-class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
+class Cluster(TypedProofs, anyio.AsyncContextManagerMixin):
     """Real nodes in one process, for tests and experiments. Create a cluster with `in_memory`.
 
     ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
@@ -263,6 +264,14 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
     def _clock(self) -> float:
         return time.time() + self._ahead_s
 
+    def now_ms(self) -> int:
+        """Read the clock of the nodes, which `advance` moves forward.
+
+        Returns:
+            The Unix time in milliseconds.
+        """
+        return self._first().now_ms()
+
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> bytes:
         """Submit an encoded command at the first running node, with the errors of `Node.submit`.
 
@@ -299,6 +308,18 @@ class Cluster(TypedCalls, anyio.AsyncContextManagerMixin):
             The encoded answer.
         """
         return await self._first().query(request, timeout=timeout, stale=stale)
+
+    async def prove(self, request: ProofRequest, *, timeout: float = 5.0) -> Proof:
+        """Get a proof from the first running node, with the errors of `Node.prove`.
+
+        Args:
+            request: What to prove.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The proof.
+        """
+        return await self._first().prove(request, timeout=timeout)
 
     async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
         """Follow an encoded query at the first running node, and at the next one if that node stops.

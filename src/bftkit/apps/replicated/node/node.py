@@ -14,13 +14,13 @@ from typing import Any, Self, TypeVar
 import anyio
 import msgspec
 
+from bftkit.apps.replicated.execution.context import Caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.events import with_shapes
 from bftkit.apps.replicated.execution.lanes import PERIOD_MS, Call
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result, value_of
 from bftkit.apps.replicated.model.active_schema import Program
-from bftkit.apps.replicated.model.calls import TypedCalls
 from bftkit.apps.replicated.model.events import events_of, require_event_class
 from bftkit.apps.replicated.model.governance import ACCOUNT_NAME, BUILT_IN_PROCEDURES
 from bftkit.apps.replicated.model.machine import state_machine_of
@@ -40,6 +40,9 @@ from bftkit.apps.replicated.node.transaction import (
     decode_payload,
     longest_transaction,
 )
+from bftkit.apps.replicated.proofs.proof import Proof
+from bftkit.apps.replicated.proofs.prover import Prover
+from bftkit.apps.replicated.proofs.requests import ProofRequest, TypedProofs
 from bftkit.chain import Block, Mempool, ProposalContext, Transport, Validator, ValidatorConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
@@ -92,7 +95,7 @@ class _Answer:
     value: bytes | None = None
 
 
-class Node(TypedCalls, anyio.AsyncContextManagerMixin):
+class Node(TypedProofs, anyio.AsyncContextManagerMixin):
     """A validator or full node that runs a replicated class inside ``async with``, and calls it for its program.
 
     If the node fails, the body of ``async with`` is cancelled and the error is raised from it, as for `Validator`. A
@@ -325,6 +328,28 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
             has_changed = self._has_changed
             answer = self._answers.get(request) or self._answers.setdefault(request, _Answer())
 
+    async def prove(self, request: ProofRequest, *, timeout: float = 5.0, name: str = "") -> Proof:
+        """Prove a row or a result in the committed state, after the barrier. `prove_row` makes the request for you.
+
+        Args:
+            request: What to prove. The class cannot restrict that, so any row can be read this way.
+            timeout: Maximum time to wait, in seconds.
+            name: Who asks, as for `query`. A lane belongs to this name in the node's account, unless the request has
+                a `caller`.
+
+        Returns:
+            The proof.
+
+        Raises:
+            NoQuorum: As for `query`.
+            NotReady: The timeout has expired, or the node is not running.
+        """
+        read = partial(self._state.paths, request, Caller(self.account or self._call_key.public_key.hex(), name))
+        with anyio.move_on_after(timeout):
+            await self._catch_up(math.inf, stale=request.stale)
+            return await self._prover.prove(partial(self._readers.run, name, read), request.since)
+        raise NotReady(f"no proof within {timeout:g} s: no quorum has confirmed this node's state, or the node is busy")
+
     async def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock, None]:
         """Follow the committed blocks that have events. No reader misses one, and none delays the node.
 
@@ -452,6 +477,7 @@ class Node(TypedCalls, anyio.AsyncContextManagerMixin):
     async def __asynccontextmanager__(self) -> AsyncIterator[Self]:
         state, validator, mempool = self._state, self.validator, self._application.mempool
         self._loop_thread, self._readers = threading.get_ident(), Readers(self._machine.rows.lock)
+        self._prover = Prover(validator)
         self._has_changed = anyio.Event()
         """Is set and replaced after each committed block that changes the state."""
         self._answers: dict[bytes, _Answer] = {}

@@ -37,11 +37,13 @@ from bftkit.apps.replicated.node.events import EventBlock, blobs_of, read_page
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import Skip, first_change
 from bftkit.apps.replicated.node.transaction import Transaction, command_room
+from bftkit.apps.replicated.proofs.prover import Paths, read_paths
+from bftkit.apps.replicated.proofs.requests import ProofRequest
 from bftkit.apps.replicated.state.rows import StateFailure
 from bftkit.apps.replicated.state.store import StateStore, stored_label
 from bftkit.apps.replicated.state.stream import Trees
 from bftkit.chain import Block, Database, Genesis, Storage
-from bftkit.core.ids import canonical, digest_of
+from bftkit.core.ids import canonical
 from bftkit.errors import (
     ApplicationError,
     BlockPruned,
@@ -112,7 +114,7 @@ class Summary:
     @cached_property
     def app_hash(self) -> bytes:
         """The hash of all rows."""
-        return digest_of("app hash", self.trees.roots)
+        return self.trees.app_hash
 
     def is_due(self, time_ms: int) -> bool:
         """Return whether a next block with this time would run a timer."""
@@ -521,6 +523,18 @@ class State:
         finally:
             objects.on_access = None
         raise NotReady(f"the node has interrupted the class after {time.monotonic() - started:.1f} s", is_final=True)
+
+    def paths(self, request: ProofRequest, requester: Caller) -> Paths:
+        """Return the Merkle paths for a proof, all from the same committed state.
+
+        Raises:
+            NotReady: The state is closed.
+            StorageError: The database is damaged.
+        """
+        with self._rows.lock:
+            self._require_open()
+            state = self.committed
+            return read_paths(self._rows.nodes, state.trees, state.position.height, state.time_ms, request, requester)
 
     def events(self, after: int) -> list[EventBlock]:
         """Return the first committed blocks with events above a height.

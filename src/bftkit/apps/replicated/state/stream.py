@@ -44,6 +44,11 @@ class Trees(NamedTuple):
         """The 32-byte roots of the application's rows and of the library's rows."""
         return digest_of("rows", self.application[:2]), digest_of("library rows", self.library[:2])
 
+    @property
+    def app_hash(self) -> bytes:
+        """The 32-byte hash of both roots, which the validators certify."""
+        return digest_of("app hash", self.roots)
+
 
 def whole_stream(nodes: NodeStore, trees: Trees) -> Iterator[bytes]:
     """Serialize a state, yielding one tree node at a time.
