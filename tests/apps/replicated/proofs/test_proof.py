@@ -85,10 +85,21 @@ def test_the_rows_of_another_state_do_not_fit_under_a_certificate():
     honest, forged = chain.prove_row("eve"), forger.prove_row("eve")
     mixed = replace(forged, header=honest.header, certificate=honest.certificate)
     assert code_of(mixed.verify, chain.genesis) == ErrorCode.PROOF_MISMATCH
+    verified = replace(honest, path=forged.path).verify(chain.genesis)
+    assert code_of(verified.row, Bank.accounts, "eve") == ErrorCode.PROOF_MISMATCH
+
+
+def test_a_long_row_cannot_be_cut_short():
+    chain = bank()
+    chain.deposit("long", 1, "note" * 10_000)
+    proof = chain.prove_row("long")
+    verified = replace(proof, path=proof.path[: len(proof.path) // 2]).verify(chain.genesis)
+    assert code_of(verified.row, Bank.accounts, "long") == ErrorCode.PROOF_MISMATCH
 
 
 def test_the_absence_of_a_row_from_the_other_tree_proves_nothing():
     chain = bank()
+    chain.record(CALL, canonical(5))
     proof, rows = chain.prove_row("eve"), chain.hosted.machine.rows
     forged = replace(proof, path=prove_value(rows.nodes, rows.trees.library, Bank.accounts.row_of("eve")))
     assert code_of(forged.verify(chain.genesis).row, Bank.accounts, "eve") == ErrorCode.PROOF_MISMATCH
@@ -252,6 +263,31 @@ def test_a_row_of_the_application_cannot_pose_as_a_result():
     chain.hosted.machine.rows.put({key: canonical(row)})
     verified = replace(chain.prove(row=key), period=period).verify(chain.genesis)
     assert code_of(verified.result, Bank.deposit, ALICE, CALL) == ErrorCode.PROOF_MISMATCH
+
+
+@pytest.mark.page("docs/reference/proof-format.md")
+def test_the_reference_suffices_to_verify_a_path():
+    def digest(*value: Any) -> bytes:
+        return sha256(msgspec.msgpack.encode(value)).digest()
+
+    def value_of(root: bytes, key: bytes, path: list[bytes]) -> bytes:
+        *summaries, value = path
+        slots = [root]
+        for summary in summaries:
+            assert sha256(summary).digest() in slots
+            width = 40 if summary[0] else 32
+            slots = [summary[11 + width * place :][:32] for place in range(int.from_bytes(summary[1:3]))]
+        assert sha256(len(key).to_bytes(4) + key + value).digest() in slots
+        return value
+
+    row, _, field, result = (msgspec.msgpack.decode(each.encode()) for each in samples()[1])
+    library, application = row[3]
+    assert digest("app hash", [digest("rows", application), digest("library rows", library)]) == row[2][0][5]
+    assert value_of(application[0], b"accounts\0\2eve\0\1", row[4]) == canonical({"balance": 5})
+    assert value_of(application[0], b"\0bftkit.schema.accounts", row[5])
+    assert value_of(application[0], b"\0deposits", field[4]) == canonical(201)
+    key = b"period %d/l" % result[6] + digest("acme", "alice", "lane")[:24]
+    assert value_of(library[0], key, result[4]) == canonical([3, sha256(CALL.command).digest(), canonical(5)])
 
 
 # --- Altered proofs --------------------------------------------------------------------------------------------------
