@@ -1,3 +1,4 @@
+from .apps.replicated.client.client import Client as Client
 from .apps.replicated.execution.blocks import block as block, now as now
 from .apps.replicated.execution.context import Caller as Caller, caller as caller
 from .apps.replicated.model.events import emit as emit

@@ -3,6 +3,7 @@
 from importlib.util import find_spec
 
 EXTRAS = {
+    "aiohttp": "client",
     "click": "cli",
     "distributed": "dask",
     "google": "abci",
@@ -15,6 +16,7 @@ EXTRAS = {
     "rich_click": "cli",
     "starlette": "http",
     "time_machine": "cli",
+    "urllib3": "client",
     "uvicorn": "http",
     "uvloop": "fast",
     "websockets": "http",

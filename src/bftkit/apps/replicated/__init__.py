@@ -5,6 +5,7 @@ Start with `node/application.py`, which runs a class on a `Validator`. `__init__
 * `node`: the transactions, `Node` and `Cluster`.
 * `http`: the API that each node serves.
 * `proofs`: proofs of rows and results, and their verification.
+* `client`: `Client` and `BlockingClient`, which call a class over HTTP.
 * `model`: `Replicated`, tables, indexes, timers and schemas.
 * `execution`: runs the commands of a block, and turns their exceptions into results.
 * `state`: the Merkle tree of rows, whose root is the app hash.

@@ -1,3 +1,6 @@
+from .client.blocking import BlockingClient as BlockingClient
+from .client.client import Client as Client
+from .client.routing import RoutingClient as RoutingClient
 from .execution.blocks import (
     BlockHeader as BlockHeader,
     block as block,

@@ -1,5 +1,6 @@
-"""The mixin that lets nodes and clusters call the commands and queries of a typed class."""
+"""The mixin that lets nodes, clusters and clients call the commands and queries of a typed class."""
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
@@ -15,10 +16,14 @@ R = TypeVar("R")
 
 
 class TypedCalls(ABC):
-    """Mixin that provides `call`, `watch` and `within` for nodes and clusters."""
+    """Mixin that provides `call`, `watch` and `within` for nodes, clusters and clients."""
 
     def _require_callable(self, procedure: Procedure) -> None:  # noqa: B027 - the check is optional
         """Raise Rejected if the chain's class is known to have no compatible method."""
+
+    async def _check_method(self, procedure: Procedure, *, timeout: float = 10.0) -> None:
+        """Like `_require_callable`, for a caller that must first fetch the schema."""
+        self._require_callable(procedure)
 
     @abstractmethod
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> bytes:
@@ -104,7 +109,7 @@ class TypedCalls(ABC):
         """
         procedure = procedure_of(method)
         data = procedure.encode(args, kwargs)
-        self._require_callable(procedure)
+        await self._check_method(procedure)
         result = await (self.query(data) if procedure.is_query else self.submit(data))
         return cast(R, value_in(procedure, result))
 
@@ -149,7 +154,7 @@ class TypedCalls(ABC):
         if not procedure.is_query:
             raise TypeError(f"cannot watch {procedure.name}: it is a command, not a query")
         request, last = procedure.encode(args, kwargs), None
-        self._require_callable(procedure)
+        await self._check_method(procedure, timeout=math.inf)
         async with aclosing(self.answers(request)) as answers:
             async for answer in answers:
                 if answer != last:
@@ -164,8 +169,8 @@ class _View(TypedCalls):
         self._target, self._is_stale = target, is_stale
         self._default = {} if seconds is None else {"timeout": seconds}
 
-    def _require_callable(self, procedure: Procedure) -> None:
-        self._target._require_callable(procedure)
+    async def _check_method(self, procedure: Procedure, **options: float) -> None:
+        await self._target._check_method(procedure, **self._default | options)
 
     async def submit(self, command: bytes, **options: float) -> bytes:
         """Submit one command, using this view's timeout by default."""

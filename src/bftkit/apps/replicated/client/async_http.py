@@ -1,0 +1,100 @@
+"""The connections of `Client`, on aiohttp."""
+
+import asyncio
+import ssl
+from collections import defaultdict
+from collections.abc import AsyncGenerator
+from typing import Final
+
+import aiohttp
+
+from bftkit.apps.replicated.client.connections import CLOSE_S, CLOSED, PING_S, Request
+from bftkit.apps.replicated.client.retry import Attempt, Failure, failure_of
+from bftkit.errors import ConfigurationError
+
+MAX_REQUESTS: Final = 200
+"""The number of requests in flight to one node. By default, a node accepts 256 for a token, with its WebSockets."""
+
+
+class AsyncConnections:
+    """Implements `Connections` for the running event loop."""
+
+    def __init__(self, headers: dict[str, str], tls: ssl.SSLContext | None) -> None:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            raise ConfigurationError("Client needs asyncio or uvloop; it does not run on trio") from None
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, ssl=tls or True),
+            headers=headers,
+            timeout=aiohttp.ClientTimeout(),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            middlewares=[_refuse_redirect],
+        )
+        self._slots: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(MAX_REQUESTS))
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait."""
+        await asyncio.sleep(seconds)
+
+    async def send(self, attempt: Attempt, request: Request) -> bytes | Failure:
+        """Make one HTTP request."""
+        method, url = "GET" if request.body is None else "POST", attempt.url + request.path
+        try:
+            async with asyncio.timeout(attempt.timeout_s), self._slots[attempt.url]:
+                if self._session.closed:
+                    return CLOSED
+                async with self._session.request(method, url, data=request.body, headers=request.headers) as response:
+                    body = await response.read()
+        except (aiohttp.ClientError, OSError) as error:
+            return _failure(error)
+        return body if response.status == 200 else failure_of(response.status, body)
+
+    async def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure, None]:
+        """Open a WebSocket, and yield its messages. Pings detect a node that hangs."""
+        socket, failure = None, CLOSED
+        try:
+            if not self._session.closed:
+                async with asyncio.timeout(attempt.timeout_s):
+                    socket = await self._session.ws_connect(
+                        attempt.url + request.path,
+                        protocols=["msgpack"],
+                        heartbeat=PING_S,
+                        timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_S),
+                        max_msg_size=0,
+                    )
+                    if request.body is not None:
+                        await socket.send_bytes(request.body)
+                    message = await socket.receive()
+                while message.type is aiohttp.WSMsgType.BINARY:
+                    yield message.data
+                    message = await socket.receive()
+                is_text = message.type is aiohttp.WSMsgType.TEXT
+                failure = failure_of(101, message.data) if is_text else Failure("lost", "the WebSocket has closed")
+        except (aiohttp.ClientError, OSError) as error:
+            failure = _failure(error)
+        finally:
+            if socket is not None:
+                await socket.close()
+        yield failure
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self._session.close()
+
+
+async def _refuse_redirect(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """`ws_connect` has no option for this."""
+    response = await send(request)
+    if 300 <= response.status < 400:
+        response.close()
+        raise aiohttp.ClientResponseError(response.request_info, (), status=response.status)
+    return response
+
+
+def _failure(error: Exception) -> Failure:
+    """Keep only the text of an error, because its attributes have the token."""
+    if isinstance(error, aiohttp.ClientResponseError):
+        return failure_of(error.status)
+    is_unreached = isinstance(error, aiohttp.ClientConnectorError)
+    return Failure("unreached" if is_unreached else "lost", str(error) or type(error).__name__)

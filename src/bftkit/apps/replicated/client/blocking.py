@@ -1,0 +1,175 @@
+"""The client for programs without an event loop."""
+
+import copy
+import ssl
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+
+from bftkit.apps.replicated.client.client import Client
+from bftkit.apps.replicated.client.connections import Connections
+from bftkit.apps.replicated.execution.lanes import Call
+from bftkit.apps.replicated.model.calls import TypedCalls
+from bftkit.core.statement import PrivateKey
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class _Unsuspended(Client):
+    """A client whose connections block, so that its coroutines finish in one step."""
+
+    def _connect(self, headers: dict[str, str]) -> Connections:
+        from bftkit.apps.replicated.client.blocking_http import BlockingConnections
+
+        return BlockingConnections(headers, self._tls)
+
+
+def _finish(operation: Awaitable[R]) -> R:
+    try:
+        operation.__await__().send(None)
+    except StopIteration as stop:
+        return cast(R, stop.value)
+    raise RuntimeError("a blocking operation has been suspended")
+
+
+def _iterate(items: AsyncGenerator[R, None]) -> Generator[R, None, None]:
+    try:
+        while True:  # a client's streams end only with an error
+            yield _finish(items.__anext__())
+    finally:
+        _finish(items.aclose())
+
+
+def _blocking(method: Callable[Concatenate[Client, P], Awaitable[R]]) -> Callable[Concatenate["BlockingClient", P], R]:
+    @wraps(method)
+    def run(self: "BlockingClient", /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return _finish(method(self._client, *args, **kwargs))
+
+    return run
+
+
+class BlockingClient:
+    """A `Client` whose methods block, with the same errors. Any thread may use it, also in a forked process.
+
+    It is open from its creation until `close`, or until the end of a ``with`` block, and connects at its first call.
+
+    Args:
+        urls: The URL of a node, or those of several nodes of one chain.
+        token: As for `Client`.
+        key: As for `Client`.
+        account: As for `Client`.
+        genesis_hash: As for `Client`.
+        tls: As for `Client`.
+
+    Raises:
+        ConfigurationError: An argument is invalid, or the extra `client` is missing.
+    """
+
+    def __init__(
+        self,
+        urls: str | Sequence[str],
+        token: str | None = None,
+        *,
+        key: PrivateKey | None = None,
+        account: str = "",
+        genesis_hash: bytes | None = None,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self._client = _Unsuspended(urls, token, key=key, account=account, genesis_hash=genesis_hash, tls=tls)
+        self._view: TypedCalls = _finish(self._client.__aenter__())
+
+    def __repr__(self) -> str:
+        return repr(self._client).replace("Client", "BlockingClient", 1)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections. Watches and later calls raise `NotReady`."""
+        _finish(self._client.__aexit__())
+
+    def _with(self, view: TypedCalls) -> Self:
+        other = copy.copy(self)
+        other._view = view
+        return other
+
+    @property
+    def stale(self) -> Self:
+        """A view whose `call` and `watch` need no quorum for a query, but may be behind."""
+        return self._with(self._view.stale)
+
+    def within(self, seconds: float) -> Self:
+        """Override the timeout of `call` and `resubmit`.
+
+        Args:
+            seconds: The timeout, in seconds.
+
+        Returns:
+            A view of this client, which shares its connections.
+        """
+        return self._with(self._view.within(seconds))
+
+    def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a command or query, with the errors of `Client.call`.
+
+        Args:
+            method: The command or query, such as `Bank.deposit`.
+            *args: Positional arguments of the method.
+            **kwargs: Keyword arguments of the method.
+
+        Returns:
+            The method's return value.
+        """
+        return _finish(self._view.call(method, *args, **kwargs))
+
+    def resubmit(self, method: Callable[..., R], call: Call, /) -> R:
+        """Send a call again after `OutcomeUnknown`, with the errors of `Client.resubmit`. It runs at most once.
+
+        Args:
+            method: The command, for the type of its result.
+            call: The `call` of the exception.
+
+        Returns:
+            The method's return value, whichever attempt has run it.
+        """
+        return _finish(self._view.resubmit(method, call))
+
+    def watch(
+        self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Generator[R, None, None]:
+        """Follow the result of a query, with the errors of `Client.watch`.
+
+        Args:
+            method: The query.
+            *args: Positional arguments of the method.
+            **kwargs: Keyword arguments of the method.
+
+        Returns:
+            The result that `call` would return, and then the new result whenever it changes.
+        """
+        return _iterate(self._view.watch(method, *args, **kwargs))
+
+    def events(self, kind: type[R], *, after: int | None = None) -> Generator[tuple[int, list[R]], None, None]:
+        """Follow the events of one class, with the errors of `Client.events`.
+
+        Args:
+            kind: An event class, or `bytes`.
+            after: The height after which to start. By default, it is that of the first node when the iteration begins.
+
+        Returns:
+            The height of each block with such events, after which a reader can resume, and these events.
+        """
+        return _iterate(self._client.events(kind, after=after))
+
+    submit = _blocking(Client.submit)
+    submit_call = _blocking(Client.submit_call)
+    query = _blocking(Client.query)
+    status = _blocking(Client.status)
+    prove_row = _blocking(Client.prove_row)
+    prove_field = _blocking(Client.prove_field)
+    prove_result = _blocking(Client.prove_result)
+    submit_with_proof = _blocking(Client.submit_with_proof)

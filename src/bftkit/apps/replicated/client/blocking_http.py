@@ -1,0 +1,88 @@
+"""The connections of `BlockingClient`, on urllib3 and websockets. These coroutines block, and never suspend."""
+
+import socket
+import ssl
+import time
+from collections.abc import AsyncGenerator
+from contextlib import ExitStack
+from urllib.parse import urlsplit
+
+import urllib3
+from urllib3.exceptions import ConnectTimeoutError, HTTPError
+from websockets import InvalidStatus, Subprotocol, WebSocketException
+from websockets.sync.client import ClientConnection, connect
+
+from bftkit.apps.replicated.client.connections import CLOSE_S, PING_S, Request
+from bftkit.apps.replicated.client.retry import Attempt, Failure, failure_of
+
+
+class BlockingConnections:
+    """Implements `Connections` for any number of threads."""
+
+    def __init__(self, headers: dict[str, str], tls: ssl.SSLContext | None) -> None:
+        self._headers, self._tls, self._streams = headers, tls, set[ClientConnection]()
+        self._pools = urllib3.PoolManager(num_pools=64, maxsize=256, retries=False, ssl_context=tls)
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait."""
+        time.sleep(seconds)
+
+    async def send(self, attempt: Attempt, request: Request) -> bytes | Failure:
+        """Make one HTTP request."""
+        try:
+            response = self._pools.urlopen(
+                "GET" if request.body is None else "POST",
+                attempt.url + request.path,
+                redirect=False,
+                body=request.body,
+                headers=self._headers | dict(request.headers),
+                timeout=urllib3.Timeout(total=attempt.timeout_s),
+            )
+        except HTTPError as error:  # a refused connection is also a `ConnectTimeoutError`
+            return Failure("unreached" if isinstance(error, ConnectTimeoutError) else "lost", str(error))
+        return response.data if response.status == 200 else failure_of(response.status, response.data)
+
+    async def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure, None]:
+        """Open a WebSocket, and yield its messages. Pings detect a node that hangs."""
+        parts = urlsplit(attempt.url)
+        address = parts.hostname, parts.port or (443 if parts.scheme == "https" else 80)
+        try:
+            with ExitStack() as stack:
+                # With a socket of its caller, websockets follows no redirect and uses no proxy.
+                stack.enter_context(connection := socket.create_connection(address, attempt.timeout_s))
+                connection.settimeout(None)
+                opening = connect(
+                    attempt.url.replace("http", "ws", 1) + request.path,
+                    sock=connection,
+                    ssl=self._tls if parts.scheme == "https" else None,
+                    subprotocols=[Subprotocol("msgpack")],
+                    additional_headers=self._headers,
+                    compression=None,
+                    open_timeout=attempt.timeout_s,
+                    ping_interval=PING_S,
+                    ping_timeout=PING_S,
+                    close_timeout=CLOSE_S,
+                    max_size=None,
+                )
+                self._streams.add(stream := stack.enter_context(opening))
+                stack.callback(self._streams.discard, stream)
+                if request.body is not None:
+                    stream.send(request.body)
+                message = stream.recv(attempt.timeout_s)
+                while isinstance(message, bytes):
+                    yield message
+                    message = stream.recv()
+            failure = failure_of(101, message)
+        except (WebSocketException, OSError, ValueError) as error:
+            # The refusal to follow a redirect has the response as its cause.
+            refusal = error if isinstance(error, InvalidStatus) else error.__cause__ or error.__context__
+            failure = Failure("lost", str(error) or type(error).__name__)
+            if isinstance(refusal, InvalidStatus):
+                failure = failure_of(refusal.response.status_code)
+        yield failure
+
+    async def close(self) -> None:
+        """Close all connections."""
+        self._pools.clear()
+        for stream in list(self._streams):
+            stream.close()
