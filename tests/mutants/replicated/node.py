@@ -64,6 +64,8 @@ _RULES = [
      app.test_the_execution_repeats_the_check_of_another_key),
     ("a block has a quota", _LANES + "Lanes.fate", "Fate.BLOCK_FULL if", "Fate.RUNS if", _BLOCK),
     ("a long result counts as further calls", _LANES + "Lanes.record", "len(new) // BYTES_PER_CALL", "0", _BLOCK),
+    ("long results take half of a block", _LANES + "Lanes.fate", " + self._long.get(caller, 0)", "",
+     app.test_long_results_leave_the_other_names_of_an_account_room_in_the_block),
     ("a period has a quota", _LANES + "Lanes.fate", "return Fate.OVER_QUOTA", "pass", _ROOM),
     ("a caller gets half of the quota", _LANES + "_usage_keys", 'lane_id(caller, "")', "share.encode()", _ROOM),
     ("a lane is free only after a result", "node.node:Node.submit",

@@ -194,6 +194,13 @@ def test_a_call_beyond_the_quota_of_a_block_leaves_no_row_and_runs_later():
     assert chain.entries == ["a", "a"]
 
 
+def test_long_results_leave_the_other_names_of_an_account_room_in_the_block():
+    chain = Blocks(max_calls_per_block=12)
+    long = [chain.new_call(encode_call(Diary.zeros, 40_000), name="eve") for _ in range(5)]
+    chain.run(data := chain.signed(*long, chain.new_call(name="ann")))
+    assert [each is not None for each in chain.outcomes(data)] == [True, True, True, False, False, True]
+
+
 def test_refused_checks_count_towards_the_quota_of_a_block():
     chain = Blocks(max_calls_per_block=1)
     rude = chain.signed(chain.new_call(encode_call(Diary.sign_guest_book, "rude")), account="")

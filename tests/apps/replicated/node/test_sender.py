@@ -56,9 +56,10 @@ class Script:
 
 
 @asynccontextmanager
-async def scripted(linger_s=PATIENCE_S):
+async def scripted(linger_s=PATIENCE_S, lookup_s=PATIENCE_S):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sender, "LINGER_S", linger_s)
+        patch.setattr(sender, "LOOKUP_S", lookup_s)
         patch.setattr(sender, "RETRY_S", 0.25)  # `wait_all_tasks_blocked` polls at 0.1 s
         async with anyio.create_task_group() as tasks:
             script = Script(tasks)
@@ -97,6 +98,13 @@ async def test_only_a_call_that_has_no_result_and_still_has_a_caller_is_sent_aga
         await script.execute(1, b"b")
         await until(lambda: len(script.sent) == 3)
         assert (script.sent[2], script.outcomes[b"b"]) == ([b"c"], b"B")
+
+
+async def test_a_call_gets_its_result_although_its_transaction_stays_in_the_mempool():
+    async with scripted(lookup_s=0.25) as script:
+        await script.order(b"a")
+        script.rows[b"a"] = b"A"
+        await until(lambda: script.outcomes == {b"a": b"A"})
 
 
 async def test_a_refusal_counts_only_after_a_barrier():

@@ -108,6 +108,8 @@ class Lanes:
         self._rows, self._limits, self._period = rows, limits, time_ms // PERIOD_MS
         self._calls: dict[str, int] = {}
         """What each share has used of this block."""
+        self._long: dict[Caller, int] = {}
+        """The part of that which each caller's long results have used. It counts twice for that caller."""
 
     def begin(self, time_ms: int) -> None:
         """Start a block, and delete the periods in which no call that may still run can have its row."""
@@ -133,7 +135,8 @@ class Lanes:
         # A caller may have as much as its share has left, so it takes at most half (Choudhury and Hahne, 1998).
         if sum(map(self._bytes_of, _usage_keys(time_ms // PERIOD_MS, share, caller))) >= self._limits.max_lane_bytes:
             return Fate.OVER_QUOTA
-        return Fate.BLOCK_FULL if self._calls.get(share, 0) >= self._limits.max_calls_per_block else Fate.RUNS
+        used = self._calls.get(share, 0) + self._long.get(caller, 0)
+        return Fate.BLOCK_FULL if used >= self._limits.max_calls_per_block else Fate.RUNS
 
     def count(self, share: str, calls: int = 1) -> None:
         """Count work towards a share's quota for this block."""
@@ -144,7 +147,9 @@ class Lanes:
         library, key = self._rows.library, row_key(self._period, lane_id(caller, call.lane))
         old, new = library.get(key), canonical(LaneRow(call.number, sha256(call.command).digest(), result))
         library.put(key, new)
-        self.count(share, len(new) // BYTES_PER_CALL)
+        if further := len(new) // BYTES_PER_CALL:
+            self.count(share, further)
+            self._long[caller] = self._long.get(caller, 0) + further
         if growth := len(new) + (-len(old) if old else ROW_OVERHEAD_BYTES):
             for usage in _usage_keys(self._period, share, caller):
                 library.put(usage, (self._bytes_of(usage) + growth).to_bytes(8))

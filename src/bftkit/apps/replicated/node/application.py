@@ -54,7 +54,8 @@ class ClassApplication:
         if len(transaction.calls) > (quota := state.charter.limits.max_calls_per_block):
             raise TransactionRejected(f"it has {len(transaction.calls):,} calls, but max_calls_per_block is {quota:,}")
         self._state.require_runnable(transaction, self._now_ms())
-        return Admission(sender=transaction.key, priority=-self._load.get(state.share_of(transaction), 0).bit_length())
+        # Without a sender, a transaction that the mempool holds back does not hold up the key's later ones.
+        return Admission(priority=-self._load.get(state.share_of(transaction), 0).bit_length())
 
     def tip(self) -> int:
         """Open the state. The validator has locked the data directory by now."""

@@ -28,6 +28,9 @@ LINGER_S: Final = 0.005
 RETRY_S: Final = 0.1
 """The pause after the mempool has dropped a transaction, or the key has failed, in seconds."""
 
+LOOKUP_S: Final = 0.25
+"""How often a node looks for the results of a transaction that stays in the mempool, in seconds."""
+
 MAX_FLIGHTS: Final = 8
 BATCH_BYTES: Final = 1 << 17
 """The number of this node's transactions in the mempool, and the size from which one takes no further call."""
@@ -120,9 +123,14 @@ class Sender:
             await anyio.sleep(RETRY_S)
 
     async def _deliver(self, data: bytes, transaction: Transaction) -> list[Outcome]:
-        with suppress(TransactionRejected):  # another mempool may still have it, so only the state decides
-            await (await self._chain.mempool.submit(data)).finalized()
-        outcomes = await self._chain.outcomes(transaction)
+        """Wait until a transaction has left the mempool, or one of its calls has an outcome. Return all outcomes."""
+        receipt = await self._chain.mempool.submit(data)
+        while True:  # a block may run only some of the calls, whose callers must not wait for the others
+            with anyio.move_on_after(LOOKUP_S) as waiting, suppress(TransactionRejected):
+                await receipt.finalized()  # after a rejection another mempool may have it, so only the state decides
+            outcomes = await self._chain.outcomes(transaction)
+            if not waiting.cancelled_caught or any(each is not None for each in outcomes):
+                break
         if any(isinstance(each, TransactionRejected) for each in outcomes):
             with suppress(NotReady):  # this node may lack the block that has added the key, or that a check needs
                 await self._chain.barrier()
@@ -178,7 +186,7 @@ class Sender:
                     waiter.has_ended.set()
             if again := [each for each in waiters if each.outcome is None]:
                 await anyio.sleep(RETRY_S)
-                self._queue = dict.fromkeys(each for each in again if each in self._waiters) | self._queue
+                self._queue |= dict.fromkeys(each for each in again if each in self._waiters)
         self._flights -= 1
         self._has_news.set()
         if not self._flights:
