@@ -169,3 +169,9 @@ async def test_the_api_follows_an_upgrade_that_a_token_has_approved():
                 assert await message_of(watch) == (await site.get("/calls/total")).json() == {"result": 3}
             assert "/calls/total" in (await site.get("/openapi.json")).json()["paths"]
             assert decode_schema((await site.get("/schema")).content).version == 2
+
+
+async def test_a_node_whose_key_may_not_sign_reads_and_sends_writers_to_another_node():
+    async with running() as first, site_at(await first.cluster.add_node(account=first.node.account)) as site:
+        assert code_of(await site.call("deposit", name="al", amount=1)) == (503, "not_ready")
+        assert result_of(await site.get("/calls/balance?name=al")) == 0

@@ -27,7 +27,7 @@ from bftkit.apps.replicated.http.users import User, Users
 from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.node.node import Node
 from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.errors import CommandFailed, NotReady, Rejected
+from bftkit.errors import CommandFailed, NotReady, Rejected, TransactionRejected
 
 DEFAULT_EXPIRY_MS = 60_000
 
@@ -216,14 +216,17 @@ class Api:
         else:
             expires_ms = _number("Bftkit-Expires", expires, now_ms + DEFAULT_EXPIRY_MS)
             call = Call(user.name, lane, _number("Bftkit-Number", number, 1), expires_ms, command)
-        has_result = True
+        has_result = False
         try:
-            return await self._node.submit_call(call, timeout=timeout)
+            result, has_result = await self._node.submit_call(call, timeout=timeout), True
+            return result
+        except (Rejected, CommandFailed):
+            has_result = True
+            raise
         except ValueError as error:
             raise Problem(ProblemCode.MALFORMED, str(error)) from None
-        except BaseException as error:
-            has_result = isinstance(error, Rejected | CommandFailed)
-            raise
+        except TransactionRejected as error:  # the fault is this node's, and another node of the account may sign
+            raise Problem(ProblemCode.NOT_READY, f"this node cannot sign the call: {error}") from None
         finally:
             if lane is None and has_result:
                 user.lanes.release(call)

@@ -40,7 +40,7 @@ class ProblemCode(Enum):
     QUOTA = 429, "The account has exceeded a quota of the chain."
     BUSY = 429, "The token has too many requests or unread responses at this node. Retry."
     DEFECT = 500, "An internal error has occurred; see the node's log."
-    NOT_READY = 503, "The node is stopping, or cannot reach a quorum. Retry, also at another node."
+    NOT_READY = 503, "The node is stopping, cannot reach a quorum, or may not sign. Retry, also at another node."
     OUTCOME_UNKNOWN = 504, "The command has no result yet. Retry only with the same `Idempotency-Key` or transaction."
 
     def __init__(self, status: int, meaning: str) -> None:
