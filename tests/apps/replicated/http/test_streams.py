@@ -10,6 +10,7 @@ from bftkit.apps.replicated import encode_call
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.http import connections, streams, users
 from bftkit.apps.replicated.node.events import EventBlock
+from bftkit.errors import BlockPruned
 from tests.apps.replicated.http.parts import Market, Offer, message_of, running, site_at
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -114,3 +115,16 @@ async def test_a_stopping_server_says_so():
             await message_of(socket)
         assert (await message_of(socket))["code"] == "not_ready"
         await socket.wait_closed()
+
+
+async def test_missing_events_end_the_stream_with_an_error():
+    async def pruned(after):
+        yield EventBlock(after + 1, 1, [])
+        raise BlockPruned("the next block is gone")
+
+    async with running() as site:
+        site.node.event_blocks = pruned
+        async with site.socket("/events") as socket:
+            assert [(await message_of(socket)).get("code") for _ in range(3)] == [None, None, "pruned"]
+            await socket.wait_closed()
+            assert socket.close_code == 4410
