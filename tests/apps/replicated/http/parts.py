@@ -47,6 +47,7 @@ class TooRich(Rejected):
 class Market(Replicated, events=[Paid]):
     accounts: Table[str, int]
     offers: Table[tuple[str, int], Offer]
+    motto: str = "fair"
 
     @command
     def deposit(self, name: str, amount: int, times: Literal[1, 2, 3] = 1) -> int:

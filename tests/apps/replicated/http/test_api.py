@@ -1,16 +1,18 @@
 """Calls, transactions and the other routes, in JSON and in msgpack."""
 
+import json
+
 import msgspec
 import pytest
 
 from bftkit import SigningKey, query
-from bftkit.apps.replicated import encode_call
+from bftkit.apps.replicated import Caller, Proof, ProofRequest, encode_call
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.model.schema import decode_schema
 from bftkit.apps.replicated.node.transaction import Transaction, sign
 from bftkit.chain import Block, Certificate
-from tests.apps.replicated.http.parts import Market, code_of, message_of, result_of, running, site_at, until
+from tests.apps.replicated.http.parts import Market, Offer, code_of, message_of, result_of, running, site_at, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -117,6 +119,36 @@ async def test_a_block_shows_its_calls():
         await site.post("/calls/deposit", call := msgspec.msgpack.encode(["deposit", 1.5]))
         assert (await site.get("/blocks/latest")).json()["calls"][0]["data"] == call.hex()
         assert (await site.get("/blocks/1")).json()["calls"] == []
+
+
+async def test_proofs_of_rows_fields_and_results():
+    async def proved(token=None, **request):
+        response = await site.request("POST", "/proofs", token, json=request)
+        return Proof.decode(bytes.fromhex(response.json()["proof"])).verify(site.cluster.genesis)
+
+    async with running(public=True) as site:
+        await site.call("offer", name="al", number=2**60, offer={"price": 3})
+        await site.call("deposit", None, {"Idempotency-Key": "k"}, name="al", amount=4)
+        assert (await proved(table="offers", key=["al", str(2**60)])).row(Market.offers, ("al", 2**60)) == Offer(3)
+        assert (await proved(table="accounts", key="bo", stale=True)).row(Market.accounts, "bo") is None
+        assert (await proved(field="motto")).field(Market.motto) == "fair"
+        eve, call = Caller(site.node.account, "eve"), Call("eve", "k", 1, 0, encode_call(Market.deposit, "al", 4))
+        binary = await site.post("/proofs", msgspec.msgpack.encode(ProofRequest(lane="k")))
+        for state in (
+            Proof.decode(binary.content).verify(site.cluster.genesis),
+            await proved("", lane="k", caller=eve),
+        ):
+            assert state.result(Market.deposit, eve, call) == 4
+        for request in [
+            *([], {}, {"row": "YQ=="}, {"lane": "k"}, {"field": "accounts"}, {"field": []}, {"table": "accounts"}),
+            *({"table": "accounts", "key": key} for key in (1, None, {}, "a" * 100_000)),
+            {"table": "motto", "key": 1},
+            {"lane": "\ud800", "caller": ["a", "b"]},
+            {"field": "motto", "since": 2**70},
+        ]:
+            response = await site.request("POST", "/proofs", "", content=json.dumps(request))
+            assert code_of(response) == (400, "malformed"), request
+        assert code_of(await site.post("/proofs", b"\x91")) == (400, "malformed")
 
 
 async def test_the_status_the_schema_and_the_metrics():

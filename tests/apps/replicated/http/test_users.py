@@ -14,7 +14,7 @@ from tests.apps.replicated.http.test_api import signed
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
 UNAUTHORIZED, FORBIDDEN = (401, "unauthorized"), (403, "forbidden")
-READS = {"balance", "bftkit.status", "blocks", "metrics", "events", "watch"}
+READS = {"balance", "bftkit.status", "blocks", "proofs", "metrics", "events", "watch"}
 ANY_TOKEN = {"status", "schema", "openapi.json"}
 
 
@@ -28,6 +28,7 @@ async def allowed(site, token):
         "bftkit.approve": await site.call("bftkit.approve", token, change=None),
         "bftkit.change_keys": await site.call("bftkit.change_keys", token, add=[], remove=[]),
         "transactions": await site.post("/transactions", signed(site.node, encode_call(Market.who)), token),
+        "proofs": await site.request("POST", "/proofs", token, json={"field": "motto"}),
         "blocks": await site.get("/blocks/1", token),
     }
     responses |= {name: await site.get(f"/{name}", token) for name in (*ANY_TOKEN, "metrics")}

@@ -69,6 +69,7 @@ class Api:
             "calls/": (("GET", "POST"), (), self._call),
             "transactions": (("POST",), (RELAY,), self._transaction),
             "blocks/": (("GET",), (READ,), self._block),
+            "proofs": (("POST",), (READ,), self._proof),
             "metrics": (("GET",), (READ,), self._metrics),
             "status": (("GET",), (), self._status),
             "schema": (("GET",), (), self._schema),
@@ -257,6 +258,20 @@ class Api:
                 user, len(block.payload), partial(self._version.block_json, block, certificate)
             )
         return Response(body, media_type=JSON)
+
+    async def _proof(self, request: Request, user: User, _: str) -> Response:
+        body = await self._body(request, user)
+        decode = partial(self._version.proof_request, body, is_json=not _is_msgpack(request))
+        asked = await self.users.convert(user, len(body), decode)
+        if asked.lane and asked.caller is None:
+            if not user.name:
+                raise Problem(ProblemCode.MALFORMED, "without a token, a request for a lane must name its `caller`")
+            asked = msgspec.structs.replace(asked, caller=(self._node.account, user.name))
+        proof = await self._node.prove(asked, timeout=self._config.timeout_s, name=user.title)
+        if _wants_msgpack(request):
+            return Response(proof.encode(), media_type=MSGPACK)
+        document = {"height": proof.header.height, "proof": proof.encode().hex()}
+        return Response(msgspec.json.encode(document), media_type=JSON)
 
     async def _status(self, *_: object) -> Response:
         node, status, genesis = self._node, self._node.validator.status(), self._node.validator.config.genesis

@@ -48,6 +48,11 @@ _LANE = [
         ("Bftkit-Expires", "The Unix time in milliseconds after which the call does not run.", _INTEGER),
     )
 ]
+_PROOF_REQUEST = _OBJECT | {
+    "oneOf": [{"required": names} for names in (["table", "key"], ["field"], ["lane"])],
+    "properties": {"table": _TEXT, "key": {}, "field": _TEXT, "lane": _TEXT, "since": _INTEGER}
+    | {"caller": {"type": "array", "prefixItems": [_TEXT, _TEXT]}, "stale": {"type": "boolean"}},
+}
 _STALE = {"name": "stale", "in": "query", "description": "Read without asking a quorum.", "schema": {"type": "boolean"}}
 _HEIGHT = {"name": "height", "in": "path", "required": True, "schema": _TEXT | {"pattern": "^([0-9]+|latest)$"}}
 
@@ -86,8 +91,11 @@ def describe(version: Version, *, is_public: bool) -> dict[str, Any]:
 def _fixed_paths() -> dict[str, Any]:
     text, both = {"text/plain": {"schema": _TEXT}}, _json(_OBJECT) | _BINARY
     relay = _operation("relay", "Relay a signed transaction, and wait for the result of each call.", both)
+    proof = _json(_OBJECT | {"properties": {"height": _INTEGER, "proof": _TEXT | {"pattern": BYTES_PATTERN}}})
+    prove = _operation("prove", "Prove a row, its absence, a field, or the last call in a lane.", proof | _BINARY)
     return {
         "/transactions": {"post": relay | {"requestBody": {"required": True, "content": _BINARY}}},
+        "/proofs": {"post": prove | {"requestBody": {"required": True, "content": _json(_PROOF_REQUEST) | _BINARY}}},
         "/blocks/{height}": {"get": _operation("block", "Get a block and its calls.", both, [_HEIGHT])},
         "/status": {"get": _operation("status", "Get the status of the chain and of this node.", _json(_OBJECT))},
         "/schema": {"get": _operation("schema", "Get the schema of the active version.", _BINARY)},

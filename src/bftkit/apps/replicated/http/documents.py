@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Context, localcontext
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 from msgspec import inspect as types
@@ -17,6 +17,7 @@ from msgspec import inspect as types
 from bftkit.apps.replicated.execution.events import BlockEvent, with_shapes
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.execution.user_code import failure_of
+from bftkit.apps.replicated.export.exact_json import from_json
 from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.model.active_schema import Calls, Program
 from bftkit.apps.replicated.model.calls import value_in
@@ -27,6 +28,7 @@ from bftkit.apps.replicated.model.shapes import decode_shape, fill_defaults, ren
 from bftkit.apps.replicated.model.values import Layout, with_defaults
 from bftkit.apps.replicated.node.events import EventBlock
 from bftkit.apps.replicated.node.transaction import decode, decode_payload
+from bftkit.apps.replicated.proofs.requests import ProofRequest
 from bftkit.chain import Block, Certificate
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import CommandFailed, Rejected
@@ -155,6 +157,28 @@ class Version:
         if (calls := self.calls.get(procedure.name)) is None:
             raise Problem(ProblemCode.MALFORMED, f"JSON cannot represent the arguments of {procedure.name}")
         return calls
+
+    def proof_request(self, body: bytes, *, is_json: bool) -> ProofRequest:
+        """Decode the request for a proof, or raise a Problem. In JSON, it may name its row."""
+        try:
+            if not is_json:
+                return msgspec.msgpack.decode(body, type=ProofRequest)
+            given = msgspec.convert(parse_json(body), dict[str, Any])
+            if "row" in given:
+                raise ValueError("name the row with `table` and `key`, or with `field`")
+            if (is_table := "table" in given) or "field" in given:
+                field = self.program.fields.get(name := given.pop("table" if is_table else "field"))
+                if field is None or (field.schema.keys is not None) != is_table or ("key" in given) != is_table:
+                    raise ValueError(f"{name!r} must be a `table` with a `key`, or a plain `field` without one")
+                given["row"] = field.row
+                if field.schema.keys is not None:
+                    plain = from_json(given.pop("key"), field.schema.keys)
+                    given["row"] = field.row_of(
+                        msgspec.convert(plain, get_args(field.annotation)[0], builtin_types=(bytes,))
+                    )
+            return msgspec.msgpack.decode(msgspec.msgpack.encode(given), type=ProofRequest)
+        except (TypeError, ArithmeticError, *DECODE_ERRORS) as error:
+            raise Problem(ProblemCode.MALFORMED, f"invalid request for a proof: {error}") from None
 
     def results_json(self, transaction: bytes, results: list[Result]) -> bytes:
         """Return the JSON document with the results of a transaction's calls."""
