@@ -44,6 +44,8 @@ _STOPS = offers.test_the_turns_cover_the_pool_in_time_if_propose_stops_at_what_d
 _SWEEPS = offers.test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads
 _FORGED = ingress.test_the_sender_of_forged_early_certificates_pays_for_one_signature
 _CHECKS = ingress.test_only_a_validators_valid_transactions_are_checked_for_free
+_COSTLY = offers.test_a_recheck_that_has_become_slow_ends_in_time_and_skips_no_sender
+_HANGS = offers.test_a_cancelled_recheck_of_a_whole_batch_finds_the_transaction_that_hangs
 _GO_ROUND = offers.test_transactions_that_are_good_only_alone_go_round
 _EXECUTED = intake.test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit
 _LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the_chain_has_passed_its_votes
@@ -180,6 +182,13 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          offers.test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time),
     ],
     "protocol.mempool.offers": [
+        ("a stale transaction is not offered", "Offers.make", "entries if each.checked_in < version", "entries if False",
+         offers.test_no_transaction_that_a_block_has_invalidated_is_offered, 900),
+        ("a recheck is made in batches", "Offers.make", "RECHECK_BATCH", "_ALL", _COSTLY),
+        ("a recheck ends in time", "Offers.make", "self._rechecked_in < version", "True", _COSTLY),
+        ("a stale sender is not swept", "Offers.make", "if lane not in first", "", _COSTLY),
+        ("an abandoned sweep narrows the next", "Offers.begin", "if self._is_open:", "if False:",
+         offers.test_a_sweep_is_narrow_again_after_a_view_was_lost_during_its_recheck),
         ("an omission starts turns", "Offers._give_turns", "while self._head():", "while False:",
          offers.test_junk_behind_a_paying_transaction_clogs_nothing, b"stop", 490),
         ("the head of the queue goes to the back", "Offers._extend", "_rotate(pool.queue, served)", "pass",
@@ -239,8 +248,8 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          offers.test_only_a_third_of_the_power_can_blame_an_offer, (1,)),
     ],
     "protocol.mempool.intake": [
-        ("a stale transaction is not offered", "Intake.offer", "< self.pool.version", "< 0",
-         offers.test_no_transaction_that_a_block_has_invalidated_is_offered, 900),
+        ("a cancelled recheck drops no batch", "Intake.on_admissions", "if count == 1", "if True", _HANGS),
+        ("a cancelled recheck is divided", "Intake.on_admissions", "max(1, count // SUSPECT_DIVISOR)", "count", _HANGS),
         ("transactions expire", "Intake.tick", "lifetime_ms <= now", "lifetime_ms < 0",
          offers.test_the_submitter_of_a_poisonous_transaction_learns_why),
         ("a removed transaction is not gossiped back", "Intake._why_removed", "< until", "< 0",

@@ -262,7 +262,7 @@ class Commit(msgspec.Struct, frozen=True, tag="commit"):
 class Admit(msgspec.Struct, frozen=True, tag="admit"):
     """Run the mempool's stateful check on each value, and return an `Admission`, a refusal or an error.
 
-    The answer of a cancelled call may end with the value whose check has not returned.
+    The answer of a cancelled call ends with the value whose check has not returned, or is empty if that is unknown.
     """
 
     values: list[Any]

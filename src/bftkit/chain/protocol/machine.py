@@ -624,7 +624,7 @@ class Machine:
             if isinstance(call, events.Validate):
                 context.outputs.append(events.Cancel(False))
             elif isinstance(call, events.Admit):
-                context.outputs.append(events.Cancel([text] * len(call.values)))
+                context.outputs.append(events.Cancel([]))
             elif isinstance(call, events.Export):  # any peer can ask again, so the other calls get most of the time
                 self._wants_export, self._next_export = False, context.now + 8 * limit_ms
                 context.outputs.append(events.Cancel())

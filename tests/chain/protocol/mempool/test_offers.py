@@ -9,9 +9,9 @@ import pytest
 
 from bftkit import ApplicationError
 from bftkit.chain import Admission
-from bftkit.chain.protocol.events import Propose, Removed, Submitted, Woken
+from bftkit.chain.protocol.events import Admit, Propose, Removed, Submitted, Woken
 from bftkit.chain.protocol.mempool.intake import RECHECK_BYTES
-from bftkit.chain.protocol.mempool.offers import MIN_WINDOW, SWEEP_TIMEOUTS
+from bftkit.chain.protocol.mempool.offers import MIN_WINDOW, RECHECK_BATCH, SWEEP_TIMEOUTS, SWEEP_WIDTH
 from bftkit.chain.protocol.messages import FetchVoucher, Proposal, Transactions
 from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, split
 from bftkit.testing.simulator.node import ChainNode
@@ -642,6 +642,60 @@ def test_a_cancelled_recheck_drops_only_the_transaction_that_has_hung():
     rig.ledger.admit = lambda values: [Admission(), "it hangs"]
     rig.grow()
     assert [each.data for each in rig.machine.intake.pool.entries.values()] == HONEST[:1] + HONEST[2:]
+
+
+def test_a_cancelled_recheck_of_a_whole_batch_finds_the_transaction_that_hangs():
+    class Node(ChainNode):
+        def _perform(self, output, store) -> None:
+            hangs = isinstance(output, Admit) and self.ledger.height and waiting[5] in output.values
+            self.call_us = {"admit": 10**12} if hangs else {}
+            super()._perform(output, store)
+
+    world, waiting = world_with(), [OMITTED + b"%d" % each for each in range(40)]
+    world.nodes[1].__class__ = Node
+    submit(world, *waiting, HONEST[0])
+    world.expect("the refusal", lambda: world.checks.height and reason(world, waiting[5]), 30_000)
+    assert [each for each in waiting if reason(world, each)] == [waiting[5]]
+
+
+def with_wide_sweeps() -> Leader:
+    """Return a leader whose next sweep has its whole pool, which is stale."""
+    rig, _ = behind_heavy(3_000, filter, lambda _: TICK // 2, 6, SWEEP_TIMEOUTS * TIMEOUT)
+    rig.now += SWEEP_TIMEOUTS * TIMEOUT
+    rig.submit(b"$")
+    return rig
+
+
+def test_a_recheck_that_has_become_slow_ends_in_time_and_skips_no_sender():
+    def slow(values):
+        rig.now += len(values) * TICK // (2 * RECHECK_BATCH)
+        return usual(values)
+
+    rig = with_wide_sweeps()
+    usual, rig.ledger.admit, began, rig.outputs = rig.ledger.admit, slow, rig.now, []
+    sweep = rig.machine.intake.pool.sweep
+    before = [lane.ready(0).data for lane in sweep]
+    rig.change_view(leader=0)
+    assert rig.open and rig.now - began < 3 * TICK
+    offered = {each for call in rig.of_kind(Propose) for each in call.context.transactions}
+    others = [each for each in before if each not in offered]
+    assert [lane.ready(0).data for lane in sweep][: len(others)] == others
+    assert next(iter(sweep)).ready(0).data != before[0] and len(others) > 2_000
+
+
+def test_a_sweep_is_narrow_again_after_a_view_was_lost_during_its_recheck():
+    rig = with_wide_sweeps()
+    offers = rig.machine.intake.offers
+    offers.begin(leads=True, is_required=False)
+    while not offers._is_open:
+        if isinstance(offer := offers.make(set()), list):
+            rig.machine.intake.pool.recheck(offer, rig.ledger.admit([each.data for each in offer]))
+        else:
+            offer.contents, offer.taken = {offer.entries[0].data}, offer.entries[:1]
+            offers.on_outcome(offer)
+    rig.outputs = []
+    rig.change_view(leader=0)
+    assert MIN_WINDOW < max(len(call.context.transactions) for call in rig.of_kind(Propose)) < 2 * SWEEP_WIDTH
 
 
 def test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time():

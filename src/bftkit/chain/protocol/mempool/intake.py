@@ -17,7 +17,7 @@ from bftkit.chain.protocol.block import Block
 from bftkit.chain.protocol.context import Context, MempoolRules
 from bftkit.chain.protocol.events import Admit, Outcome, Report
 from bftkit.chain.protocol.mempool.offers import Offer, Offers
-from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, PEER_DIVISOR, Admission, Entry, Pool
+from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, PEER_DIVISOR, Admission, Entry, Pool, first_batch
 from bftkit.chain.protocol.messages import BATCH_BYTES, Acknowledgement, Transactions
 from bftkit.chain.protocol.validator_set import short
 from bftkit.errors import ApplicationError, TransactionRejected
@@ -34,8 +34,8 @@ MAX_ADMITTED = {True: 256, False: 32}
 RECHECK_BYTES = 8 << 10
 """How much the transactions of a routine recheck may count towards the pool's size, on average."""
 
-MAX_ROUNDS = 4
-"""Number of rechecks for one offer, each of which may refuse transactions, after which it omits the stale ones."""
+SUSPECT_DIVISOR = 16
+"""Into how many parts a cancelled recheck is divided, if it is unknown which transaction has hung."""
 
 _PORTIONS = {True: 32, False: 4}  # transactions in one turn of a source with power, and of another
 _DUPLICATES_PER_CHECK = 8  # they cost about as much
@@ -99,7 +99,7 @@ class Intake:
         self._executed: list[bytes] = []
         self._verdicts: dict[bytes, tuple[Any, str]] = {}
         """The valid transactions in the proposals for the next block, which the application has had checked."""
-        self._verdict_bytes = self._served = self._rounds = 0
+        self._verdict_bytes = self._served = 0
         self._longest = 0
         """The length of the longest transaction that may be in the pool."""
         self._has_news = False
@@ -226,17 +226,21 @@ class Intake:
         """Return the stateful check for some stale transactions, and for those that have passed the stateless one."""
         if not (self._has_news or self._rechecks):
             return None
-        old = self.pool.stale(self._rechecks, self._rechecks * RECHECK_BYTES)
+        stale = self.pool.stale(self._rechecks, self._rechecks * RECHECK_BYTES)
+        old = first_batch(stale, len(stale))
+        self._rechecks = len(stale) - len(old)
+        if self._rechecks or any(each.batch_limit <= len(old) for each in old):
+            return self._ask(old, [])
         new, self._unanswered = self._unanswered, []
-        self._rechecks, self._has_news = 0, bool(new)
-        return self._ask(old, new or self._release_in_turns())
+        self._has_news = bool(new)
+        if (new := new or self._release_in_turns()) or old:
+            return self._ask(old, new)
+        self._acknowledge()
+        return None
 
-    def _ask(self, old: list[Entry], new: list[Entry]) -> Admit | None:
+    def _ask(self, old: list[Entry], new: list[Entry]) -> Admit:
         self._asked = sorted(old, key=attrgetter("arrival")), new
-        values = [entry.verdict[0] for entries in self._asked for entry in entries if entry.verdict]
-        if not values:
-            self._acknowledge()
-        return Admit(values) if values else None
+        return Admit([entry.verdict[0] for entries in self._asked for entry in entries if entry.verdict])
 
     def _release_in_turns(self) -> list[Entry]:
         entries: list[Entry] = []
@@ -276,6 +280,12 @@ class Intake:
     def on_admissions(self, answers: Sequence[Admission | str | ApplicationError]) -> bool:
         """Apply the answer to an `Admit`, and return whether the pool has anything new to propose."""
         (old, new), self._asked, context = self._asked, ([], []), self._context
+        if not answers:  # any of them may have hung, so an admitted one is dropped only if it was alone
+            self._rechecks, count = 0, len(old) + len(new)
+            for entry in old:
+                entry.batch_limit = max(1, count // SUSPECT_DIVISOR)
+            old = old if count == 1 else []
+            answers = ["admit has not returned in time"] * (len(old) + len(new))
         if fault := next((each for each in answers if isinstance(each, ApplicationError)), None):
             context.outputs.append(Report("admit-failed", f"refused a transaction: {fault}"))
         admissions = [each if isinstance(each, Admission) else str(each) for each in answers]
@@ -332,16 +342,7 @@ class Intake:
         """
         self._contents = {block.hash: self._hashes_in(block) for block in pending}
         offer = self.offers.make({digest for hashes in self._contents.values() for digest in hashes})
-        if stale := [entry for entry in offer.entries if entry.checked_in < self.pool.version]:
-            if self._rounds < MAX_ROUNDS and (call := self._ask(stale, [])):
-                self._rounds += 1
-                return call
-            first = {entry.lane: entry.position for entry in reversed(stale)}
-            offer.entries = [each for each in offer.entries if each.position < first.get(each.lane, each.position + 1)]
-            offer.swept = [lane for lane in offer.swept if lane not in first]
-            offer.is_full, offer.has_more = False, True
-        self._rounds = 0
-        return offer
+        return offer if isinstance(offer, Offer) else self._ask(offer, [])
 
     # --- Leaving -----------------------------------------------------------------------------------------------------
 

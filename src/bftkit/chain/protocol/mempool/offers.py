@@ -23,7 +23,7 @@ from itertools import islice
 from typing import TypeVar
 
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.mempool.pool import FRAMING_BYTES, Entry, Lane, Pool
+from bftkit.chain.protocol.mempool.pool import FRAMING_BYTES, Entry, Lane, Pool, first_batch
 
 MIN_WINDOW = 64
 """The fewest of the best transactions in an offer, and the fewest senders in a sweep."""
@@ -39,6 +39,12 @@ TURN_DIVISOR = 8
 
 HOLD_TIMEOUTS = 16
 """The longest hold, in leader timeouts. After a failure that has cost a view, it is the shortest."""
+
+RECHECK_BATCH = 256
+"""The most stale transactions of an offer in one stateful check. The search looks at the time between two checks."""
+
+MAX_ROUNDS = 4
+"""How often one offer is made again after a recheck, which may refuse transactions. Then it omits the stale ones."""
 
 _ALL = 1 << 30
 
@@ -94,11 +100,15 @@ class Offers:
         self._payers: list[Entry] = []
         """The last entries that were taken. Their senders may have more."""
         self._pending: set[bytes] = set()
+        self._is_open = False
+        """Whether an offer with a sweep has no outcome yet."""
         self.begin(leads=False, is_required=False)
 
     def begin(self, *, leads: bool, is_required: bool) -> None:
         """Start a search. A follower's ends when it has found work, because it only needs to know that there is any."""
         self._leads, self._is_required = leads, is_required
+        if self._is_open:  # the last search was abandoned, perhaps because its sweep has cost the view
+            self._width = SWEEP_WIDTH
         now = self._asked_at = self._spare_until = self._context.now
         self._deadline = now + self._context.tick_ms
         if leads:
@@ -119,6 +129,12 @@ class Offers:
         self._size, self._calls, self._last = 1, 0, Offer()
         self._search = self._find_block()
         self._make = next(self._search)
+        self._begin_offer()
+
+    def _begin_offer(self) -> None:
+        self._stale: list[Entry] = []
+        """The entries of the next offer that wait for their recheck."""
+        self._rounds, self._rechecked_in, self._is_open = 0, -1, False
 
     @property
     def is_late(self) -> bool:
@@ -130,10 +146,29 @@ class Offers:
         """Whether another search might find what this one has had no time for."""
         return self.is_late and self._calls > 1
 
-    def make(self, pending: set[bytes]) -> Offer:
-        """Return the next offer, without the transactions whose hashes are `pending`."""
-        self._pending = pending
-        offer = self._make()
+    def make(self, pending: set[bytes]) -> Offer | list[Entry]:
+        """Return the next offer, without the transactions whose hashes are `pending`, or first some to recheck.
+
+        The recheck gets a tick, and at least one batch in the current state. The offer omits what is still stale then.
+        """
+        self._pending, context, version = pending, self._context, self._pool.version
+        has_time = context.now < min(self._asked_at, self._deadline) + context.tick_ms or self._rechecked_in < version
+        while True:
+            while has_time and (batch := first_batch(self._stale, RECHECK_BATCH)):
+                del self._stale[: len(batch)]
+                if batch := [each for each in batch if each.data and each.checked_in < version]:
+                    self._rechecked_in = version
+                    return batch
+            offer = self._make()
+            self._is_open = bool(offer.swept)
+            self._stale = [each for each in offer.entries if each.checked_in < version]
+            if not (self._stale and has_time and self._rounds < MAX_ROUNDS):
+                break
+            self._rounds += 1
+        if first := {each.lane: each.position for each in reversed(self._stale)}:
+            offer.entries = [each for each in offer.entries if each.position < first.get(each.lane, each.position + 1)]
+            offer.swept = [lane for lane in offer.swept if lane not in first]
+            offer.is_full, offer.has_more = False, True
         offer.needs_verdict |= self._is_wary
         return offer
 
@@ -143,6 +178,7 @@ class Offers:
         If `validate` then refuses the block, call this again with the problem.
         """
         self._fit_width(len(offer.swept))
+        self._begin_offer()
         self._payers = offer.taken[-MIN_WINDOW:] or self._payers
         if offer.problem:
             offer.contents, offer.taken = None, []

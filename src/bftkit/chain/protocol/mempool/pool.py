@@ -84,6 +84,8 @@ class Entry:
     position: int = 0
     checked_in: int = 0
     """The version of the state in which the stateful check has last passed."""
+    batch_limit: int = 1 << 30
+    """The most transactions in a stateful check with this one. It falls when such a check is cancelled."""
 
     @property
     def size(self) -> int:
@@ -410,6 +412,14 @@ class Pool:
             if lane.held_until is not None and not lane.problem:
                 lane.held_until = None
                 self._place(lane)
+
+
+def first_batch(entries: list[Entry], limit: int) -> list[Entry]:
+    """Return the first entries, as many as one stateful check may have."""
+    for index, entry in enumerate(entries):
+        if index >= (limit := min(limit, entry.batch_limit)):
+            return entries[:index]
+    return entries[:]
 
 
 def _sequence_problem(admission: Admission) -> str | None:
