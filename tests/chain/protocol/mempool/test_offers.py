@@ -356,6 +356,51 @@ def test_a_sweep_gives_the_gas_to_the_highest_priority():
     assert HONEST[1] in rig.final
 
 
+def with_gas(limit, **kinds: tuple[int, int]) -> Leader:
+    """Return a leader whose blocks have 100 gas. A transaction's first word determines its priority and its gas."""
+
+    def kind(transaction):
+        return kinds[transaction.split()[0].decode()]
+
+    def propose(context):
+        taken: list[bytes] = []
+        for each in limit(lambda each: sum(kind(one)[1] for one in (*taken, each)) <= 100, context.transactions):
+            taken.append(each)  # noqa: PERF402
+        return join(taken)
+
+    rig = Leader(max_payload_bytes=100_000)
+    rig.ledger.admit = lambda values: [Admission(priority=kind(each)[0]) for each in values]
+    rig.ledger.propose = propose
+    return rig
+
+
+def test_a_decoy_that_has_kept_the_gas_from_a_sweep_stays_in_the_block():
+    rig = with_gas(filter, bait=(5, 1), heavy=(4, 100), tiny=(3, 1), decoy=(2, 99), honest=(1, 1))
+    rig.change_view(leader=1)
+    heavy = [b"heavy %d" % each for each in range(400)]
+    rig.submit(*heavy)
+    paying(rig, 1, lambda _: [b"bait"])  # the offers shrink
+    rig.submit(b"bait 2", b"decoy", HONEST[1], b"tiny")
+    pool = rig.machine.intake.pool
+    lanes = {each.data: each.lane for each in pool.entries.values()}
+    for each in (b"tiny", *heavy[-MIN_WINDOW:], HONEST[1], b"decoy"):  # the first sweep ends before the tiny one
+        pool.sweep.move_to_end(lanes[each], last=False)
+    rig.change_view(leader=0)
+    assert any(b"tiny" in call.context.transactions for call in rig.of_kind(Propose))
+    assert {b"decoy", HONEST[1]} & set(rig.finish())
+
+
+def test_a_sender_does_not_lose_its_turn_to_a_decoy_at_which_propose_stops():
+    rig = with_gas(takewhile, bait=(5, 1), tiny=(3, 1), decoy=(2, 100), honest=(1, 1))
+    rig.change_view(leader=1)
+    rig.submit(HONEST[0], b"decoy", b"tiny", b"bait")
+    rig.ledger.propose, usual = lambda context: next(calls, usual)(context), rig.ledger.propose
+    calls = iter([lambda _: b"bait"])  # as if the first offer had stopped at better ones
+    rig.change_view(leader=0)
+    turn = b"bait", b"tiny", HONEST[0]
+    assert rig.finish() == list(turn) and turn in [call.context.transactions for call in rig.of_kind(Propose)]
+
+
 def test_a_later_transaction_of_its_sender_ends_no_hold():
     rig = Leader(propose=lambda context: None)
     rig.ledger.admit = lambda values: [Admission(sender=each[:1]) for each in values]

@@ -290,7 +290,7 @@ class Offers:
                 self._pool.reopen([alone.taken[0].lane], is_taken=True)
                 if self.is_late and not kept.taken:
                     return alone
-                kept, is_full = yield from self._extend(kept, set(best.taken))
+                kept, is_full = yield from self._extend(kept)
                 if is_full:
                     return kept
             elif alone.entries and alone.entries[0].data:
@@ -302,34 +302,35 @@ class Offers:
             if self.is_late:
                 break
         if kept is best and self._sweeps and best.is_partial:
-            kept, _ = yield from self._extend(kept, set(best.taken))
+            kept, _ = yield from self._extend(kept)
         return kept
 
-    def _extend(self, kept: Offer, settled: set[Entry]) -> _Calls[tuple[Offer, bool]]:
+    def _extend(self, kept: Offer) -> _Calls[tuple[Offer, bool]]:
         """Add senders to what is taken: a sweep, and from the queue twice as many each time while all are taken.
 
-        The entries that are not `settled` may lose their places to higher priorities.
+        What is taken stays in all later offers, because the senders behind it count as served. So only the entries that
+        one offer has added can lose their places to higher priorities, in a second offer that repeats them all.
 
         Returns:
             The offer with the most complete payload, and whether the search should end with it.
         """
-        pool, sweeps = self._pool, self._sweeps
+        pool, sweeps, is_longer = self._pool, self._sweeps, False
         while True:
             head, lanes = [*islice(pool.queue, 1)], [*islice(pool.queue, self._size)]
             offer = yield partial(self._after, kept.taken, lanes, sweeps=sweeps)
-            self._on_swept(offer)
+            # If the last call has used up the gas, a sweep that was not due keeps its chance for the next block.
+            if self._unswept or not is_longer or len(offer.taken) > len(kept.taken):
+                self._on_swept(offer)
             self._unserved = max(0, self._unserved - 1)
             if not offer.taken:
                 if self._size == 1 and not self._sweeps:  # otherwise another sender may be the cause
                     self._served.update(head)
                 self._size, self._sweeps = 1, False
                 return kept, False
-            self._served.update(served := head + [each.lane for each in offer.taken])
+            is_longer = len(offer.taken) > len(kept.taken)
+            kept = (yield from self._rank(offer, set(kept.taken), head)) if self._sweeps else offer
+            self._served.update(served := head + [each.lane for each in kept.taken])
             _rotate(pool.queue, served)
-            is_longer, kept = len(offer.taken) > len(kept.taken), offer
-            if self._sweeps and (ranked := _ranked(offer, settled)):
-                other = yield partial(self._after, ranked, [])
-                kept = offer if set(other.taken) <= set(offer.taken) else other
             if self.is_late or len(offer.taken) >= self._allowed:
                 return kept, True
             if self._sweeps:
@@ -341,6 +342,18 @@ class Offers:
             was_wide, self._size = self._size >= MIN_WINDOW, min(2 * self._size, _ALL)
             if not is_longer or offer.taken != offer.entries:
                 return kept, was_wide and not is_longer
+
+    def _rank(self, offer: Offer, settled: set[Entry], head: list[Lane]) -> _Calls[Offer]:
+        """Let the highest priorities among the added entries take the gas, and return the offer to build on."""
+        if not (ranked := _ranked(offer, settled)):
+            return offer
+        other = yield partial(self._after, ranked, [])
+        if set(other.taken) <= set(offer.taken):
+            return offer
+        if any(each.lane in head and each not in other.taken for each in offer.taken):
+            # `propose` may have stopped before it, so the sender whose turn it is must follow what is taken.
+            other = yield partial(self._after, other.taken, head)
+        return other if other.taken else offer
 
     def _has_room(self, offer: Offer) -> bool:
         """Return whether what is taken leaves an eighth of the payload."""
