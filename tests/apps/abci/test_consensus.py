@@ -139,7 +139,7 @@ async def test_parameters_limit_the_bytes_and_the_gas_of_a_block(tmp_path, versi
             await node.rpc("broadcast_tx_async", tx=transaction)
         released.set()
         await node.commit(b"1=end")
-        asked = [(each.height, each.time.seconds, *each.txs) for each in node.application.calls("prepare_proposal")]
+        asked = [(each.height, each.time, *each.txs) for each in node.application.calls("prepare_proposal")]
         assert all(one != other for one, other in pairwise(asked))
         found = (await node.rpc("tx_search", query="tx.height>3"))["txs"]
         assert len({each["height"] for each in found}) == len(found) == 4

@@ -1,5 +1,6 @@
 """Generated blocks, snapshots and RPC requests. Each test runs one node in a thread for all of its examples."""
 
+import dataclasses
 import io
 import json
 import warnings
@@ -101,6 +102,9 @@ async def check_block(node, transactions, max_bytes, added):
     context = ProposalContext(3, block.time_ms, block.proposer, certificate, (), 1 << 20, True, tuple(transactions))
     try:
         assert (await application.propose(context) or b"") == payload_of(expected)
+        await application.propose(dataclasses.replace(context, time_ms=context.time_ms ^ 1))
+        if application.version == "0.38":  # an answer is reused only for the same millisecond
+            assert node.application.calls("prepare_proposal")[-1].time.nanos // 10**6 == (context.time_ms ^ 1) % 1_000
     except ApplicationError as error:
         raise AssertionError(f"the proposer stops although its application is correct: {error}") from None
 

@@ -242,6 +242,8 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          offers.test_a_stream_of_transactions_that_only_the_other_validators_refuse_stops_no_chain, "pbft"),
     ],
     "protocol.consensus.proposer": [
+        ("a search has one time", "Proposer.next_call", " - context.timeout_ms", "",
+         offers.test_all_calls_for_one_block_have_its_time),
         ("a follower validates its work", "Proposer.on_verdict", "problem is not None", "False",
          offers.test_a_poisonous_transaction_is_isolated_at_once_and_deposes_no_leader, "refused"),
         ("a search builds only on valid payloads", "Proposer.on_payload", "offer.needs_verdict", "False",

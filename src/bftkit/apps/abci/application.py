@@ -86,7 +86,7 @@ class AbciApplication:
         """The state after the last committed block, or None before the handshake or the end of state sync."""
         self._stored_height = self._retain_height = 0
         self._prepared: tuple[object, list[bytes]] | None = None
-        """What `PrepareProposal` was last asked, with the time in seconds, and its answer."""
+        """What `PrepareProposal` was last asked, and its answer."""
         self.is_stopping: anyio.Event = anyio.Event()
         """Ends the call that waits at the halt height. The validator's stop would otherwise wait for it."""
 
@@ -165,8 +165,7 @@ class AbciApplication:
         transactions = await self._reap(context.transactions)
         if self.version == "0.38" and (transactions or context.required):
             # If the gas is used up, many offers for one block differ only in transactions that do not fit.
-            second = context.time_ms // 1_000
-            question = context.height, second, context.last_certificate, context.evidence, transactions
+            question = context.height, context.time_ms, context.last_certificate, context.evidence, transactions
             if self._prepared is None or self._prepared[0] != question:
                 self._prepared = question, await self._prepare(context, transactions)
             transactions = self._prepared[1]

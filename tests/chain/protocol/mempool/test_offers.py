@@ -167,6 +167,20 @@ def test_a_limit_on_gas_neither_drops_nor_reorders(most):
     assert rig.final == transactions
 
 
+def test_all_calls_for_one_block_have_its_time():
+    def propose(context):
+        rig.now += 1
+        return join(context.transactions[:1])
+
+    rig = Leader()
+    rig.change_view(leader=1)
+    rig.submit(*HONEST)
+    rig.ledger.propose, rig.outputs = propose, []
+    rig.change_view(leader=0)
+    times = [call.context.time_ms for call in rig.of_kind(Propose)]
+    assert len(times) > 2 and set(times) == {rig.open[0].time_ms}
+
+
 def paying(rig: Leader, blocks: int, attack) -> list[list[bytes]]:
     """Return some blocks. The attacker's transactions for each one and an honest one arrive before its first offer."""
     made = []

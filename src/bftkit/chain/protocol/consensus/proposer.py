@@ -88,6 +88,8 @@ class Proposer:
         """The block that the last call has yielded, if `validate` must judge it before anything follows from it."""
         self._searching: _Place | None = None
         """The block for which the mempool is making further offers."""
+        self._time_ms = 0
+        """That block's time. It is the same in all calls, so an application can reuse its work."""
         self._is_woken = False
         """Whether work has arrived since the first call of `propose` for this block."""
 
@@ -193,13 +195,14 @@ class Proposer:
             return None
         if self._searching != _place_of(proposals):
             self._searching, self._is_woken = _place_of(proposals), False
+            self._time_ms = self._peers.time_ms()
             if self._mempool is not None:
                 self._mempool[0].offers.begin(leads=ordering.leader == context.key, is_required=required)
         if isinstance(offer := self._mempool[0].offer(pending) if self._mempool else Offer(), Admit):
             return offer
         draft = ProposalContext(
             state.height + len(ancestors) + 1,
-            max(self._peers.time_ms(), earliest_ms),
+            max(self._time_ms, self._peers.time_ms() - context.timeout_ms, earliest_ms),  # a search may have paused
             context.key,
             self._votes.last_certificate(),
             self._evidence.for_block(ancestors),
