@@ -2,10 +2,12 @@
 
 import inspect
 import threading
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from hashlib import sha256
+from time import thread_time
 from typing import Any, Generic, TypeVar
 
 from anyio import get_cancelled_exc_class
@@ -239,6 +241,8 @@ class MempoolLink:
         self.intake: Intake = intake
         self.workers: Workers = workers
         self._receipts: dict[bytes, Receipt] = {}
+        self.costs: deque[tuple[bytes, float]] = deque()
+        """The peers that the validator must charge for `admit`, with the seconds. Any thread may append."""
         self.unchecked_bytes: int = 0
         self.has_room: Signal = Signal()
         self._thread, self._call_soon = threading.get_ident(), partial(thread_safe_caller(), callback_context().run)
@@ -255,22 +259,27 @@ class MempoolLink:
 
         def plain(values: list[Any]) -> list[Any]:
             admissions: list[Admission | str | ApplicationError] = []
-            for value in values:
+            for value, payer in zip(values, self.intake.payers(), strict=True):
+                began = thread_time()
                 try:
                     admissions.append(_checked(admit(value)))
                 except Exception as error:
                     admissions.append(_refusal(error))
+                self._charge([payer], began)
             return admissions
 
         async def awaiting(values: list[Any]) -> list[Any]:
             admissions: list[Admission | str | ApplicationError] = []
-            for value in values:
+            for value, payer in zip(values, self.intake.payers(), strict=True):
+                began = thread_time()
                 try:
                     admissions.append(_checked(admit and await admit(value)))
                 except get_cancelled_exc_class():  # the call ends here, and the others are not to blame
                     return [*admissions, "admit has not returned in time"]
                 except Exception as error:
                     admissions.append(_refusal(error))
+                finally:
+                    self._charge([payer], began)
             return admissions
 
         async def together(values: list[Any]) -> list[Any]:
@@ -283,9 +292,22 @@ class MempoolLink:
                     return [_refusal(error)]
             return await together(values[: len(values) // 2]) + await together(values[len(values) // 2 :])
 
+        async def many(values: list[Any]) -> list[Any]:
+            payers, began = self.intake.payers(), thread_time()
+            try:
+                return await together(values)
+            finally:
+                self._charge(payers, began)
+
         if admit_many is not None:
-            return together
+            return many
         return awaiting if admit is None or inspect.iscoroutinefunction(admit) else plain
+
+    def _charge(self, payers: list[bytes | None], began: float) -> None:
+        """Divide this thread's CPU time since `began` equally between some transactions."""
+        if any(payers):
+            seconds = (thread_time() - began) / len(payers)
+            self.costs.extend([(payer, seconds) for payer in payers if payer])
 
     def submit(self, transaction: bytes) -> Receipt:
         """Queue a transaction, unless it already has a receipt."""

@@ -590,10 +590,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             self._link.on_outcome(output)
 
     def _on_worked(self, job: events.Work, results: list[tuple[Any, float]]) -> None:
-        for task, (_, seconds) in zip(job.tasks, results, strict=False):
-            if isinstance(task, events.Received):  # the votes of other peers have waited for it
-                self._outboxes.charge(task.peer, seconds)
-        self._driver.submit(events.Worked(job.shard, [result for result, _ in results]))
+        self._driver.submit(events.Worked(job.shard, [each[0] for each in results], [each[1] for each in results]))
 
     def _stop(self) -> None:
         self._is_running, self._has_stopped = False, True
@@ -609,6 +606,8 @@ class Validator(anyio.AsyncContextManagerMixin):
         if machine.execution.height != self._height:
             self._height = machine.execution.height
             self._has_committed.notify()
+        while self._link is not None and self._link.costs:
+            self._outboxes.charge(*self._link.costs.popleft())
         self._announce(machine)
 
     @asynccontextmanager

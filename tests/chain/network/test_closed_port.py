@@ -10,11 +10,11 @@ import pytest
 
 from benchmarks.bank import Bank, transfer
 from bftkit import Genesis, Validator, ValidatorConfig
-from bftkit.chain import read_config, write_genesis
+from bftkit.chain import Admission, Mempool, mempool, read_config, write_genesis
 from bftkit.chain.network import tls
 from bftkit.chain.network.tls_stream import MESSAGE
 from bftkit.chain.protocol import barrier, events
-from bftkit.chain.protocol.messages import CODEC, FetchBlocks, Status
+from bftkit.chain.protocol.messages import CODEC, FetchBlocks, Status, Transactions
 from bftkit.chain.runtime import work
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.errors import ConfigurationError, NoQuorum
@@ -74,16 +74,43 @@ async def test_the_work_for_a_peers_message_is_charged_to_its_budget(index, mess
             assert max(charges) > 0.02
 
 
+@pytest.mark.parametrize("kind", ["plain", "coroutine", "many"])
+async def test_a_stranger_pays_for_admit(kind):
+    def plain(_):
+        clock[0] += 100
+        return Admission()
+
+    async def coroutine(value):
+        return plain(value)
+
+    async def many(values):
+        return list(map(plain, values))
+
+    clock, charges, notary = [0], [], AsyncNotary()
+    admit = {"admit_many": many} if kind == "many" else {"admit": plain if kind == "plain" else coroutine}
+    notary.mempool = Mempool(bytes, **admit, split=lambda payload: [])
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(mempool, "thread_time", lambda: clock[0])
+        async with node(0, application=notary, public=True) as validator:
+            patch.setattr(validator._outboxes, "charge", lambda _, seconds: charges.append(seconds))
+            await (await notary.mempool.submit(b"own")).admitted()
+            stream = await join(stack, validator, identity(network=GENESIS.hash))
+            stream.write(MESSAGE, CODEC.encode(Transactions(0, (b"one", b"two"))))
+            await until(lambda: len(validator._machine.intake.pool.entries) == 3)
+    assert [each for each in charges if each >= 50] == [100, 100]
+
+
 async def test_the_time_of_a_worker_is_charged_to_the_sender():
     async with node(0) as validator:
-        charges, scope = [], events.Scope(GENESIS.hash, 0, 0, "pbft", b"", ())
+        inputs, scope = [], events.Scope(GENESIS.hash, 0, 0, "pbft", b"", ())
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(work, "thread_time", count(step=2).__next__)
             patch.setattr(validator._workers, "submit", lambda _, run, items, done: done(list(map(run, items))))
-            patch.setattr(validator._outboxes, "charge", lambda *charge: charges.append(charge))
-            patch.setattr(validator._driver, "submit", lambda event: None)
+            patch.setattr(validator._driver, "submit", inputs.append)
             validator._perform(events.Work(0, scope, [events.Received(PUBLIC[7], CODEC.encode(Status(0))), None]))
-        assert charges == [(PUBLIC[7], 2)]
+        assert [each.seconds for each in inputs] == [[2, 2]]
+        validator._machine.context.spend(PUBLIC[7], 2)
+        assert validator._tls._strangers._balance < 0
 
 
 async def test_idle_strangers_do_not_lock_a_listed_full_node_out(caplog, monkeypatch):

@@ -57,7 +57,7 @@ class Rig(Lone):
             for task in job.tasks[:count]
         ]
         self.jobs.remove(job)
-        self.settle(events.Worked(job.shard, results))
+        self.settle(events.Worked(job.shard, results, [1.0] * len(results)))
 
     def outcome(self, transaction: bytes) -> events.Outcome:
         digest = sha256(transaction).digest()
@@ -210,6 +210,32 @@ def test_only_a_validators_valid_transactions_are_checked_for_free():
     rig.settle(rig.message(1, batch(100, b"invalid")), rig.message(2, batch(70)), rig.message(3, Status(0)))
     rig.settle(rig.message(STRANGER, batch(30, b"other")))
     assert +charged == {rig.keys[1]: 100, None: 70, rig.keys[STRANGER]: 30}
+
+
+def test_the_source_of_a_batch_pays_for_its_sorting_out_unless_a_correct_validator_might_send_it():
+    rig, taken = Rig(), []
+    usual, rig.machine.intake._take = rig.machine.intake._take, lambda *both: taken.append(1) or usual(*both)
+    charged, empty = metered(rig, taken), Transactions(7, (b"",) * 300)
+    rig.settle(rig.message(STRANGER, Transactions(7, (b"a",) * 200)), rig.message(1, empty), rig.message(2, batch(70)))
+    assert +charged == {rig.keys[STRANGER]: 200, rig.keys[1]: 300, None: 70}
+
+
+def test_a_workers_checks_are_charged_like_the_nodes_own():
+    rig, spent = Rig(workers=1), Counter()
+    rig.machine.context.spend = lambda peer, seconds: spent.update({peer: seconds})
+    for peer, message in ((1, batch(20, b"invalid")), (2, batch(20)), (STRANGER, batch(30, b"other"))):
+        rig.settle(rig.message(peer, message))
+        while rig.jobs:
+            rig.work(rig.jobs[0])
+    assert spent == {rig.keys[1]: 20, rig.keys[STRANGER]: 30}
+
+
+def test_only_a_peer_without_power_pays_for_admit():
+    rig, payers = Rig(), []
+    rig.ledger.admit = lambda values: payers.extend(rig.machine.intake.payers()) or rig.admit(values)
+    rig.settle(rig.message(1, batch(3)), rig.message(STRANGER, batch(2, b"other")), events.Submitted(b"own"))
+    rig.grow()
+    assert len(payers) == 12 and list(filter(None, payers)) == [rig.keys[STRANGER]] * 2
 
 
 def test_the_sender_of_forged_early_certificates_pays_for_one_signature():

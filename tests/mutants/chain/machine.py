@@ -46,6 +46,7 @@ _FORGED = ingress.test_the_sender_of_forged_early_certificates_pays_for_one_sign
 _CHECKS = ingress.test_only_a_validators_valid_transactions_are_checked_for_free
 _COSTLY = offers.test_a_recheck_that_has_become_slow_ends_in_time_and_skips_no_sender
 _HANGS = offers.test_a_cancelled_recheck_of_a_whole_batch_finds_the_transaction_that_hangs
+_SORTING = ingress.test_the_source_of_a_batch_pays_for_its_sorting_out_unless_a_correct_validator_might_send_it
 _GO_ROUND = offers.test_transactions_that_are_good_only_alone_go_round
 _EXECUTED = intake.test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit
 _LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the_chain_has_passed_its_votes
@@ -182,7 +183,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          offers.test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time),
     ],
     "protocol.mempool.offers": [
-        ("a stale transaction is not offered", "Offers.make", "entries if each.checked_in < version", "entries if False",
+        ("a stale transaction is not offered", "Offers.make", "if each.checked_in < version", "if False",
          offers.test_no_transaction_that_a_block_has_invalidated_is_offered, 900),
         ("a recheck is made in batches", "Offers.make", "RECHECK_BATCH", "_ALL", _COSTLY),
         ("a recheck ends in time", "Offers.make", "self._rechecked_in < version", "True", _COSTLY),
@@ -258,6 +259,10 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
     "protocol.mempool.intake": [
         ("a cancelled recheck drops no batch", "Intake.on_admissions", "if count == 1", "if True", _HANGS),
         ("a cancelled recheck is divided", "Intake.on_admissions", "max(1, count // SUSPECT_DIVISOR)", "count", _HANGS),
+        ("a peer without power pays for duplicates", "Intake.take", "True, inbox.has_power", "True, True", _SORTING),
+        ("a validator pays for empty transactions", "Intake.take", "0 < len(data)", "0 <= len(data)", _SORTING),
+        ("a peer without power pays for admit", "Intake._take", "None if inbox.has_power else inbox.key", "None",
+         ingress.test_only_a_peer_without_power_pays_for_admit),
         ("transactions expire", "Intake.tick", "lifetime_ms <= now", "lifetime_ms < 0",
          offers.test_the_submitter_of_a_poisonous_transaction_learns_why),
         ("a removed transaction is not gossiped back", "Intake._why_removed", "< until", "< 0",
@@ -304,6 +309,8 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
         ("a failed check is charged to its source", "Ingress._finish", "not verdict[1] and ", "", _CHECKS),
         ("a peer without power pays for all checks", "Ingress._finish", "self.machine.has_power(item.source)", "True",
          _CHECKS),
+        ("a check on a worker is charged", "Ingress._finish", "context.spend(", "(",
+         ingress.test_a_workers_checks_are_charged_like_the_nodes_own),
         ("queued checks fit one channel", "Ingress.__init__", "_CAPACITIES[CLIENTS]", "10**6",
          attacks.test_checks_that_all_have_one_shard_fit_into_its_channel),
         ("a worker reports only valid signatures", "run_task", "verify(*claim)", "True",

@@ -63,8 +63,10 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
         ("reading stops without credit", "Connection.run", "stream.budget.has_credit() and ", "", _NO_TIME),
     ],
     "validator": [
-        ("a peer pays for a worker's time", "Validator._on_worked", "self._outboxes.charge(", "(",
+        ("a peer pays for a worker's time", "Validator._on_worked", "each[1]", "0",
          chain.test_the_time_of_a_worker_is_charged_to_the_sender),
+        ("a peer pays for admit", "Validator._after_turn", "self._outboxes.charge(*", "(",
+         chain.test_a_stranger_pays_for_admit, "plain"),
     ],
     "network.outboxes": [
         ("a peer pays for its replies", "Outboxes._reply", "serve.peer", "b''", _CHARGED, 7, chain.FetchBlocks(1)),

@@ -106,6 +106,8 @@ class Context:
     can_restore: bool = False
     charge: Callable[[bytes | None], None] = lambda peer: None
     """Tells the driver which peer has caused the work since the last call, if any. The driver measures that work."""
+    spend: Callable[[bytes, float], None] = lambda peer, seconds: None
+    """Charges a peer for seconds that were measured elsewhere."""
     inline_bytes: int = INLINE_BYTES
     """Only the simulator uses other values for this and the next two."""
     collect_above: int = COLLECT_ABOVE

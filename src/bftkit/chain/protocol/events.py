@@ -95,6 +95,8 @@ class Worked(msgspec.Struct, frozen=True):
 
     shard: int
     results: list[Any]
+    seconds: list[float] = []
+    """The CPU time of each of those tasks, if it was measured."""
 
 
 class Scope(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ a round trip, is done here.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice, takewhile, zip_longest
 from typing import Any
@@ -102,13 +102,13 @@ class Ingress:
         for event in inputs:
             if isinstance(event, Received):
                 self._route(event, ready)
-                context.charge(event.peer)
             elif isinstance(event, Worked):
-                self._finish(event.shard, self._running.pop(event.shard), event.results, ready)
+                self._finish(self._running.pop(event.shard), event, ready)
             elif not isinstance(event, Submitted):
                 ready.append(event)
             elif machine.intake is not None:
                 machine.intake.submit(event.transaction)
+            context.charge(event.peer if isinstance(event, Received) else None)
         outputs = self._step(ready) if ready else []
         if self._has_room_for_checks():
             self._queue_checks(ready)
@@ -176,7 +176,7 @@ class Ingress:
         if self._checks:
             self._checks -= sum([isinstance(item, Entry) for item in items])
         if not self._workers:
-            self._finish(shard, items, (), ready)
+            self._finish(items, Worked(shard, []), ready)
             return
         shipped = Counter[bytes]()
         tasks = [self._task(item, shipped) for item in items]
@@ -184,7 +184,7 @@ class Ingress:
             MIN_ITEMS if isinstance(task, Received) and len(task.data) > SMALL_BYTES else bool(task) for task in tasks
         )
         if weight < MIN_ITEMS:
-            self._finish(shard, items, (), ready)
+            self._finish(items, Worked(shard, []), ready)
             return
         machine, self._running[shard] = self.machine, items
         state, domain = machine.state, machine.ordering.domain if machine.ordering else b""
@@ -204,22 +204,28 @@ class Ingress:
         is_signed = priority != BULK and has_type(event.data, Vote, Certified, Proposal, EngineMessage)
         return event if is_signed and len(event.data) <= _SHIPPED_BYTES else None
 
-    def _finish(self, shard: int, items: list[_Queued], results: Sequence[Any], ready: list[Input]) -> None:
+    def _finish(self, items: list[_Queued], worked: Worked, ready: list[Input]) -> None:
         """Pass on the items of a job, of which a worker has done the first ones."""
-        self._pipeline.complete(shard)
-        intake = self.machine.intake
-        for item, result in zip_longest(items, results):
+        self._pipeline.complete(worked.shard)
+        intake, context = self.machine.intake, self.machine.context
+        context.charge(None)
+        for item, result, seconds in zip_longest(items, worked.results, worked.seconds):
+            payer = None
             if not isinstance(item, Entry):
                 for claim in result or ():
                     self._remember(*claim)
                 self._count(item[0], item[1], -1)
                 ready.append(item[1])
+                payer = item[1].peer
             elif intake is not None:
                 verdict = result or intake.verdict_of(item.hash) or run_check(intake.check, item.data)
                 intake.on_checked(item, verdict)
                 # A correct validator relays valid transactions of any origin, and paying would delay its votes.
                 is_free = not verdict[1] and self.machine.has_power(item.source)
-                self.machine.context.charge(None if is_free else item.source)
+                payer = None if is_free else item.source
+            context.charge(payer)
+            if seconds and payer and payer != context.key:  # the votes of other peers have waited for the worker
+                context.spend(payer, seconds)
         if isinstance(items[-1], Entry) and not ready:
             ready.append(Tick())
 

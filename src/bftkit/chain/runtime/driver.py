@@ -266,7 +266,7 @@ class Driver:
         self._alarm = self._peers_at = 0
         self._peers: tuple[bytes, ...] | None = None
         self._charged_at = 0.0
-        ingress.machine.context.charge = self._charge
+        ingress.machine.context.charge, ingress.machine.context.spend = self._charge, outboxes.charge
 
     def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
         """Queue an input for the next turn."""

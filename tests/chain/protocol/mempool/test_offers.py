@@ -379,7 +379,7 @@ def with_gas(limit, **kinds: tuple[int, int]) -> Leader:
     def propose(context):
         taken: list[bytes] = []
         for each in limit(lambda each: sum(kind(one)[1] for one in (*taken, each)) <= 100, context.transactions):
-            taken.append(each)  # noqa: PERF402
+            taken.append(each)
         return join(taken)
 
     rig = Leader(max_payload_bytes=100_000)

@@ -161,15 +161,18 @@ class Intake:
     def take(self, count: int) -> list[Entry]:
         """Return about `count` new transactions that need the stateless check."""
         entries: list[Entry] = []
-        budget = count * _DUPLICATES_PER_CHECK
+        budget, max_length = count * _DUPLICATES_PER_CHECK, self.max_length
+        self._context.charge(None)
         while budget > 0 and self.turns:
             inbox = self.turns.popleft()
-            self._has_news = True
+            self._has_news, is_free = True, inbox.has_power  # a correct validator relays duplicates too
             end = max(0, budget - _PORTIONS[inbox.has_power] * _DUPLICATES_PER_CHECK)
             while budget > end and inbox.waiting:
-                entry = self._take(inbox, inbox.waiting.popleft())
+                entry = self._take(inbox, data := inbox.waiting.popleft())
+                is_free &= 0 < len(data) <= max_length
                 budget -= 1 if entry is None else _DUPLICATES_PER_CHECK
                 entries += () if entry is None else (entry,)
+            self._context.charge(None if is_free else inbox.key)
             inbox.has_begun |= not inbox.taken
             if inbox.waiting:
                 self.turns.append(inbox)
@@ -196,6 +199,7 @@ class Intake:
         else:
             self._longest = max(self._longest, len(data))
             entry = self._pending[digest] = Entry(digest, data, inbox.key, self._verdicts.get(digest))
+            entry.payer = None if inbox.has_power else inbox.key
             inbox.taken.append(entry)
             return entry if entry.verdict is None else None
         return None
@@ -241,6 +245,11 @@ class Intake:
     def _ask(self, old: list[Entry], new: list[Entry]) -> Admit:
         self._asked = sorted(old, key=attrgetter("arrival")), new
         return Admit([entry.verdict[0] for entries in self._asked for entry in entries if entry.verdict])
+
+    def payers(self) -> list[bytes | None]:
+        """Return the peer, if any, that pays for each value of the outstanding `Admit`. A recheck is free."""
+        old, new = self._asked
+        return [None] * len(old) + [entry.payer for entry in new]
 
     def _release_in_turns(self) -> list[Entry]:
         entries: list[Entry] = []

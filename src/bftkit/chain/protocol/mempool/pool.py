@@ -68,6 +68,8 @@ class Entry:
     """The key of the peer that sent it first, or this node's."""
     verdict: tuple[Any, str] | None = None
     """The result of the stateless check, and why it has failed, if it has. It is None before the check."""
+    payer: bytes | None = None
+    """The source if it has no power, and so pays for the first stateful check."""
     is_released: bool = False
     """Whether the transaction has left the queue for the stateful check."""
     holders: int = 1
