@@ -5,7 +5,7 @@ see whether the block is full or a transaction is bad. So senders get turns from
 back. In its turn, a transaction is offered alone, and then directly after those that have been taken:
 
 * If it is refused alone, its sender is held back, each time twice as long.
-* Otherwise it misses the block only because of transactions that the block has, and keeps its rank.
+* Otherwise it misses the block only because of transactions that the block has, and keeps its priority.
 
 Turns are slow, and a `propose` that skips what it cannot take does not need them. So a turn also *sweeps* many other
 senders along, at a pace that covers the whole pool in a fixed time, however seldom this node leads. A `propose` that
