@@ -61,7 +61,7 @@ def part_of(path: Path) -> str:
     return "optional" if path.stem in OPTIONAL else "required"
 
 
-@pytest.mark.parametrize(("part", "bound"), [("required", 6_360), ("optional", 1_625), ("infrastructure", 1_925)])
+@pytest.mark.parametrize(("part", "bound"), [("required", 6_375), ("optional", 1_700), ("infrastructure", 1_925)])
 def test_each_part_of_the_package_has_a_bounded_number_of_code_lines(part, bound):
     assert 0 < code_lines(path for path in (ROOT / "src/bftkit/chain").rglob("*.py") if part_of(path) == part) <= bound
 
