@@ -258,7 +258,8 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
     ],
     "protocol.mempool.intake": [
         ("a cancelled recheck drops no batch", "Intake.on_admissions", "if count == 1", "if True", _HANGS),
-        ("a cancelled recheck is divided", "Intake.on_admissions", "max(1, count // SUSPECT_DIVISOR)", "count", _HANGS),
+        ("a cancelled recheck is divided", "Intake.on_admissions", "max(1, count // SUSPECT_DIVISOR)", "count",
+         offers.test_a_cancelled_recheck_is_divided_until_one_transaction_hangs_alone),
         ("a peer without power pays for duplicates", "Intake.take", "True, inbox.has_power", "True, True", _SORTING),
         ("a validator pays for empty transactions", "Intake.take", "0 < len(data)", "0 <= len(data)", _SORTING),
         ("a peer without power pays for admit", "Intake._take", "None if inbox.has_power else inbox.key", "None",

@@ -717,6 +717,16 @@ def test_a_cancelled_recheck_of_a_whole_batch_finds_the_transaction_that_hangs()
     assert [each for each in waiting if reason(world, each)] == [waiting[5]]
 
 
+def test_a_cancelled_recheck_is_divided_until_one_transaction_hangs_alone():
+    rig, transactions = Rig(), [b"%d" % each for each in range(40)]
+    rig.settle(*map(Submitted, transactions))
+    rig.machine.proposals = None  # as on a full node, which makes no offers
+    rig.ledger.admit = lambda values: [] if b"5" in values else rig.admit(values)
+    rig.grow()
+    rig.wait(2 * TIMEOUT)
+    assert [each.data for each in rig.machine.intake.pool.entries.values()] == transactions[:5] + transactions[6:]
+
+
 def with_wide_sweeps() -> Leader:
     """Return a leader whose next sweep has its whole pool, which is stale."""
     rig, _ = behind_heavy(3_000, filter, lambda _: TICK // 2, 6, SWEEP_TIMEOUTS * TIMEOUT)
