@@ -218,12 +218,14 @@ class Snapshots(Protocol):
         `tip`, and fetches only the chunks that its own snapshot lacks.
 
         Args:
-            highest: The highest height that is of use. The block after a snapshot must be final and not pruned.
+            highest: The highest height that is of use. The block after a snapshot must be final and not pruned. It
+                is below the last committed block, unless the node is about to download. Then any state is of use.
 
         Returns:
             The snapshot's height and a seekable binary file, which the validator reads in a thread and later closes, or
             None if there is no such snapshot. A chunk ends after every 256 KiB. An optional third item lists further
-            offsets at which chunks end, so that an insertion does not change all later chunks.
+            offsets at which chunks end, so that an insertion does not change all later chunks. A file that reports
+            itself as `closed` is no longer offered.
         """
         ...
 

@@ -653,7 +653,7 @@ class Machine:
                 call = self.proposer.next_call(self.state, proposals, executed)
         if call is None and self._wants_export:
             self._wants_export, self._next_export = False, context.now + context.timeout_ms // 2
-            call = events.Export(self.state.height - 1)
+            call = events.Export(self.execution.height - 1)
         if call is None and intake is not None:
             call = intake.next_call()
         if call is not None:

@@ -56,6 +56,8 @@ class Exported:
                 while size < end and (chunk := self._read(size, min(step, end - size))):
                     hashes.append(sha256(chunk).digest())
                     self._places[hashes[-1]], size = (size, len(chunk)), size + len(chunk)
+            if self.file.closed:  # all nodes might offer the same truncated bytes
+                raise ValueError(f"the snapshot at height {self.height} has been closed")
             if len(manifest := b"".join(hashes)) > MAX_MANIFEST_PIECES * step:
                 raise ValueError(f"the snapshot at height {self.height} has too many chunks: {len(hashes):,}")
             pieces = [manifest[at : at + step] for at in range(0, len(manifest), step)]
@@ -101,6 +103,7 @@ class Shelf:
             self._open = sorted(self._open, key=lambda each: each.height != used)
             with suppress(IndexError):
                 self._open = [self._added.popleft(), *self._open]
+            self._open = [each for each in self._open if not each.file.closed]
             while len(self._open) > MAX_OPEN_SNAPSHOTS:
                 self._open.pop().close()
             return sorted(self._open, key=lambda each: -each.height)

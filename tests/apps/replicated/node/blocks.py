@@ -38,13 +38,15 @@ def genesis_with(*, app_state=(), **rules) -> Genesis:
 class Blocks:
     """Executes and commits the blocks of a test. The first block has been made."""
 
-    def __init__(self, factory=Diary, genesis=None, *, disk=None, skip=(), **limits) -> None:
+    def __init__(
+        self, factory=Diary, genesis=None, *, disk=None, skip=(), keep_blocks=None, is_open=True, **limits
+    ) -> None:
         self.genesis, self.disk, self.now_ms = genesis or genesis_with(), disk or MemoryStorage(), START_MS
         first, machine = FirstState(Limits(**limits)), state_machine_of(factory())
         self.state = State(machine, self.genesis, first, FailureLog("test"), parse_skip(skip))
-        self.application = ClassApplication(self.state, self.genesis, self.disk, lambda: self.now_ms)
+        self.application = ClassApplication(self.state, self.genesis, self.disk, lambda: self.now_ms, keep_blocks)
         self.lanes, self.engine, self.made = count(), self.genesis.engine, []
-        if self.application.tip() < self.genesis.initial_height:
+        if is_open and self.application.tip() < self.genesis.initial_height:
             self.apply(self.block(payload=self.application.propose(self.context())))
 
     def restarted(self, factory=Diary, genesis=None, **options) -> "Blocks":

@@ -29,3 +29,5 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Maximum number of one account's calls in a block. Each 16 KiB of a result count as a further call."""
     max_lane_bytes: Annotated[int, Meta(ge=1 << 16, le=1 << 50)] = 1 << 30
     """Maximum size of the results that the state keeps for one account in an hour. One caller gets at most half."""
+    snapshot_interval_ms: Annotated[int, Meta(ge=1, le=1 << 40)] = 600_000
+    """Block time between two snapshots, in milliseconds. A node has at least so long to download one."""

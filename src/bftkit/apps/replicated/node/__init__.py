@@ -7,5 +7,6 @@ Start with `application.py`, which proposes, validates, executes and commits blo
 * `founding.py`: the first accounts, and the calls that the operators skip.
 * `sender.py`: signs this node's calls, and gives each call its result.
 * `readers.py`, `events.py`: the turns of queries; the stored events and their readers.
+* `snapshots.py`: a stored state as the file that other nodes download.
 * `node.py`, `cluster.py`: the public classes.
 """

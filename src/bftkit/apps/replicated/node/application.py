@@ -7,12 +7,16 @@ passes over, but that may still run, stays in the mempools.
 A block is due if there is a transaction or a due timer. Every validator knows both, from its mempool and its state.
 The first block is due at once, so that the nodes compare their first states before any of them answers a query. It
 names the version of the class, so that a node with later versions can replay the chain.
+
+`restore` returns before the validator has compared the app hash. The validator calls no method but `restore` and
+`export` until a hash is right, so the first call of another one shows that the restored state is certified.
 """
 
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from os import PathLike
+from typing import BinaryIO, cast
 
 import msgspec
 
@@ -33,11 +37,18 @@ class ClassApplication:
         genesis: The chain's genesis.
         data_dir: The directory of the state's database.
         now_ms: Returns the Unix time in milliseconds. It only decides what the mempool admits.
+        keep_blocks: How many recent blocks and their events the node keeps at least, or None for all.
     """
 
     def __init__(
-        self, state: State, genesis: Genesis, data_dir: str | PathLike[str] | Storage, now_ms: Callable[[], int]
+        self,
+        state: State,
+        genesis: Genesis,
+        data_dir: str | PathLike[str] | Storage,
+        now_ms: Callable[[], int],
+        keep_blocks: int | None = None,
     ) -> None:
+        self._keep_blocks = keep_blocks
         self._state, self._genesis, self._data_dir, self._now_ms = state, genesis, data_dir, now_ms
         self.check: Callable[[bytes], Transaction] = partial(check, genesis.hash)
         """The mempool's stateless check."""
@@ -50,6 +61,7 @@ class ClassApplication:
 
     def admit(self, transaction: Transaction) -> Admission:
         """Admit a transaction with a call that can run. An account that fills blocks gets a low priority."""
+        self._state.adopt()
         state = self._state.committed
         if len(transaction.calls) > (quota := state.charter.limits.max_calls_per_block):
             raise TransactionRejected(f"it has {len(transaction.calls):,} calls, but max_calls_per_block is {quota:,}")
@@ -59,12 +71,25 @@ class ClassApplication:
 
     def tip(self) -> int:
         """Open the state. The validator has locked the data directory by now."""
-        place = self._data_dir
-        self._state.open(FileStorage(place) if isinstance(place, str | PathLike) else place)
+        self._state.open(self._storage())
         return self._state.committed.position.height
+
+    def _storage(self) -> Storage:
+        return FileStorage(place) if isinstance(place := self._data_dir, str | PathLike) else place
+
+    def export(self, highest: int, /) -> tuple[int, BinaryIO, Sequence[int]] | None:
+        """Open a snapshot, without reading it."""
+        if (found := self._state.snapshot(self._storage(), highest)) is None:
+            return None
+        return found[0], cast("BinaryIO", found[1]), found[1].ends
+
+    def restore(self, height: int, file: BinaryIO, /) -> Executed:
+        """Store a snapshot in place of the state, but do not show it to readers yet."""
+        return Executed(height, self._state.restore(self._storage(), height, file))
 
     def propose(self, context: ProposalContext, /) -> bytes | None:
         """Take the transactions that fit into their accounts' quotas, or propose an empty block if one is due."""
+        self._state.adopt()
         state, chosen, calls = self._state.executed, list[bytes](), Counter[str]()
         if context.height == self._genesis.initial_height:
             return self._first_payload()
@@ -93,6 +118,7 @@ class ClassApplication:
         Raises:
             TransactionRejected: The block is invalid.
         """
+        self._state.adopt()
         state, calls, encoded = self._state.executed, Counter[str](), decode_payload(block.payload)
         if block.height == self._genesis.initial_height and block.payload != self._first_payload():
             raise TransactionRejected("the first block must name this node's version of the class")
@@ -104,12 +130,14 @@ class ClassApplication:
 
     def execute(self, block: Block, /) -> Executed:
         """Execute a block. A correct validator has accepted it, so its signatures need no further check."""
+        self._state.adopt()
         transactions = [*map(decode, encoded := decode_payload(block.payload))]
         load = Counter({share: length // 2 for share, length in self._load.items() if length > 1})
         for data, transaction in zip(encoded, transactions, strict=True):
             load[self._state.committed.share_of(transaction)] += len(data)
         self._load = load
-        effects = self._state.execute(block, transactions)
+        keep_from = 0 if self._keep_blocks is None else block.height + 1 - self._keep_blocks
+        effects = self._state.execute(block, transactions, keep_from)
         state, change = self._state.executed, effects.change
         return Executed(
             block.height,
@@ -117,6 +145,7 @@ class ClassApplication:
             validators=state.charter.validators if change and change.validators else None,
             engine=change.engine if change else None,
             engine_options=change.engine_options if change and change.engine else None,
+            retain_height=effects.retain_height,
             unapplied=[encoded[index] for index in effects.unapplied],
         )
 

@@ -40,6 +40,11 @@ def blobs_of(block: EventBlock) -> dict[int, bytes]:
     return {FIRST_BLOB + block.height: sealed(FIRST_BLOB + block.height, block)}
 
 
+def stored_among(database: Database, heights: range) -> list[int]:
+    """Return those of some blocks whose events are stored."""
+    return [height for height in heights if database.blob(FIRST_BLOB + height) is not None]
+
+
 def read_page(database: Database, after: int) -> list[EventBlock]:
     """Return the first stored blocks above a height.
 

@@ -4,9 +4,9 @@ import math
 import os
 import threading
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -32,7 +32,7 @@ from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import first_change, parse_skip
 from bftkit.apps.replicated.node.readers import Readers
 from bftkit.apps.replicated.node.sender import Chain, Sender
-from bftkit.apps.replicated.node.state import FirstState, Outcome, State, command_limit
+from bftkit.apps.replicated.node.state import FirstState, Outcome, Restoring, State, command_limit
 from bftkit.apps.replicated.node.transaction import (
     LanePool,
     Transaction,
@@ -43,7 +43,7 @@ from bftkit.apps.replicated.node.transaction import (
 from bftkit.apps.replicated.proofs.proof import Proof
 from bftkit.apps.replicated.proofs.prover import Prover
 from bftkit.apps.replicated.proofs.requests import ProofRequest, TypedProofs
-from bftkit.chain import Block, Mempool, ProposalContext, Transport, Validator, ValidatorConfig
+from bftkit.chain import Block, Mempool, ProposalContext, StateSync, Transport, Validator, ValidatorConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
     ApplicationError,
@@ -66,6 +66,9 @@ TIMER_POLL_S = 0.05, 1.0
 
 GARBAGE_PAUSE_S = 0.02
 """The time for blocks and queries between two steps that remove deleted rows from the database, in seconds."""
+
+RESTORE_POLL_S = 0.05
+"""The time after which a reader tries again while the node has no certified state, in seconds."""
 
 CONFIRMATION_S = 2.0
 """How long a node waits for the block with its confirmation of a change, before it sends a current one, in seconds."""
@@ -116,6 +119,8 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         limits: The limits in the first state. Governance changes them later.
         skip: The commands, timers and hooks that do not run, each as "HEIGHT/NAME" or "FIRST-LAST/NAME". All nodes need
             the same. Use it only for a block at which every node crashes.
+        keep_blocks: How many recent blocks and their events the node keeps at least, or None to keep all. A node that
+            prunes also repairs itself from a snapshot when it has fallen behind its peers' pruning.
         transport: Your own connections to the other nodes, as for `Validator`.
         clock: Returns the Unix time in seconds, as for `Validator`.
 
@@ -135,11 +140,16 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         initial_state: str | os.PathLike[str] | None = None,
         limits: Limits | None = None,
         skip: Iterable[str] = (),
+        keep_blocks: int | None = 100_000,
         transport: Transport | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._key, self._call_key, self._clock = key, key if call_key is None else call_key, clock
         _check_arguments(config, key, self._call_key)
+        if keep_blocks is not None:
+            if type(keep_blocks) is not int or keep_blocks < 1:
+                raise ConfigurationError(f"keep_blocks must be a positive integer or None, not {keep_blocks!r:.80}")
+            config = replace(config, state_sync=config.state_sync or StateSync())  # also before its first pruning
         if genesis_arguments and initial_state is not None:
             raise ConfigurationError("initial_state excludes genesis_arguments, because @genesis does not run")
         self.account: str = _account_of(config, self._call_key, account)
@@ -148,7 +158,9 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         first = FirstState(_checked_limits(limits, config), genesis_arguments, initial_state)
         self._log = FailureLog(key.public_key.hex()[:8])
         self._state = State(machine, config.genesis, first, self._log, parse_skip(skip))
-        self._application = served = _Application(self._state, config.genesis, config.data_dir, self.now_ms)
+        self._application = served = _Application(
+            self._state, config.genesis, config.data_dir, self.now_ms, keep_blocks
+        )
         served.mempool = Mempool(served.check, served.admit, split=decode_payload)
         self.validator: Validator = Validator(
             config, key, served, transport=transport, mempool=served.mempool, clock=clock
@@ -270,10 +282,10 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         def look_up() -> tuple[list[Outcome], int]:
             return self._state.outcomes(transaction, self.now_ms()), self._state.committed.position.height
 
-        if transaction.key == self._call_key.public_key:
-            outcomes, height = await _in_thread(look_up)
-        else:  # a stranger's transaction may need a check
-            outcomes, height = await self._readers.run("\0" + self._state.committed.share_of(transaction), look_up)
+        read = partial(_in_thread, look_up)
+        if transaction.key != self._call_key.public_key:  # a stranger's transaction may need a check
+            read = partial(self._readers.run, "\0" + self._state.committed.share_of(transaction), look_up)
+        outcomes, height = await _once_restored(read)
         with suppress(NotReady):  # the results are final even if the validator stops now
             await self.validator.wait_for_height(height)  # so that its status and its blocks include the calls
         return outcomes
@@ -322,7 +334,8 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         while True:
             self._running()  # a node that is stopping can still be read, but announces no further block
             async with answer.lock:
-                answer.value = value = await self._read(request, name) if answer.value is None else answer.value
+                read = partial(self._read, request, name)
+                answer.value = value = await _once_restored(read) if answer.value is None else answer.value
             yield value
             await has_changed.wait()
             has_changed = self._has_changed
@@ -364,6 +377,8 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
             NotReady: The node is not running, or has stopped.
         """
         self._running()
+        if after is None and self._state.is_restoring:
+            await self._catch_up(math.inf, stale=True)
         async with aclosing(
             self._feed.follow(self._state.committed.position.height if after is None else after)
         ) as blocks:
@@ -461,6 +476,8 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
             try:
                 if not stale:
                     await self.validator.barrier()
+                while self._state.is_restoring:
+                    await anyio.sleep(RESTORE_POLL_S)
                 return await self.validator.wait_for_height(self.validator.config.genesis.initial_height)
             except NoQuorum:
                 raise
@@ -531,7 +548,7 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         seen, events = None, self._application.new_events
         while True:
             state = self._state.committed
-            self._feed.skip_to(state.position.events_after)
+            self._feed.skip_to(self._state.skipped_to)
             while events:
                 self._feed.add(events.popleft())
             if seen is None or state.trees != seen.trees:
@@ -539,10 +556,12 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
                 self._has_changed.set()
                 self._has_changed = anyio.Event()
             seen = state
-            await self.validator.wait_for_height(state.position.height + 1)
+            # The validator reaches a snapshot's height before the state does, and the block after it is final.
+            height = self.validator.status().height if self._state.is_restoring else state.position.height
+            await self.validator.wait_for_height(height + 1)
 
     async def _stored_events(self, after: int) -> list[EventBlock]:
-        return await self._readers.run("\0events", partial(self._state.events, after))
+        return await _once_restored(partial(self._readers.run, "\0events", partial(self._state.events, after)))
 
     async def _confirm_changes(self, sender: Sender) -> None:
         """Admit the validators of a pending change as peers, and confirm the change if this node can run it."""
@@ -598,6 +617,14 @@ async def _in_thread(function: Callable[[], T]) -> T:
     return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1))
 
 
+async def _once_restored(read: Callable[[], Awaitable[T]]) -> T:
+    """Read the state, or wait until the node has a certified one again."""
+    while True:
+        with suppress(Restoring):
+            return await read()
+        await anyio.sleep(RESTORE_POLL_S)
+
+
 @cache
 def _procedures_of(program: Program) -> Mapping[str, Procedure]:
     own = program.commands.procedures + program.queries.procedures
@@ -607,8 +634,6 @@ def _procedures_of(program: Program) -> Mapping[str, Procedure]:
 def _check_arguments(config: object, key: object, call_key: object) -> None:
     if not isinstance(config, ValidatorConfig):
         raise ConfigurationError(f"config must be a ValidatorConfig, such as read_config(path), not {config!r:.200}")
-    if config.state_sync is not None:
-        raise ConfigurationError("a Node does not support state_sync: it replays the blocks that it has missed")
     for name, each in {"key": key, "call_key": call_key}.items():
         if not isinstance(getattr(each, "public_key", None), bytes):
             raise ConfigurationError(f"{name} must be a SigningKey or another private key, not a {type(each).__name__}")

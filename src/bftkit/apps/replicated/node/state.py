@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, BinaryIO, Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -33,14 +33,15 @@ from bftkit.apps.replicated.model.governance import Change, Charter, is_built_in
 from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.apps.replicated.model.procedures import name_in
 from bftkit.apps.replicated.model.schema import decode_schema
-from bftkit.apps.replicated.node.events import EventBlock, blobs_of, read_page
+from bftkit.apps.replicated.node.events import FIRST_BLOB, PAGE_BLOCKS, EventBlock, blobs_of, read_page, stored_among
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import Skip, first_change
+from bftkit.apps.replicated.node.snapshots import SnapshotFile
 from bftkit.apps.replicated.node.transaction import Transaction, command_room
 from bftkit.apps.replicated.proofs.prover import Paths, read_paths
 from bftkit.apps.replicated.proofs.requests import ProofRequest
 from bftkit.apps.replicated.state.rows import StateFailure
-from bftkit.apps.replicated.state.store import StateStore, stored_label
+from bftkit.apps.replicated.state.store import KEPT_SNAPSHOTS, StateStore, replace_state, stored_label
 from bftkit.apps.replicated.state.stream import Trees
 from bftkit.chain import Block, Database, Genesis, Storage
 from bftkit.core.ids import canonical
@@ -92,6 +93,10 @@ class _Position(msgspec.Struct, frozen=True, array_like=True):
     block_hash: bytes
     events_after: int
     """The database has the events of all blocks above this height."""
+    pruned_to: int
+    """It has no events up to this height."""
+    time_ms: int = 0
+    """The block's time, or 0 if no block has been executed since the first state or a snapshot."""
 
 
 @dataclass(frozen=True)
@@ -138,6 +143,16 @@ class Effects:
     change: Change | None = None
     """The pending change, if it has taken effect."""
     events: EventBlock | None = None
+    is_snapshot: bool = False
+    """Whether the state after the block becomes a snapshot."""
+    retain_height: int = 0
+    """The first block that the node still needs, or 0 for all."""
+    pruned_events: list[int] = field(default_factory=list)
+    """The heights of the earlier blocks whose events are deleted."""
+
+
+class Restoring(NotReady):
+    """The node has no certified state, because it waits for a snapshot or is restoring one."""
 
 
 class _Interrupted(BaseException):
@@ -148,7 +163,8 @@ class State:
     """The state of one node. The methods block, and any thread may call them.
 
     `execute` and `commit` alternate. Outside these two, the rows show the committed state, so no reader sees a part of
-    a block, or a block that is not final.
+    a block, or a block that is not final. While the state `is_restoring`, readers get `Restoring`, and the two
+    summaries are the last certified ones, or describe an empty state.
     """
 
     executed: Summary
@@ -167,6 +183,19 @@ class State:
         self._effects = Effects()
         self._is_wanted = False
         """Whether the validator is waiting for the lock of the rows."""
+        self._store: StateStore | None = None
+        self.is_restoring: bool = True
+        """Whether neither `open` nor `adopt` has succeeded since the start, or since the last call of `restore`."""
+        self._restored: _Position | None = None
+        """What `restore` has written to the database, until `adopt` loads it."""
+        self.skipped_to: int = 0
+        """The height of the last snapshot that this object has adopted."""
+        before = genesis.initial_height - 1
+        self._start = _Position(genesis.hash, before, genesis.hash, before, before)
+        charter, program = self._under_genesis(Charter(limits=first.limits)), machine.schema.selected
+        self.executed = self.committed = Summary(
+            self._start, Trees(), BlockHeader(), 0, None, program, None, charter, {}
+        )
 
     # --- Opening -----------------------------------------------------------------------------------------------------
 
@@ -178,7 +207,7 @@ class State:
             StorageError: The database is damaged, or the disk has failed.
         """
         with self._rows.lock, _unwrapped():
-            self._database = storage.open_database(DATABASE_FILE)
+            self._database = self._database or storage.open_database(DATABASE_FILE)
             label = stored_label(self._database)
             position = msgspec.msgpack.decode(label, type=_Position) if label else None
             # Until a block has confirmed the first state, it is made again, so that an operator can correct it.
@@ -186,6 +215,7 @@ class State:
                 self._create(self._database, self._machine.application_version)
             else:
                 self._load(self._database, position)
+            self.is_restoring = False
 
     def _create(self, database: Database, version: int) -> None:
         machine, first, genesis, header = self._machine, self._first, self._genesis, BlockHeader()
@@ -206,9 +236,8 @@ class State:
             header = read_export(Path(first.export), machine, first.limits, self._store.commit)
             self._found()
         self._rows.put_library({_ORIGIN: canonical(machine.name), _HEADER: canonical((header, 0))})
-        position = _Position(genesis.hash, genesis.initial_height - 1, genesis.hash, genesis.initial_height - 1)
-        self._store.commit(canonical(position))
-        self.executed = self.committed = self._summary(position, header, 0)
+        self._store.commit(canonical(self._start))
+        self.executed = self.committed = self._summary(self._start, header, 0)
 
     def _found(self) -> None:
         try:
@@ -249,10 +278,78 @@ class State:
         due_ms = self._runner.next_due_ms()
         return Summary(position, self._rows.flush(), header, time_ms, due_ms, program, revision, *rules)
 
+    # --- Snapshots ---------------------------------------------------------------------------------------------------
+
+    def snapshot(self, storage: Storage, highest: int) -> tuple[int, SnapshotFile] | None:
+        """Return the height and the file of the newest snapshot up to a height. The committed state counts as one.
+
+        Raises:
+            StorageError: The database is damaged.
+        """
+        database = self._database = self._database or storage.open_database(DATABASE_FILE)
+        if self._restored is not None or not (label := stored_label(database)):
+            return None
+        store = self._store = self._store or StateStore(self._rows, database)  # a node may sync instead of opening it
+        states = {each.height: each.trees for each in store.snapshots}
+        states[msgspec.msgpack.decode(label, type=_Position).height] = store.trees
+        if (height := max((each for each in states if each <= highest), default=None)) is None:
+            return None
+
+        def is_kept() -> bool:
+            return self._store is store and states[height] in (store.trees, *(each.trees for each in store.snapshots))
+
+        return height, SnapshotFile(database, states[height], is_kept)
+
+    def restore(self, storage: Storage, height: int, file: BinaryIO) -> bytes:
+        """Replace the database's content with a snapshot, durably, and return its app hash.
+
+        The snapshot may be hostile, so its rows are only hashed. Nothing reads or decodes one before `adopt`.
+
+        Raises:
+            StorageError: The snapshot is malformed, or the disk has failed.
+        """
+        self._is_wanted = True
+        with self._rows.lock:
+            self.is_restoring, self._is_wanted, self._store, self._restored = True, False, None, None
+            self._rows.clear()
+            database = self._database = self._database or storage.open_database(DATABASE_FILE)
+        position = _Position(self._genesis.hash, height, b"", height, height)
+        trees = replace_state(database, iter(partial(file.read, 1 << 18), b""), canonical(position), height)
+        database.sync()
+        self._restored = position
+        return trees.app_hash
+
+    def adopt(self) -> None:
+        """Show the restored state to readers, if there is one. The validator must have accepted its app hash.
+
+        Raises:
+            ConfigurationError: This node lacks the state's version of the class.
+            StorageError: The database is damaged.
+        """
+        if (position := self._restored) is not None and self._database is not None:
+            with self._rows.lock, _unwrapped():
+                self.skipped_to = position.height
+                self._load(self._database, position)
+                self.is_restoring, self._restored = False, None
+
+    def _after(self, block: Block, keep_from: int, effects: Effects) -> _Position:
+        """Decide whether a block ends with a snapshot, and what is pruned with it. Return the position after it."""
+        parent, last = self.committed, self.committed.position
+        interval, snapshots = parent.charter.limits.snapshot_interval_ms, self._require_store().snapshots
+        is_new_interval = block.time_ms // interval > (last.time_ms or parent.time_ms) // interval
+        effects.is_snapshot = is_new_interval or block.height == self._genesis.initial_height
+        if len(snapshots) == KEPT_SNAPSHOTS:
+            # Peers need the blocks after each snapshot, and so does this node after a power failure.
+            effects.retain_height = max(0, min(keep_from, snapshots[0].height))
+        pruned_to = max(last.pruned_to, min(effects.retain_height - 1, last.pruned_to + PAGE_BLOCKS))
+        effects.pruned_events = stored_among(self._require_open(), range(last.pruned_to + 1, pruned_to + 1))
+        events_after = max(effects.pruned_events, default=last.events_after)
+        return _Position(self._genesis.hash, block.height, block.hash, events_after, pruned_to, block.time_ms)
+
     # --- Blocks ------------------------------------------------------------------------------------------------------
 
-    def execute(self, block: Block, transactions: Sequence[Transaction]) -> Effects:
-        """Apply the next block in memory.
+    def execute(self, block: Block, transactions: Sequence[Transaction], keep_from: int = 0) -> Effects:
+        """Apply the next block in memory, and plan to prune the blocks below `keep_from` that no snapshot needs.
 
         The class sees only the blocks that have transactions, evidence or due timers, so that others run no hooks.
 
@@ -271,7 +368,7 @@ class State:
                 header = BlockHeader(header.height + 1, seen_ms, block.header.parent_hash, block.proposer.hex())
                 self._run(block, header, transactions, effects)
                 self._rows.put_library({_HEADER: canonical((header, time_ms))})
-            position = _Position(self._genesis.hash, block.height, block.hash, parent.position.events_after)
+            position = self._after(block, keep_from, effects)
             state = self._summary(position, header, time_ms, parent)
             if state.revision != parent.revision and self._conclude(block, state, effects):
                 state = self._summary(position, header, time_ms)
@@ -378,6 +475,7 @@ class State:
                 "one as `previous`"
             )
         with self._rows.lock:
+            self._require_open()
             program.require_extends(decode_schema(self._machine.schema.encoded()))
         return sha256(canonical(program.schema)).digest()
 
@@ -391,7 +489,12 @@ class State:
             effects, self._effects = self._effects, Effects()
             self._show(self.executed)
             # No sync is needed. After a power failure, the validator executes the lost blocks again.
-            self._store.commit(canonical(self.executed.position), blobs_of(effects.events) if effects.events else {})
+            self._require_store().commit(
+                canonical(position := self.executed.position),
+                blobs_of(effects.events) if effects.events else {},
+                [FIRST_BLOB + height for height in effects.pruned_events],
+                position.height if effects.is_snapshot else None,
+            )
             self.committed = self.executed
         return effects
 
@@ -422,8 +525,8 @@ class State:
 
     @property
     def has_garbage(self) -> bool:
-        """Whether the database still holds rows that were deleted all at once."""
-        return self._store.has_garbage
+        """Whether the database still holds rows that were deleted all at once, or those of an old snapshot."""
+        return (store := self._store) is not None and store.has_garbage
 
     def collect(self) -> None:
         """Remove a bounded part of those rows.
@@ -432,7 +535,7 @@ class State:
             StorageError: The database is damaged, or the disk has failed.
         """
         with self._rows.lock:
-            if self._database is not None:
+            if self._store is not None:
                 self._store.collect()
 
     # --- Reading -----------------------------------------------------------------------------------------------------
@@ -562,7 +665,14 @@ class State:
             self._require_open()
             write_export(path, self._machine, self.committed.header, self.committed.charter.limits)
 
+    def _require_store(self) -> StateStore:
+        if self._store is None:
+            raise NotReady("the node has stopped", is_final=True)
+        return self._store
+
     def _require_open(self) -> Database:
+        if self.is_restoring:
+            raise Restoring("the node has no state until it has restored a snapshot")
         if self._database is None:
             raise NotReady("the node has stopped", is_final=True)
         if self._rows.failure is not None:
@@ -573,7 +683,7 @@ class State:
         """Close the database, after the running block or query."""
         self._is_wanted = True
         with self._rows.lock:
-            database, self._database = self._database, None
+            database, self._database, self._store, self.is_restoring = self._database, None, None, False
             if database is not None:
                 database.close()
 

@@ -3,11 +3,15 @@
 Tree nodes have positive blob numbers, and blob 0 holds the catalogue. A commit deletes the nodes that it replaces. A
 subtree that was deleted as a whole can be large, so it waits on a stack, and each commit or `collect` takes a bounded
 part of it apart. The stack is a chain of blobs numbered -1, -2 and so on.
+
+A *snapshot* is an earlier state whose nodes stay in the database. Blob numbers only grow, so a snapshot can use only
+nodes up to the last number at its commit. A commit does not delete such nodes, but appends their numbers to a queue.
+The entries that are older than the oldest snapshot are deleted in bounded parts too.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from hashlib import sha256
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -26,7 +30,23 @@ T = TypeVar("T")
 MIN_GC_NODES = 512
 """Number of unused nodes that a commit deletes from the stack. A larger commit deletes as many as it writes."""
 
+KEPT_SNAPSHOTS = 2
+"""Number of snapshots in a database. The older one stays for the downloads that have begun with it."""
+
 _CATALOGUE = 0
+_QUEUE = 1 << 59
+"""The blob number of the first entry of the queue. No tree node has so high a number."""
+
+
+class Snapshot(NamedTuple):
+    """A committed state whose nodes are not deleted."""
+
+    height: int
+    trees: Trees
+    last_number: int
+    """The highest blob number that it may use."""
+    queued: int
+    """The first entry of the queue that may list one of its nodes."""
 
 
 class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
@@ -36,6 +56,16 @@ class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
     garbage: int
     """Number of blobs on the stack of unused subtrees."""
     label: bytes
+    snapshots: tuple[Snapshot, ...] = ()
+    """Oldest first."""
+    head: int = _QUEUE
+    tail: int = _QUEUE
+    """The blob numbers of the queue's first entry, and of the next one to be written."""
+
+    @property
+    def released(self) -> int:
+        """The end of the entries whose nodes no snapshot uses."""
+        return self.snapshots[0].queued if self.snapshots else self.tail
 
 
 def sealed(number: int, value: object) -> bytes:
@@ -67,6 +97,30 @@ def stored_label(database: "Database") -> bytes:
     return b"" if database.blob(_CATALOGUE) is None else unsealed(database, _CATALOGUE, _Catalogue).label
 
 
+def replace_state(
+    database: "Database", stream: Iterable[bytes], label: bytes = b"", snapshot: int | None = None
+) -> Trees:
+    """Replace a database's content with a stream, in bounded memory. With a height, the state is also a snapshot.
+
+    The catalogue is deleted first and written last. After a crash or an error, the database therefore has the old
+    state, no state, or the new one.
+
+    Raises:
+        StateDamaged: The stream is malformed.
+    """
+    removed, number = [_CATALOGUE], -1 << 62
+    while (found := database.next_number(number + 1)) is not None:
+        removed.append(number := found)
+        if len(removed) > MIN_GC_NODES:
+            database.commit({}, removed)
+            removed = []
+    database.commit({}, removed)
+    nodes, trees = load(database, stream)
+    snapshots = () if snapshot is None else (Snapshot(snapshot, trees, nodes.last_number, _QUEUE),)
+    database.commit({_CATALOGUE: sealed(_CATALOGUE, _Catalogue(trees, nodes.last_number, 0, label, snapshots))})
+    return trees
+
+
 class StateStore:
     """Points `rows` at the last committed state of a database, and commits their changes.
 
@@ -85,45 +139,82 @@ class StateStore:
     @classmethod
     def create(cls, rows: Rows, database: "Database") -> "StateStore":
         """Move rows into a database, in place of any state that it has. The first state has an empty label."""
-        if database.blob(_CATALOGUE) is not None:
-            old = unsealed(database, _CATALOGUE, _Catalogue)
-            database.commit({}, range(-old.garbage, old.last_number + 1))
         rows.flush()
-        nodes, trees = load(database, rows.stream())
-        database.commit({_CATALOGUE: sealed(_CATALOGUE, _Catalogue(trees, nodes.last_number, 0, b""))})
+        replace_state(database, rows.stream())
         return cls(rows, database)
 
-    def commit(self, label: bytes = b"", blobs: Mapping[int, bytes] | None = None) -> None:
+    @property
+    def trees(self) -> Trees:
+        """The committed state. Any thread may read this property and the next."""
+        return self._catalogue.trees
+
+    @property
+    def snapshots(self) -> tuple[Snapshot, ...]:
+        """The snapshots, oldest first. All but the newest are durable."""
+        return self._catalogue.snapshots
+
+    def commit(
+        self,
+        label: bytes = b"",
+        blobs: Mapping[int, bytes] | None = None,
+        removed: Iterable[int] = (),
+        snapshot: int | None = None,
+    ) -> None:
         """Hash all changes, and write them atomically together with a label and other blobs, which no root covers.
+
+        Args:
+            label: What `stored_label` returns from now on.
+            blobs: The other blobs to write.
+            removed: The other blobs to delete.
+            snapshot: The height under which the new state becomes a snapshot, in place of the oldest, or None.
 
         Raises:
             StorageFull: The disk is full, in which case the database has not changed.
         """
         with self._rows.lock:
             trees, nodes = self._rows.flush(), self._rows.nodes
-            catalogue = _Catalogue(trees, nodes.last_number, 0, label)
-            self._write({**nodes.new, **(blobs or {})}, nodes.replaced, nodes.detached, catalogue)
+            if snapshot is not None:
+                self._database.sync()
+            catalogue = replace(self._catalogue, trees=trees, last_number=nodes.last_number, label=label)
+            self._write(
+                {**nodes.new, **(blobs or {})}, [*nodes.replaced, *removed], nodes.detached, catalogue, snapshot
+            )
             nodes.new, nodes.replaced, nodes.detached = {}, [], []
 
     @property
     def has_garbage(self) -> bool:
-        """Whether unused subtrees are waiting to be deleted."""
-        return self._catalogue.garbage > 0
+        """Whether unused nodes are waiting to be deleted."""
+        catalogue = self._catalogue
+        return catalogue.garbage > 0 or catalogue.head < catalogue.released
 
     def collect(self) -> None:
-        """Delete a bounded part of the unused subtrees. Changes since the last commit are not written."""
+        """Delete a bounded part of the unused nodes. Changes since the last commit are not written."""
         with self._rows.lock:
-            self._write({}, [], [], self._catalogue)
+            self._write({}, [], [], self._catalogue, None)
 
-    def _write(self, new: dict[int, bytes], replaced: list[int], detached: list[Ref], catalogue: _Catalogue) -> None:
-        removed, subtrees, garbage = self._collect(list(detached), max(MIN_GC_NODES, len(new)))
+    def _write(
+        self, new: dict[int, bytes], replaced: list[int], detached: list[Ref], catalogue: _Catalogue, height: int | None
+    ) -> None:
+        unused, subtrees, garbage = self._collect(list(detached), count := max(MIN_GC_NODES, len(new)))
         blobs = dict(new)
         if subtrees:
             garbage += 1
             blobs[-garbage] = sealed(-garbage, subtrees)
-        catalogue = replace(catalogue, garbage=garbage)
+        head, tail, snapshots, removed = catalogue.head, catalogue.tail, catalogue.snapshots, list[int]()
+        while len(removed) < count and head < catalogue.released:
+            removed += [head, *unsealed(self._database, head, list[int])]
+            head += 1
+        kept, queued = snapshots[-1].last_number if snapshots else 0, list[int]()
+        for number in replaced + unused:
+            (queued if 0 < number <= kept else removed).append(number)
+        if queued:
+            blobs[tail] = sealed(tail, queued)
+            tail += 1
+        if height is not None:
+            snapshots = (*snapshots, Snapshot(height, catalogue.trees, catalogue.last_number, tail))[-KEPT_SNAPSHOTS:]
+        catalogue = replace(catalogue, garbage=garbage, snapshots=snapshots, head=head, tail=tail)
         blobs[_CATALOGUE] = sealed(_CATALOGUE, catalogue)
-        self._database.commit(blobs, replaced + removed)
+        self._database.commit(blobs, removed)
         self._catalogue = catalogue
 
     def _collect(self, subtrees: list[Ref], count: int) -> tuple[list[int], list[Ref], int]:

@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 LOADED_BYTES = 4 << 20
 """Total size of the nodes that `load` buffers per commit."""
 
+MAX_LEVEL = 20
+"""The highest level that `load` accepts, because it holds one node of each level. No real tree is so deep."""
+
 
 class Trees(NamedTuple):
     """The Merkle trees that make up a state."""
@@ -50,13 +53,18 @@ class Trees(NamedTuple):
         return digest_of("app hash", self.roots)
 
 
+def root_slots(trees: Trees) -> bytes:
+    """Return the bytes with which the stream of a state begins."""
+    return b"".join(SLOT.pack(tree.digest, tree.size) for tree in trees)
+
+
 def whole_stream(nodes: NodeStore, trees: Trees) -> Iterator[bytes]:
     """Serialize a state, yielding one tree node at a time.
 
     Raises:
         StateDamaged: A tree node is corrupt.
     """
-    yield b"".join(SLOT.pack(tree.digest, tree.size) for tree in trees)
+    yield root_slots(trees)
     waiting = [tree for tree in reversed(trees) if tree.size]
     while waiting:
         node = nodes.read(waiting.pop())
@@ -108,13 +116,12 @@ class _Loader:
             self.commit()
         header = self.take(HEADER.size)
         node = open_node(ref.digest, header + self.take(node_length(header) - HEADER.size))
-        if level not in (None, node.level):
-            raise StateDamaged("the state stream has an unbalanced tree")
+        if level not in (None, node.level) or node.level > MAX_LEVEL:
+            raise StateDamaged("the state stream has an unbalanced tree, or one that is too deep")
         if node.level:
             node.values = [self.tree(child, node.level - 1).number for child in node.children()]
-        else:
-            self._node_bytes += ref.size
         added = self.nodes.add(node, is_cached=False)
+        self._node_bytes += node.memory
         if added[:2] != ref[:2]:
             raise StateDamaged("a subtree in the state stream does not have its declared size or encoding")
         return added
