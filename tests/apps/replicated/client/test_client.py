@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from bftkit import Client, Cluster, Replicated, SigningKey, command, query
-from bftkit.apps.replicated import BlockingClient, Call, ErrorCode, Governance, encode_call
+from bftkit.apps.replicated import BlockingClient, Call, Caller, ErrorCode, Governance, encode_call
 from bftkit.apps.replicated.batteries import Lock, Locks
 from bftkit.apps.replicated.client import async_http, blocking_http, retry
 from bftkit.apps.replicated.execution.results import CommandFailure
@@ -169,12 +169,18 @@ async def test_closing_ends_the_calls_in_flight():
 
 
 @both
-async def test_a_key_signs_for_itself(connect):
+async def test_a_key_signs_for_itself_and_gets_a_proof(connect):
     key = SigningKey.generate()
     async with served() as chain, connect(chain.urls, key=key, genesis_hash=chain.cluster.genesis.hash) as client:
         assert await client.within(PATIENCE_S).call(Market.who) == (key.public_key.hex(), "")
         with pytest.raises(TransactionRejected):
             await client.within(PATIENCE_S).call(Market.deposit, "ann", 1)
+        call, proof = await client.submit_with_proof(encode_call(Market.who), timeout=PATIENCE_S)
+        verified, caller = proof.verify(chain.cluster.genesis), Caller(key.public_key.hex())
+        assert verified.result(Market.who, caller, call) == caller
+        await chain.cluster.within(PATIENCE_S).call(Market.deposit, "ann", 3)
+        proof = await client.prove_row(Market.accounts, "ann", timeout=PATIENCE_S)
+        assert proof.verify(chain.cluster.genesis).row(Market.accounts, "ann") == 3
 
 
 @both
