@@ -323,6 +323,17 @@ async def test_a_watch_leaves_a_silent_node_and_ends_with_its_client(connect, mo
             await anyio.lowlevel.checkpoint()
 
 
+async def test_a_blocking_client_that_is_closed_during_a_pause_sends_nothing_more(monkeypatch):
+    async def sleep(*_):
+        client.blocking.close()
+
+    monkeypatch.setattr(blocking_http.BlockingConnections, "sleep", sleep)
+    async with served(nodes=1) as chain, blocking(chain.urls) as client:
+        chain.proxies[0].faults += [response(502)]
+        with pytest.raises(NotReady, match="not open"):
+            await anext(client.watch(Market.balance, "ann"))
+
+
 async def test_a_battery_works_over_a_client():
     async def hold():
         async with Lock(client, "door", ttl=PATIENCE_S):

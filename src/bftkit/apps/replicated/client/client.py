@@ -356,6 +356,7 @@ class Client(TypedProofs):
                 if retry.failures == len(self._route.urls):
                     _logger.info("all nodes have failed, retrying: %s", retry.reason)
                 await connections.sleep(attempt.pause_s * random.uniform(0.5, 1))  # not all clients at once
+                continue  # the client may have been closed meanwhile
             if attempt.url in self._confirmed:
                 return connections, attempt
             chain = self._decoded(await connections.send(attempt, Request("/status")), _decode_chain)
