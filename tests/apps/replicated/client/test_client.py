@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from bftkit import Client, Cluster, Replicated, SigningKey, command, query
-from bftkit.apps.replicated import BlockingClient, Call, Caller, ErrorCode, Governance, encode_call
+from bftkit.apps.replicated import BlockingClient, Call, Caller, Change, ErrorCode, Governance, encode_call
 from bftkit.apps.replicated.batteries import Lock, Locks
 from bftkit.apps.replicated.client import async_http, blocking_http, retry
 from bftkit.apps.replicated.execution.results import CommandFailure
@@ -252,6 +252,34 @@ async def test_a_method_that_does_not_match_the_schema_is_not_sent(connect):
         assert chain.proxies[0].requests == []
         with pytest.raises(Rejected, match="no method 'missing'"):
             await client.within(PATIENCE_S).call(Other.missing)
+
+
+class First(Replicated, name="versions"):
+    @query
+    def old(self) -> int:
+        return 1
+
+
+class Second(First, name="versions", version=2, previous=First):
+    @query
+    def missing(self) -> int:
+        return 2
+
+
+async def test_a_client_follows_an_upgrade():
+    async with served(First, nodes=1) as chain, Client(chain.urls) as opened:
+        client, cluster = opened.within(PATIENCE_S), chain.cluster
+        assert await client.call(First.old) == 1
+        with pytest.raises(Rejected, match="no method 'missing'"):
+            await client.call(Second.missing)
+        await cluster.stop_node(0)
+        async with serve(await cluster.start_node(0, Second), HttpConfig("127.0.0.1:0", public=True)) as server:
+            chain.proxies[0].node_port = int(server.url.rpartition(":")[2])
+            await cluster.within(PATIENCE_S).call(Governance.approve, Change(version=2))
+            await until(lambda: cluster.nodes[0].program.version == 2)
+            assert (await client.call(First.old), await client.call(Second.missing)) == (1, 2)
+            with pytest.raises(Rejected, match="does not match"):
+                await client.call(Other.missing)
 
 
 @both
