@@ -26,7 +26,10 @@
         ├── NotReady              the node is not running, or could not send the call (.is_final)
         ├── Rejected              the command or query is refused (.code, .reason)
         ├── CommandFailed         the replicated class raised an unexpected exception (.kind)
+        ├── CallConflict          another call has used the idempotency key
         └── OutcomeUnknown        the command was sent, but no result has arrived
+            ├── CallExpired       ... and it no longer runs
+            └── QuotaExceeded     ... and its caller has used up its room for results
 
 Misbehaviour of a peer is not an exception: engines report it as a value (`Reject`, `ReportEquivocation`).
 """
