@@ -1,6 +1,9 @@
 """Real nodes prove their rows and results, and one chain verifies those of another."""
 
+import io
+import time
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from datetime import timedelta
 
 import anyio
@@ -8,8 +11,10 @@ import pytest
 
 from bftkit import Cluster, NotReady, OutcomeUnknown, Rejected, Replicated, Table, command, genesis, query
 from bftkit.apps.replicated import Caller, Change, ErrorCode, Governance, Proof, encode_call
+from bftkit.apps.replicated.node.application import ClassApplication
 from bftkit.apps.replicated.proofs import prover
 from bftkit.chain import TrustedHeader
+from bftkit.chain.protocol import state_sync
 from bftkit.errors import BlockPruned
 from tests.apps.replicated.node.parts import PATIENCE_S, Group, call, until
 from tests.apps.replicated.proofs.chains import Account, Bank, code_of
@@ -82,6 +87,42 @@ async def test_a_node_without_the_block_of_its_state_proves_the_next_state(monke
 
         monkeypatch.setattr(validator, "block", block)
         assert (await prove(cluster)).verify(cluster.genesis).row(Bank.accounts, "eve") == Account(6)
+
+
+async def test_a_node_that_repairs_itself_proves_no_partial_state_and_then_the_restored_one(monkeypatch):
+    group, restore, allowed, tried, proofs = Group(), ClassApplication.restore, [], [], []
+    ahead_s = 0
+
+    def restore_if_allowed(application, height, file):
+        tried.append(height)
+        return restore(application, height, file if allowed else io.BytesIO())
+
+    async def ask():
+        proofs.append(await prove(late, stale=True))
+
+    monkeypatch.setattr(state_sync, "RETRY_TIMEOUTS", 1)
+    monkeypatch.setattr(ClassApplication, "restore", restore_if_allowed)
+    monkeypatch.setattr(group, "config", lambda index: replace(Group.config(group, index), leader_timeout_ms=300))
+    async with AsyncExitStack() as stack:
+        starts = (group.node(index, Bank(), keep_blocks=1, clock=lambda: time.time() + ahead_s) for index in range(4))
+        *others, late = [await stack.enter_async_context(each) for each in starts]
+        await call(late, Bank.deposit, "eve", 5)
+        group.links[3].is_cut, height = True, late.validator.status().height
+        await call(others[0], Bank.deposit, "eve", 1)
+        while min(each.validator.status().first_block for each in others) <= height + 4:
+            ahead_s += 600
+            for _ in range(2):
+                await call(others[0], Bank.count)
+        group.links[3].is_cut = False
+        await until(lambda: len(tried) > 1)
+        with pytest.raises(NotReady):
+            await prove(late, stale=True, timeout=0.1)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(ask)
+            failed = len(tried)
+            await until(lambda: len(tried) > failed)
+            allowed.append(True)
+    assert proofs[0].verify(group.genesis).row(Bank.accounts, "eve") == Account(6)
 
 
 async def test_a_call_returns_with_the_proof_of_its_result_or_its_failure():
