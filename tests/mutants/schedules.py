@@ -14,7 +14,7 @@ from bftkit.testing.engines.group import EngineGroup, GroupSettings, Instance
 from bftkit.testing.engines.instance import NEVER
 from bftkit.testing.engines.invariants import KnowsItsTimers
 from bftkit.testing.engines.scenario import all_decided
-from bftkit.testing.simulator.schedule import run_schedule
+from bftkit.testing.simulator.run import run_schedule
 from bftkit.testing.violation import Violation
 
 HEALING_MS = 60_000

@@ -16,6 +16,7 @@ from bftkit.plugins import load_engine
 from bftkit_raft import election
 from tests.house.sources import product
 from tests.mutants.replicated.battery_schedules import BatterySchedules
+from tests.mutants.replicated.class_schedules import ClassSchedules
 from tests.mutants.runner import (
     ConformanceHunt,
     DirectCheck,
@@ -254,7 +255,7 @@ def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
             assert each.look() is None
         case Schedules() | OnChain():
             assert msgspec.structs.replace(each, first=UNHARMED, count=2).run(float("inf")) is None
-        case BatterySchedules():
+        case BatterySchedules() | ClassSchedules():
             assert msgspec.structs.replace(each, count=2).run(float("inf")) is None
         case Scenarios():
             assert msgspec.structs.replace(each, count=20).run(float("inf")) is None

@@ -22,6 +22,6 @@ from .local import LocalChain as LocalChain
 from .sandbox import Sandbox as Sandbox
 from .simulator.journal import Journal as Journal
 from .simulator.outcome import Outcome as Outcome
-from .simulator.schedule import run_schedule as run_schedule
+from .simulator.run import run_schedule as run_schedule
 from .transport_check import check_transport as check_transport
 from .violation import Violation as Violation

@@ -24,7 +24,8 @@ from bftkit.testing.campaign.state import MAX_FINDINGS, CampaignState, Figures, 
 from bftkit.testing.campaign.tasks import CampaignError
 from bftkit.testing.faults.disk_files import FileOnDisk
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulator.schedule import ROLES, ChainSchedule, run_schedule
+from bftkit.testing.simulator.run import run_schedule
+from bftkit.testing.simulator.schedule import ROLES, ChainSchedule
 from tests.testing.forgetful import FORGETFUL
 
 SMALL = {"engine": "raft", "validators": 1}

@@ -8,7 +8,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.testing.campaign.shrink import RecordedCase, record_case, shrink_case
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulator.journal import Journal
-from bftkit.testing.simulator.schedule import run_schedule
+from bftkit.testing.simulator.run import run_schedule
 from bftkit.testing.violation import rule_of
 from tests.testing.forgetful import FORGETFUL
 

@@ -3,7 +3,7 @@
 import pytest
 
 from bftkit.testing.faults.profile import Profile
-from bftkit.testing.simulator.schedule import run_schedule
+from bftkit.testing.simulator.run import run_schedule
 from bftkit_hotstuff.invariants import HotStuffInvariants
 
 

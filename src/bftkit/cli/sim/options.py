@@ -9,7 +9,7 @@ import rich_click as click
 from click import get_current_context
 from click.core import ParameterSource
 
-from bftkit.cli.options import LARGEST, LARGEST_INTEGER, F, Integer, named_values
+from bftkit.cli.options import LARGEST, LARGEST_INTEGER, F, Integer, genesis_argument_option, named_values
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -64,6 +64,17 @@ def settings_option(function: F) -> F:
     )(function)
 
 
+def application_options(function: F) -> F:
+    """Add the options that name a replicated class and its genesis arguments."""
+    function = genesis_argument_option(function)
+    return click.option(
+        "--application",
+        default="",
+        metavar="MODULE:CLASS",
+        help="Run this replicated class, with callers, governance and an upgrade from its previous version.",
+    )(function)
+
+
 def _scheduler(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
     """Raise ConfigurationError if the scheduler address given with `--dask` is malformed."""
     if value is not None and not value.startswith("inproc://"):
@@ -110,7 +121,7 @@ def counts(found: Mapping[str, int]) -> str:
 
 def case_options(function: F) -> F:
     """Add the SEED argument and the options that determine a simulation schedule."""
-    function = settings_option(profile_option(function))
+    function = settings_option(profile_option(application_options(function)))
     function = click.option(
         "--validators", default=4, show_default=True, type=click.IntRange(1, 31), help="Number of validators."
     )(function)
@@ -119,7 +130,13 @@ def case_options(function: F) -> F:
 
 
 def case_of(
-    seed: int, engine: str, validators: int, profile: str, settings: tuple[tuple[str, str], ...], file: Path | None
+    seed: int,
+    engine: str,
+    validators: int,
+    profile: str,
+    settings: tuple[tuple[str, str], ...],
+    file: Path | None,
+    **workload: Any,
 ) -> "RecordedCase":
     """Record the random decisions for a seed, or read them from a `sim shrink` file.
 
@@ -128,14 +145,18 @@ def case_of(
     from bftkit.testing.campaign.shrink import RecordedCase, record_case
 
     if file is None:
-        return record_case(seed, engine=engine, validators=validators, profile=profile, settings=settings)[0]
+        return record_case(seed, engine=engine, validators=validators, profile=profile, settings=settings, **workload)[
+            0
+        ]
     case = RecordedCase.read(file)
-    given = {"engine": engine, "validators": validators, "profile": profile, "settings": settings}
+    given = {"engine": engine, "validators": validators, "profile": profile, "settings": settings, **workload}
     recorded = {
         "engine": case.engine,
         "validators": case.validators,
         "profile": case.profile.name,
         "settings": case.settings,
+        "application": case.application,
+        "genesis_arguments": case.genesis_arguments,
     }
     if case.seed != seed:
         raise ConfigurationError(f"{file} was recorded with seed {case.seed}, not {seed}: pass the recorded seed")

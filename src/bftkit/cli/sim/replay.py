@@ -33,6 +33,8 @@ def replay(
     validators: int,
     profile: str,
     settings: tuple[tuple[str, str], ...],
+    application: str,
+    genesis_arguments: dict[str, Any],
     decisions: Path | None,
     trace: Path | None,
     chart: Path | None,
@@ -43,7 +45,16 @@ def replay(
     from bftkit.testing.campaign.chart import write_chart
     from bftkit.testing.simulator.journal import Journal
 
-    case = case_of(seed, engine, validators, profile, settings, decisions)
+    case = case_of(
+        seed,
+        engine,
+        validators,
+        profile,
+        settings,
+        decisions,
+        application=application,
+        genesis_arguments=genesis_arguments,
+    )
     journal = Journal()
     schedule = case.schedule(journal)
     outcome, moves = schedule.finish(), schedule.world.adversary.made

@@ -10,6 +10,7 @@ from bftkit.cli.main import FINE, UNSAFE
 from bftkit.cli.options import emit, json_option, progress_of, whole_numbers, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import (
+    application_options,
     cluster_at,
     counts,
     dask_option,
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 SHOWN_FINDINGS = 20
 """Maximum number of violations shown in text output."""
+
+_OF_A_CLASS = "calls", "retries", "expired calls", "reads", "changes of keys", "changes of limits", "upgrades"
 
 
 def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[int, int] | None:
@@ -48,6 +51,7 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
 )
 @profile_option
 @settings_option
+@application_options
 @click.option(
     "--validators",
     default="4",
@@ -70,6 +74,8 @@ def run(
     seeds: range,
     profile: str,
     settings: tuple[tuple[str, str], ...],
+    application: str,
+    genesis_arguments: dict[str, Any],
     validators: list[int],
     jobs: int | None,
     scheduler: str | None,
@@ -92,6 +98,8 @@ def run(
             validators=validators,
             profile=profile,
             settings=settings,
+            application=application,
+            genesis_arguments=genesis_arguments,
             executor=cluster,
             jobs=jobs or (cluster.jobs if cluster else None),
             shard=shard,
@@ -110,6 +118,7 @@ def document_of(result: "CampaignResult") -> dict[str, Any]:
         "validators": list(result.plan.validators),
         "profile": result.plan.profile,
         "options": dict(result.plan.settings),
+        "application": result.plan.application,
         "seeds": list(result.seeds),
         "schedules": figures.schedules,
         "events": figures.events,
@@ -141,6 +150,8 @@ def _text(result: "CampaignResult") -> str:
         lines.append(f"faults: {counts(figures.faults_hit)}")
     changes, syncs = (figures.counters.get(name, 0) for name in ("validator_changes", "state syncs"))
     lines.append(f"{changes:,} changes of the validators, {figures.swaps:,} hot swaps, {syncs:,} state syncs")
+    if plan.application:
+        lines.append(", ".join(f"{figures.counters.get(name, 0):,} {name}" for name in _OF_A_CLASS))
     # Findings are not wrapped, so that their replay commands can be copied.
     lines = wrapped(lines)
     if figures.findings:

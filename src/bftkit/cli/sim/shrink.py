@@ -1,6 +1,7 @@
 """`bftkit sim shrink`: reduce a failing schedule to the random decisions that cause the violation."""
 
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import rich_click as click
@@ -23,6 +24,8 @@ def shrink(
     validators: int,
     profile: str,
     settings: tuple[tuple[str, str], ...],
+    application: str,
+    genesis_arguments: dict[str, Any],
     runs: int,
     out: Path | None,
     as_json: bool,
@@ -31,7 +34,9 @@ def shrink(
     from bftkit.testing.campaign.shrink import shrink_case
     from bftkit.testing.simulator.journal import Journal
 
-    case = case_of(seed, engine, validators, profile, settings, None)
+    case = case_of(
+        seed, engine, validators, profile, settings, None, application=application, genesis_arguments=genesis_arguments
+    )
     with ends_on_signals(), progress_of("runs") as show:
         shrunk = shrink_case(
             case, max_runs=runs, progress=lambda done, left: show(done, runs, f"{left:,} decisions left")

@@ -8,12 +8,13 @@ import pickle
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Executor, Future, ProcessPoolExecutor, wait
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -26,7 +27,8 @@ from bftkit.testing.campaign.tasks import CampaignError
 from bftkit.testing.campaign.version import installation
 from bftkit.testing.engine_specs import Settings, named, spec_of
 from bftkit.testing.faults.profile import Profile, profile_of
-from bftkit.testing.simulator.schedule import ROLES, expect_possible, run_schedule
+from bftkit.testing.simulator.run import run_schedule
+from bftkit.testing.simulator.schedule import ROLES, expect_possible
 
 TASK_CPU_S = 0.5
 """Target CPU time per task.
@@ -96,6 +98,8 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
     validators: int | Sequence[int] = 4,
     profile: str | Profile = "all",
     settings: Settings = (),
+    application: str = "",
+    genesis_arguments: Mapping[str, Any] | None = None,
     executor: Executor | None = None,
     jobs: int | None = None,
     shard: tuple[int, int] | None = None,
@@ -114,6 +118,8 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
             `validators[seed % len(validators)]`.
         profile: A fixed `Profile`, or the name of a profile to draw from each seed.
         settings: Overrides for engine options.
+        application: A replicated class, as "package.module:Class", which the chain runs for simulated callers.
+        genesis_arguments: The arguments of that class's `@genesis` method.
         executor: Runs the tasks. By default, the campaign starts and stops its own process pool.
         jobs: Number of processes to start, or the parallelism of `executor`. Defaults to the number of cores.
         shard: `(i, n)` runs only part i of n, counting from 1.
@@ -130,7 +136,7 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
         EngineError: The engine is not installed.
         CampaignError: A worker dies.
     """
-    plan = make_plan(engine, validators, profile, settings)
+    plan = make_plan(engine, validators, profile, settings, application, genesis_arguments)
     part = shard_of(seeds, *(shard or (1, 1)))
     state = _state(plan, part, resume)
     began = time.monotonic()
@@ -153,6 +159,8 @@ def make_plan(
     validators: int | Sequence[int],
     profile: str | Profile,
     settings: Settings = (),
+    application: str = "",
+    genesis_arguments: Mapping[str, Any] | None = None,
 ) -> Plan:
     """Validate a campaign's arguments and combine them into a plan.
 
@@ -167,7 +175,7 @@ def make_plan(
     for size in sizes:
         expect_possible(engine, size, settings)
     name, own = named(engine)
-    return Plan(name, sizes, profile, settings, own)
+    return Plan(name, sizes, profile, settings, own, application, dict(genesis_arguments or {}))
 
 
 def _state(plan: Plan, seeds: range, file: Path | None) -> CampaignState:
@@ -230,7 +238,13 @@ def _run_one(plan: Plan, seed: int) -> Figures:
     validators = plan.validators_of(seed)
     try:
         outcome = run_schedule(
-            seed, engine=plan.spec_or_name, validators=validators, profile=plan.profile, settings=plan.settings
+            seed,
+            engine=plan.spec_or_name,
+            validators=validators,
+            profile=plan.profile,
+            settings=plan.settings,
+            application=plan.application,
+            genesis_arguments=plan.genesis_arguments,
         )
     except (ConfigurationError, EngineError):
         raise

@@ -5,8 +5,9 @@ which can be stored in a file and replayed on any machine.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -21,6 +22,7 @@ from bftkit.testing.shrinking import Shrinker
 from bftkit.testing.simulator.journal import Journal
 from bftkit.testing.simulator.outcome import Outcome
 from bftkit.testing.simulator.replay import as_python
+from bftkit.testing.simulator.run import schedule_type
 from bftkit.testing.simulator.schedule import ChainSchedule, expect_possible
 
 MAX_RUNS = 600
@@ -49,6 +51,9 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
     """The custom engine, if any, which is omitted when the case is saved."""
     needs_spec: bool = False
     """Whether a saved case was recorded with a custom engine, which `read` then needs."""
+    application: str = ""
+    """The replicated class that the chain runs, if any, as "package.module:Class"."""
+    genesis_arguments: dict[str, Any] = {}
 
     @property
     def spec_or_name(self) -> str | EngineSpec:
@@ -99,7 +104,8 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
             The schedule, which has not started.
         """
         choices = Choices(self.seed, decisions=dict(self.decisions))
-        return ChainSchedule(choices, self.profile, self.spec_or_name, self.validators, self.settings, journal)
+        new_schedule = schedule_type(self.application, self.genesis_arguments)
+        return new_schedule(choices, self.profile, self.spec_or_name, self.validators, self.settings, journal)
 
     def run(self, journal: Journal | None = None) -> Outcome:
         """Replay the case.
@@ -153,6 +159,8 @@ def record_case(
     validators: int = 4,
     profile: str | Profile = "all",
     settings: Settings = (),
+    application: str = "",
+    genesis_arguments: Mapping[str, Any] | None = None,
 ) -> tuple[RecordedCase, Outcome]:
     """Run a schedule, and record its random decisions for replay or shrinking.
 
@@ -162,6 +170,8 @@ def record_case(
         validators: Number of validators in the genesis.
         profile: A fixed `Profile`, or the name of a profile to draw from the seed.
         settings: Overrides for engine options.
+        application: A replicated class, as "package.module:Class", which the chain runs for simulated callers.
+        genesis_arguments: The arguments of that class's `@genesis` method.
 
     Returns:
         The recorded case and the outcome of the run.
@@ -172,12 +182,14 @@ def record_case(
     """
     expect_possible(engine, validators, settings)
     choices, faults = Choices(seed, record=True), profile_of(profile, seed)
-    outcome = ChainSchedule(choices, faults, engine, validators, settings).finish()
+    outcome = schedule_type(application, genesis_arguments)(choices, faults, engine, validators, settings).finish()
     decisions: Decisions = choices.recorded or {}
     violation = outcome.violations[0] if outcome.violations else ""
     name, own = named(engine)
     case = RecordedCase(seed, name, validators, faults, list(decisions.items()), violation, settings, own)
-    return case, outcome
+    return msgspec.structs.replace(
+        case, application=application, genesis_arguments=dict(genesis_arguments or {})
+    ), outcome
 
 
 def shrink_case(
@@ -225,7 +237,13 @@ def _with_fewer_validators(case: RecordedCase) -> Iterator[RecordedCase]:
     """Yield the smaller chains that fail too, with new random decisions from the same seed."""
     for validators in range(1, case.validators):
         smaller, _ = record_case(
-            case.seed, engine=case.spec_or_name, validators=validators, profile=case.profile, settings=case.settings
+            case.seed,
+            engine=case.spec_or_name,
+            validators=validators,
+            profile=case.profile,
+            settings=case.settings,
+            application=case.application,
+            genesis_arguments=case.genesis_arguments,
         )
         if smaller.violation:
             yield smaller

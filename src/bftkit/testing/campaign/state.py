@@ -1,6 +1,7 @@
 """Campaign statistics, and the state file that allows a campaign to be resumed."""
 
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -40,6 +41,9 @@ class Plan(msgspec.Struct, frozen=True):
     """Overrides for engine options."""
     spec: EngineSpec | None = None
     """The custom engine's specification, or None for an installed engine."""
+    application: str = ""
+    """The replicated class that the chain runs, if any, as "package.module:Class"."""
+    genesis_arguments: dict[str, Any] = {}
 
     @property
     def spec_or_name(self) -> str | EngineSpec:
@@ -53,7 +57,9 @@ class Plan(msgspec.Struct, frozen=True):
     def replay(self, seed: int) -> str:
         """Return the shell command or Python call that reproduces the run for `seed`."""
         size = self.validators_of(seed)
-        return replay_line(seed, self.spec_or_name, size, self.profile, self.settings)
+        return replay_line(
+            seed, self.spec_or_name, size, self.profile, self.settings, self.application, self.genesis_arguments
+        )
 
 
 class Finding(msgspec.Struct, frozen=True, order=True):

@@ -13,5 +13,6 @@ its own faults uses `world.py`.
 * `checks.py`, `progress.py`: the invariants that every run must keep; the bounds on the rate and on each share.
 * `engine_checks.py`: the invariants that an engine's own package supplies.
 * `link_faults.py`, `attack.py`: the network's planned faults; the adversary's moves.
-* `outcome.py`, `replay.py`: the result of a run; the command that repeats it.
+* `run.py`, `outcome.py`, `replay.py`: runs one seed; its result; the command that repeats it.
+* `classes/`: a replicated class as the application, with its callers.
 """

@@ -14,6 +14,7 @@ from bftkit.chain.protocol.context import Context, MempoolRules, StateSync
 from bftkit.chain.protocol.ingress import Ingress, run_task
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import CODEC, Vote, has_type
+from bftkit.chain.protocol.state_sync import lacks_state
 from bftkit.chain.storage.store import ChainStore
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import ApplicationError, BftkitError, KeyUnavailable, StorageError
@@ -55,6 +56,7 @@ class ChainNode:
 
     has_small_limits: bool = True
     """Whether the store compacts its log, and writes payload files, much sooner than in production."""
+    chunk_bytes: int = CHUNK_BYTES
     skew_ms: int = 0
     """How far the wall clock is ahead."""
     engine: EngineChoice | None = None
@@ -165,13 +167,13 @@ class ChainNode:
     def _recover(self) -> None:
         context = self._context()
         context.now, context.wall_ms = self._clocks()
-        limits = (COMPACTED_AFTER_BYTES, LARGE_PAYLOAD_BYTES, CHUNK_BYTES) if self.has_small_limits else ()
+        limits = (COMPACTED_AFTER_BYTES, LARGE_PAYLOAD_BYTES, self.chunk_bytes) if self.has_small_limits else ()
         self._store = store = ChainStore(self.disk, context.genesis, self.key, *limits)
         context.mempool, context.state_sync = self.mempool, self.state_sync
         context.can_export, context.can_restore, chunks = True, True, store.saved_download()
         self._check_stored(store, self._checks.height + 1)
         self._adapter = DeferredExecution(FinalizingLedger(self.ledger)) if self.is_deferred else None
-        tip, self._executed = (self._adapter or self.ledger).tip(), None
+        tip, self._executed = self._tip(has_state=not lacks_state(self.state_sync, store.state, chunks)), None
         try:
             self.machine = Machine(context, store.state, store.live, tip, store.first_block, chunks)
         except BftkitError as error:
@@ -181,6 +183,9 @@ class ChainNode:
         self._environment.trace("s", self.instance, store.state.height, "")
         self._network.start(self.instance)
         self.submit(events.Configured(self.engine))
+
+    def _tip(self, *, has_state: bool) -> object:
+        return (self._adapter or self.ledger).tip()
 
     def crash(self, mode: CrashMode = CrashMode.TORN, down_us: int | None = None) -> None:
         """Stop the node abruptly, and start it again after `down_us` if that is given."""

@@ -1,5 +1,7 @@
 """Format the shell command or Python call that reproduces a schedule."""
 
+import shlex
+from collections.abc import Mapping
 from enum import Enum
 from typing import Any
 
@@ -12,7 +14,13 @@ from bftkit.testing.faults.profile import Profile
 
 
 def replay_line(
-    seed: int, engine: str | EngineSpec, validators: int, profile: str | Profile, settings: Settings = ()
+    seed: int,
+    engine: str | EngineSpec,
+    validators: int,
+    profile: str | Profile,
+    settings: Settings = (),
+    application: str = "",
+    genesis_arguments: Mapping[str, Any] | None = None,
 ) -> str:
     """Return a line that reproduces the schedule with the given arguments of `run_schedule`.
 
@@ -20,11 +28,17 @@ def replay_line(
     custom engine by name.
     """
     name = installed_name(engine)
-    if name is not None and isinstance(profile, str):
+    values = {key: msgspec.json.encode(value).decode() for key, value in (genesis_arguments or {}).items()}
+    is_toml = not any("{" in text or "null" in text for text in values.values())
+    if name is not None and isinstance(profile, str) and is_toml:
         words = f"bftkit sim replay {seed} --engine {name} --validators {validators} --profile {profile}"
+        words += f" --application {application}" if application else ""
+        words += "".join(" --genesis-argument " + shlex.quote(f"{key}={text}") for key, text in values.items())
         return words + "".join(f" --option {option}={value}" for option, value in settings)
     which = repr(name) if name is not None else as_python(engine)
     more = f", settings={as_python(settings)}" if settings else ""
+    more += f", application={application!r}" if application else ""
+    more += f", genesis_arguments={genesis_arguments!r}" if genesis_arguments else ""
     return f"run_schedule({seed}, engine={which}, validators={validators}, profile={as_python(profile)}{more})"
 
 

@@ -25,7 +25,7 @@ from bftkit.testing.engine_specs import Settings, default_options, library_specs
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.faults.plan import Fault, chosen_faults, draw_faults
-from bftkit.testing.faults.profile import Profile, profile_of
+from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.simulator.byzantine import BEHAVIOURS, mutate_engine
 from bftkit.testing.simulator.checks import INVALID
@@ -37,7 +37,6 @@ from bftkit.testing.simulator.link_faults import LinkFaults
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.outcome import Outcome
 from bftkit.testing.simulator.progress import expect_progress
-from bftkit.testing.simulator.replay import replay_line
 from bftkit.testing.simulator.strategies import FOR_EVER_MS, STRATEGIES
 from bftkit.testing.simulator.world import ChainWorld, short_choice
 from bftkit.testing.violation import Violation
@@ -91,35 +90,6 @@ def _is_own(node: ChainNode, block: Block) -> bool:
 def _holds_transactions(node: ChainNode) -> bool:
     entries = node.machine.intake.pool.entries.values() if node.machine and node.machine.intake else ()
     return bool(node.ledger.pool) or not all(entry.data.startswith(_UNUSABLE) for entry in entries)
-
-
-def run_schedule(
-    seed: int,
-    *,
-    engine: str | EngineSpec = "pbft",
-    validators: int = 4,
-    profile: str | Profile = "all",
-    settings: Settings = (),
-) -> Outcome:
-    """Simulate a chain for one seed.
-
-    Args:
-        seed: Determines every random decision.
-        engine: The first engine: the name of an installed engine, or an engine specification.
-        validators: Number of validators in the genesis.
-        profile: A fixed `Profile`, or the name of a profile to draw from the seed.
-        settings: Overrides for the first engine's options, as `(name, value)` string pairs.
-
-    Returns:
-        The outcome. Violations are reported in the outcome and never raised.
-
-    Raises:
-        ConfigurationError: The arguments do not describe a valid simulation.
-        EngineError: The engine is not installed.
-    """
-    expect_possible(engine, validators, settings)
-    outcome = ChainSchedule(Choices(seed), profile_of(profile, seed), engine, validators, settings).finish()
-    return replace(outcome, replay=replay_line(seed, engine, validators, profile, settings))
 
 
 def expect_possible(engine: str | EngineSpec, validators: int, settings: Settings = ()) -> None:
@@ -182,7 +152,7 @@ class ChainSchedule:
         may_halt = not is_sound or (attacks_engine and spec.fault_model is FaultModel.CRASH)
         self._is_live = not may_halt
         crash_tolerant = [each.name for each in (spec, *others) if each.fault_model is FaultModel.CRASH]
-        self.world: ChainWorld = ChainWorld(
+        self.world: ChainWorld = self._new_world(
             self._draw_powers(range(validators)),
             spec.name,
             profile,
@@ -217,12 +187,15 @@ class ChainSchedule:
         """A node that never has power, and may join by state sync."""
         self._newcomer.is_retired = True
         self._has_state_sync = random.random() < 0.3
-        if random.random() < 0.5:
+        if random.random() < 0.5 and self._newcomer.mempool is None:
             self.world.use_mempools(random.choice((1 << 16, 1 << 20)))
         for instance, role in zip(self._byzantine, roles, strict=True):
             self._corrupt(instance, role)
         self.world.replayers += self._byzantine * attacks_engine
         self._equip(may_halt=may_halt)
+
+    def _new_world(self, *arguments: Any, **options: Any) -> ChainWorld:
+        return ChainWorld(*arguments, **options)
 
     def _draw_rules(self, choices: Choices) -> dict[str, Any]:
         """Draw the rules of the genesis, and limits that are low enough to be reached."""
@@ -285,20 +258,25 @@ class ChainSchedule:
             return BlockParameters(random.choice(_INTERVALS_MS), empty_ms, random.choice((256, 1 << 20)))
         return self._parameters
 
-    def _plan(self) -> None:
-        world, random, environment = self.world, self._random, self.world.environment
-        profile, nodes = environment.profile, range(len(self.world.nodes))
+    def _sometime(self, function: Callable[..., Any], *arguments: Any, at_us: int | None = None) -> None:
+        environment = self.world.environment
+        at_us = self._random.randrange(1_000 * environment.profile.duration_ms) if at_us is None else at_us
+        environment.events.after(at_us, environment.unless_healed, function, *arguments)
 
-        def sometime(function: Callable[..., Any], *arguments: Any, at_us: int | None = None) -> None:
-            at_us = random.randrange(1_000 * profile.duration_ms) if at_us is None else at_us
-            environment.events.after(at_us, environment.unless_healed, function, *arguments)
-
+    def _plan_load(self) -> None:
+        world, random, sometime = self.world, self._random, self._sometime
+        profile, nodes = world.environment.profile, range(len(world.nodes))
         for number in range(profile.transactions):
             sometime(world.submit, b"transaction %d" % number, *random.choice((nodes, [random.choice(nodes)])))
         for _ in range(profile.barriers):
             sometime(random.choice(world.nodes).barrier)
         if world.nodes[0].mempool is not None:
             sometime(self._burst, random.choice(nodes))
+
+    def _plan(self) -> None:
+        world, random, environment, sometime = self.world, self._random, self.world.environment, self._sometime
+        profile = environment.profile
+        self._plan_load()
         if self._has_state_sync:
             sometime(self._join)
         for _ in range(self._swaps):
@@ -310,7 +288,7 @@ class ChainSchedule:
             if random.random() < 0.7:
                 sometime(self._install_other_version, node)
         links = LinkFaults(environment, world.network).handlers()
-        faults = draw_faults(profile, len(nodes), environment.choices.random("faults"))
+        faults = draw_faults(profile, len(world.nodes), environment.choices.random("faults"))
         for fault in chosen_faults(faults, environment.choices.crash):
             sometime(links.get(fault.kind, self._strike), fault, at_us=fault.at_us)
 
@@ -474,7 +452,10 @@ class ChainSchedule:
         if not self._is_live:
             world.run(environment.drawn.duration_ms)
             return None
-        healed_at = world.now_ms
+        return self._expect_recovery()
+
+    def _expect_recovery(self) -> int:
+        world, healed_at = self.world, self.world.now_ms
         barriers = [(node, node.barrier()) for node in world.correct]
         world.expect_blocks(2)
         heal_ms = world.now_ms - healed_at

@@ -10,6 +10,11 @@ from typing import Protocol
 from bftkit.signatures import SigningKey, verify
 
 
+def key_of(name: str) -> SigningKey:
+    """Return the Ed25519 key that is derived from a name."""
+    return SigningKey(sha256(b"simulated key\x00" + name.encode()).digest())
+
+
 class Signatures(Protocol):
     """The signing and verification interface that simulations use in place of real keys."""
 
@@ -68,7 +73,7 @@ class RealSignatures:
 
     def public_key(self, name: str) -> bytes:
         """Return the public key for a name."""
-        key = SigningKey(sha256(b"simulated key\x00" + name.encode()).digest())
+        key = key_of(name)
         self._keys[key.public_key] = key
         return key.public_key
 

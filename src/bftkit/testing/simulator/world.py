@@ -51,9 +51,10 @@ class ChainWorld:
         **rules: Further arguments for `Genesis`, and the limits of `Context` that only the simulator changes.
     """
 
-    # Benchmarks replace these in a subclass.
+    # Subclasses replace these.
     node_type: type[ChainNode] = ChainNode
     network_type: type[Network] = Network
+    registry_type: type[SignatureRegistry] = SignatureRegistry
 
     def __init__(
         self,
@@ -72,7 +73,7 @@ class ChainWorld:
         if journal is not None:
             journal.peek = _peek
         limits = {name: rules.pop(name) for name in _LIMITS if name in rules}
-        signatures: Signatures = RealSignatures() if profile.real_signatures else SignatureRegistry()
+        signatures: Signatures = RealSignatures() if profile.real_signatures else self.registry_type()
         self.keys: list[bytes] = sorted(signatures.public_key(f"v{number}") for number in range(len(powers)))
         """The public key of each node, in ascending order."""
         self.genesis: Genesis = Genesis("simulated", dict(zip(self.keys, powers, strict=True)), engine=engine, **rules)
