@@ -11,6 +11,7 @@ import msgspec
 from bftkit.bench.experiment.faults import TimedFault, check_faults
 from bftkit.bench.experiment.network import TIMEOUT_DELAYS, Topology, fitting_options
 from bftkit.bench.load.window import ENVELOPE, Batching, batching_of
+from bftkit.bench.load.workload import OwnClass, Ycsb
 from bftkit.bench.results import title_of
 from bftkit.chain import Genesis, ValidatorConfig
 from bftkit.chain.protocol.block import MAX_INTERVAL_MS
@@ -21,6 +22,8 @@ from bftkit.platform import allowed_cores
 from bftkit.plugins import load_engine
 from bftkit.testing.engine_specs import options_of
 
+ACCOUNT = "bench"
+"""The account for which all nodes of a class sign."""
 WARM_UP_S = 1.5
 MAX_REAL_MEMBERS = 32
 """The largest real group. Each member needs a process, and the relay a port for each ordered pair of members."""
@@ -29,6 +32,10 @@ LONGEST_LINK_MS = 500
 MEMBERS_PER_CORE = 4
 CROWDED_TIMEOUT_MS = 3_000
 """The minimum leader timeout with more than `MEMBERS_PER_CORE` members per core, where a view change is slow."""
+CALLS_PER_NODE = 200
+"""The default cap on an open loop's calls to a class. Further calls would only wait inside the Python client."""
+CLASS_BLOCK_BYTES = 1 << 18
+"""The smallest block size for a class, which has room for the longest command that the default limits allow."""
 LIMITS = ("block_interval_ms", "depth", "term_ms", "majority", "leader_timeout_ms")
 """The settings of the genesis and the configuration that `RunPlan.limits` may have.
 
@@ -75,6 +82,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     envelope: int = ENVELOPE
     """Maximum number of payloads in one call."""
+    workload: Ycsb | OwnClass | None = None
+    """The calls for a replicated class, or None for opaque payloads. Each call then counts as one payload."""
     network: Topology | None = None
     """The network to emulate, or None for direct loopback connections."""
     faults: tuple[TimedFault, ...] = ()
@@ -101,6 +110,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
         self._check_runtime()
         if self.rate and self.rate * self.seconds < self.batching.payloads_per_call:
             raise ConfigurationError(f"no call is due in {self.seconds:g} s; raise --rate, or lower --envelope")
+        if self.workload and (self.block_size or CLASS_BLOCK_BYTES) < CLASS_BLOCK_BYTES:
+            raise Impossible(f"a replicated class needs a --block-size of at least {CLASS_BLOCK_BYTES}")
         if (size := self.call_bytes) > (room := self.validator_config().genesis.max_payload_bytes):
             raise ConfigurationError(
                 f"one call has {size:,} bytes, but a block has room for {room:,}; raise --block-size, or lower "
@@ -119,6 +130,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def batching(self) -> Batching:
         """How the load combines payloads into calls."""
+        if self.workload:
+            return Batching(1, self.outstanding or CALLS_PER_NODE * self.validators)
         return batching_of(self.envelope, self.payload_bytes, self.outstanding)
 
     @property
@@ -186,6 +199,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
             dict(zip(keys or _any_keys(self.validators), self.powers(), strict=True)),
             engine=self.engine,
             engine_options=self.options_for(self.engine),
+            app_state={"accounts": {ACCOUNT: [key.hex() for key in keys]}} if self.workload else {},
             majority_engines=crash_tolerant if majority else (),
             term_ms=self.limits.get("term_ms", MAX_INTERVAL_MS if self.leader_region else Genesis.term_ms),
             depth=self.limits.get("depth", Genesis.depth),
@@ -199,7 +213,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     def settings(self) -> dict[str, Any]:
         """Return the settings as fields of a `Run`."""
+        of_class = {"workload": str(self.workload), "payload_bytes": None, "envelope": None} if self.workload else {}
         return {name: getattr(self, name) for name in self.__struct_fields__} | {
+            **of_class,
             "network": self.network and str(self.network),
             "outstanding": self.outstanding and self.batching.most_calls * self.batching.payloads_per_call,
             "topology": self.network,

@@ -3,6 +3,7 @@
 Values that were not measured are None.
 """
 
+from collections import Counter
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, Literal
@@ -17,6 +18,8 @@ from bftkit.errors import ConfigurationError
 Mode = Literal["real", "simulated"]
 FAILED_SWAP = "failed swap"
 """The `RunEvent.kind` of a hot swap that did not complete."""
+MAX_REASONS = 100
+"""Bounds the distinct messages in `Outcomes`, which may contain the arguments of calls."""
 
 
 def title_of(engine: str, protocol: str) -> str:
@@ -33,6 +36,7 @@ class Caveat(StrEnum):
     UNANSWERED = "unanswered"
     STALLED = "stalled"
     LATE_RELAY = "late_relay"
+    UNSUCCESSFUL = "unsuccessful"
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -100,6 +104,31 @@ class Spread(msgspec.Struct, frozen=True):
     """The events in each repeated run, or an empty list if there was only one run."""
 
 
+class Outcomes(msgspec.Struct):
+    """What has become of the calls to a replicated class, after the warm-up."""
+
+    succeeded: int = 0
+    rejected: int = 0
+    """The calls that raised `Rejected`."""
+    failed: int = 0
+    """The calls that raised another exception in the class."""
+    timeouts: int = 0
+    """How often the client's timeout has expired. The call was then repeated, and its latency includes the wait."""
+    reasons: dict[str, int] = {}
+    """The number of rejected and failed calls for each of the first `MAX_REASONS` messages."""
+
+    def add_reason(self, reason: str, count: int = 1) -> None:
+        """Count the beginning of a message, as one printable line."""
+        line = "".join(each if each.isprintable() else " " for each in reason[:200])
+        if line in self.reasons or len(self.reasons) < MAX_REASONS:
+            self.reasons[line] = self.reasons.get(line, 0) + count
+
+    def commonest(self) -> str:
+        """Describe the three most frequent reasons. The nodes' logs are deleted with the chain."""
+        reasons = "; ".join(f"{count:,} {reason}" for reason, count in Counter(self.reasons).most_common(3))
+        return reasons + "; `bftkit check-app` shows the exceptions" * bool(self.failed)
+
+
 class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of the safety check after a benchmark run, in payloads."""
 
@@ -111,11 +140,13 @@ class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
     """Whether all validators have the same app hash."""
     unknown: int = 0
     """Those that got no reply, and may or may not be final."""
+    wrong_answers: int = 0
+    """The answers to YCSB's queries that miss an acknowledged write, or contain a write that was never sent."""
 
     @property
     def is_safe(self) -> bool:
         """Whether the check found no safety violation. An unknown outcome is not a violation."""
-        return not self.lost and not self.duplicated and self.equal_state
+        return not self.lost and not self.duplicated and not self.wrong_answers and self.equal_state
 
 
 class Run(CheckedResult, frozen=True, kw_only=True):
@@ -130,11 +161,13 @@ class Run(CheckedResult, frozen=True, kw_only=True):
     protocol: str = ""
     """The protocol that the engine runs with its options, such as "Stable-leader Jolteon"."""
     validators: int
-    payload_bytes: int
+    workload: str | None = None
+    """A description that identifies the replicated class and its calls, or None for opaque payloads."""
+    payload_bytes: int | None
     outstanding: int | None
     rate: float | None = None
     seconds: float
-    envelope: int = 100
+    envelope: int | None = 100
     fsync: bool | None = None
     """In a real run, whether the validators have synced to a disk, and not to memory."""
     network: str | None = None
@@ -160,6 +193,10 @@ class Run(CheckedResult, frozen=True, kw_only=True):
     committed: int
     """The number of answered payloads, including those of the warm-up."""
     throughput_tx_s: float
+    outcomes: Outcomes | None = None
+    """With a `workload`, the sum over all repeats."""
+    operations: dict[str, Latency] = {}
+    """With a `workload`, the latency of the successful calls by operation, in the run with the median throughput."""
     timeline: list[Sample] = []
     events: list[RunEvent] = []
     warnings: list[Caveat] = []

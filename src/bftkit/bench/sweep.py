@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from bftkit.bench.environment import comparable_fields, environment, version_of
+from bftkit.bench.load.workload import OwnClass
 from bftkit.bench.plan import LIMITS, Impossible, RunPlan, SimulatedPlan
 from bftkit.bench.real import run
 from bftkit.bench.report.comparison import environment_differences
@@ -97,6 +98,10 @@ def notes_on(plans: Sequence[RunPlan]) -> list[str]:
         for network in dict.fromkeys(plan.network for plan in plans)
         if network is not None and len(network.regions) > 1
     ]
+    if isinstance(plans[0].workload, OwnClass):
+        notes.append(
+            "`safe` means only that the states are equal: lost or repeated calls of your class are not detected"
+        )
     if plans[0].faults:
         notes.append("CPU time, messages and bytes are measured before the first fault")
     if crowded := [plan.validators for plan in plans if plan.is_crowded]:

@@ -22,6 +22,7 @@ MEASURED = {
     "unknown": 0,
     "equal_state": True,
 }
+CLASSES = "tests.bench.load.classes"
 PLANNED = ("engine", "validators", "payload_bytes", "outstanding")
 
 
@@ -69,6 +70,25 @@ def test_all_engines_and_loads_share_one_table(measured, capsys):
     ]
 
 
+def test_each_workload_has_a_row_with_the_outcomes_of_all_repeats(monkeypatch, capsys):
+    outcomes = {"succeeded": 7, "rejected": 2, "timeouts": 1, "reasons": {"rejected: sold out": 2}}
+    found = MEASURED | {"outcomes": outcomes, "operations": {"read": {"p50": 1.5}, "scan": {"p50": 2.5, "samples": 7}}}
+    monkeypatch.setattr(bench, "run_once", lambda plan, *_: made_up(**found | plan.settings()))
+    assert run(["bench", "run", "--workload", "ycsb-a,ycsb-d", "--records", "50", "--repeat", "3"]) == FINE
+    shown = " ".join(capsys.readouterr().out.split())
+    assert shown.startswith("1,000 calls per second")
+    assert "ycsb-a (50 records, zipfian) 21 6 0 3 pbft ycsb-d (50 records, latest) 21 6 0 3" in shown
+    assert "ycsb-d (50 records, latest) scan 2.5 - 7" in shown
+    for words in ("calls that were rejected or failed", "6 rejected: sold out", "HTTP", "share one machine"):
+        assert words in shown
+
+
+def test_an_experiment_file_cannot_import_a_class(measured, tmp_path, capsys):
+    (file := tmp_path / "theirs.toml").write_text(f'application = "{CLASSES}:Broken"', encoding="utf-8")
+    assert run(["bench", "run", str(file)]) == USAGE
+    assert "has no application" in capsys.readouterr().err
+
+
 def test_repeats_are_shown_as_intervals(measured, capsys):
     assert run(["bench", "run", "--repeat", "3"]) == FINE
     shown = capsys.readouterr().out
@@ -96,6 +116,17 @@ def test_a_report_is_written_beside_the_table(measured, tmp_path, capsys):
         (["--outstanding", "0,6400"], "not in the range"),
         (["--html", "no/such/directory/report.html"], "no/such/directory does not exist"),
         (["--callers", "1,0"], "not in the range"),
+        (["--workload", "ycsb-g"], "is not one of"),
+        (["--records", "5"], "--records needs --workload"),
+        (["--workload", "ycsb-a", "--queries", "5"], "--queries needs --application"),
+        (["--workload", "ycsb-a", "--envelope", "5"], "does not apply to a replicated class"),
+        (["--workload", "ycsb-a", "--block-size", "2000"], "--block-size of at least"),
+        (["--workload", "ycsb-a", "--application", "a:B"], "cannot be combined"),
+        (["--application", "Shop"], "expected package.module:Class"),
+        (["--application", f"{CLASSES}:Nonsense"], "has no attribute 'Nonsense'"),
+        (["--application", f"{CLASSES}:Broken", "--queries", "5"], "has no query to call"),
+        (["--application", f"{CLASSES}:RaisingSampler"], "raised KeyError('oops')"),
+        (["--application", f"{CLASSES}:WrongSampler"], "must return `encode_call` of a command"),
         (["--callers", "2", "--outstanding", "5"], "--outstanding does not apply with --callers"),
     ],
 )

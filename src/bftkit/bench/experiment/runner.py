@@ -82,9 +82,12 @@ class Runner(FaultInjector):
             "timeline": timeline.until(window.began + plan.seconds),
             "events": with_pauses(self.history, window.began, window.began + plan.seconds, load.replies_ms),
         }
+        return Run(**plan.settings() | figures | costs | self._verdict() | self._conditions())
+
+    def _verdict(self) -> dict[str, Any]:
+        """Return the fields of `Run` for the safety check."""
         counts, is_equal = self._state()
-        verdict = msgspec.structs.asdict(load.verdict(counts, is_equal=is_equal))
-        return Run(**plan.settings() | figures | costs | verdict | self._conditions())
+        return msgspec.structs.asdict(self._load.verdict(counts, is_equal=is_equal))
 
     def _end(self) -> None:
         """End the load and the faults."""

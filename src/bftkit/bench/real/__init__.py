@@ -1,5 +1,6 @@
 """Benchmarks with one process for each validator, on this machine.
 
 Start with `run.py`. `testnet.py` starts the processes of `member.py`, and `client.py` exchanges the `messages.py` with
-them. `relay.py` emulates the delay and the bandwidth of links.
+them. `relay.py` emulates the delay and the bandwidth of links. With a replicated class, each process runs `node.py`,
+and `callers.py` sends the calls over HTTP.
 """

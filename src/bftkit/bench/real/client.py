@@ -99,9 +99,7 @@ class Client:
                 return False
             for line in self._lines.values():
                 self._write(line)
-            for key, events in self._selector.select(min(timers[0][0], ends) - now):
-                if events & selectors.EVENT_READ:
-                    self._read(key.data)
+            self._poll(min(timers[0][0], ends) - now)
             now = min(self.now(), ends)
             while timers[0][0] <= now:  # `_check_processes` is always among them
                 _, _, function, arguments = heappop(timers)
@@ -109,6 +107,15 @@ class Client:
         return True
 
     # --- The connections ---------------------------------------------------------------------------------------------
+
+    def _poll(self, seconds: float) -> None:
+        for key, events in self._selector.select(seconds):
+            if events & selectors.EVENT_READ:
+                self._read(key.data)
+
+    def _resend(self) -> bytes:
+        """Return the calls in flight, for a member that has restarted."""
+        return b"".join(framed(Submit(call, self._padding)) for call in self._load.in_flight)
 
     def _check_processes(self) -> None:
         self.after(RETRY_S, self._check_processes)
@@ -156,6 +163,5 @@ class Client:
                 self._on_final(member, message)
             else:
                 if member not in self.statuses:  # behind a relay, only an answer shows that the member is up
-                    line.unsent += framed(self.orders[member])
-                    line.unsent += b"".join(framed(Submit(call, self._padding)) for call in self._load.in_flight)
+                    line.unsent += framed(self.orders[member]) + self._resend()
                 self.statuses[member] = message

@@ -6,13 +6,13 @@ The directory holds an ordinary configuration and key. The code for equivocation
 import json
 import logging
 import sys
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from importlib.util import find_spec
 from math import inf
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Self, cast
 
 import anyio
 import msgspec
@@ -44,30 +44,24 @@ class _OnTheLoop:
             setattr(self, name, method)
 
 
-class _Member(Validator):
-    """A validator on the default transport that serves the load generator, counts its work, and can equivocate."""
+class _Watched(Validator):
+    """A validator on the default transport that counts its work, and can equivocate."""
 
     _store: ChainStore
+    orders: messages.Orders
+    counters: messages.Counters
 
-    def __init__(self, directory: Path) -> None:
-        config = read_config(file := directory / CONFIG_FILE)
-        self._settings = msgspec.convert(msgspec.toml.decode(file.read_bytes())["application"], MemberSettings)
-        self._clients, self._orders, self._counters = set[_Outbox](), messages.Orders(), messages.Counters([0] * 6)
-        stakes = config.genesis.validators if self._settings.removes_offenders else None
-        self._tally = TallyChain(self._settings.call_bytes, self._reply, stakes)
-        super().__init__(config, read_private_key(directory / KEY_FILE), cast(Application, _OnTheLoop(self._tally)))
-
-    async def run(self) -> None:
-        """Run the validator, and serve the load generator."""
-        port = self._settings.port
-        async with self, await anyio.create_tcp_listener(local_host=messages.HOST, local_port=port) as listener:
-            await listener.serve(self._serve)
-
-    # --- Counting and lying ------------------------------------------------------------------------------------------
+    @classmethod
+    def of(cls, validator: Validator) -> Self:
+        """Change the class of a validator that has not started. A `Node` constructs its own."""
+        validator.__class__ = cls
+        watched = cast(Self, validator)
+        watched.orders, watched.counters = messages.Orders(), messages.Counters([0] * 6)
+        return watched
 
     def _counted(self, name: str, function: Callable[..., Any]) -> Any:
         def call(*arguments: Any) -> Any:
-            setattr(self._counters, name, getattr(self._counters, name) + 1)
+            setattr(self.counters, name, getattr(self.counters, name) + 1)
             return function(*arguments)
 
         return call
@@ -77,19 +71,19 @@ class _Member(Validator):
 
     @asynccontextmanager
     async def _connected(self, storage: Storage, machine: Machine) -> AsyncIterator[Transport]:
-        traffic = self._counters.traffic
+        traffic = self.counters.traffic
 
         def count(data: bytes) -> None:
             traffic[purpose := purpose_of(data)] += 1
             traffic[3 + purpose] += len(data)
 
         async def send(peer: bytes, data: bytes) -> None:
-            for sent in equivocated(machine, peer, data) if self._orders.equivocates else [data]:
+            for sent in equivocated(machine, peer, data) if self.orders.equivocates else [data]:
                 count(sent)
                 await plain_send(peer, sent)
 
         def try_send(peer: bytes, data: bytes) -> bool:
-            if is_sent := not self._orders.equivocates and plain_try_send(peer, data):
+            if is_sent := not self.orders.equivocates and plain_try_send(peer, data):
                 count(data)
             return is_sent
 
@@ -100,7 +94,34 @@ class _Member(Validator):
             self._store.flush = self._counted("syncs", self._store.flush)  # type: ignore[method-assign]
             yield transport
 
-    # --- The load generator's connection -----------------------------------------------------------------------------
+
+class _Member:
+    """Runs a validator with a `TallyChain` or a node with a class, and serves the load generator."""
+
+    def __init__(self, directory: Path) -> None:
+        config, key = read_config(file := directory / CONFIG_FILE), read_private_key(directory / KEY_FILE)
+        settings = msgspec.convert(msgspec.toml.decode(file.read_bytes())["application"], MemberSettings)
+        self._port, self._clients = settings.port, set[_Outbox]()
+        stakes = config.genesis.validators if settings.removes_offenders else None
+        self._tally = TallyChain(settings.call_bytes, self._reply, stakes)
+        """It stays empty beside a class."""
+        self._parts: Sequence[AbstractAsyncContextManager[object]]
+        if settings.http_port is None:
+            self._parts = [validator := Validator(config, key, cast(Application, _OnTheLoop(self._tally)))]
+        else:
+            from bftkit.bench.real.node import node_of
+
+            self._parts = node, _ = node_of(directory.parent, config, key, settings.http_port)
+            validator = node.validator
+        self._validator = _Watched.of(validator)
+
+    async def run(self) -> None:
+        """Run the validator, and serve the load generator."""
+        async with AsyncExitStack() as stack:
+            for part in self._parts:
+                await stack.enter_async_context(part)
+            async with await anyio.create_tcp_listener(local_host=messages.HOST, local_port=self._port) as listener:
+                await listener.serve(self._serve)
 
     def _reply(self, calls: list[Call]) -> None:
         for outbox in self._clients:
@@ -122,7 +143,7 @@ class _Member(Validator):
             pass  # the load generator has closed the connection
 
     async def _receive(self, socket: SocketStream, outbox: _Outbox) -> None:
-        received, sends_blocks = bytearray(), False
+        validator, received, sends_blocks = self._validator, bytearray(), False
         async with anyio.create_task_group() as tasks:
             while True:
                 received += await socket.receive(1 << 20)
@@ -130,23 +151,24 @@ class _Member(Validator):
                     if isinstance(message, messages.Submit):
                         self._tally.add(*message.call)
                         continue
-                    self._orders, engine = message, message.engine
-                    if engine not in (None, self.config.engine_choice):
+                    validator.orders, engine = message, message.engine
+                    if engine not in (None, validator.config.engine_choice):
                         options = json.loads(engine.options)
-                        self.config = replace(self.config, engine=engine.name, engine_options=options)
+                        validator.config = replace(validator.config, engine=engine.name, engine_options=options)
                     if message.first_block is not None and not sends_blocks:
                         sends_blocks = True
                         tasks.start_soon(self._send_blocks, outbox, message.first_block)
-                self.wake()
+                validator.wake()
 
     async def _send_blocks(self, outbox: _Outbox, first: int) -> None:
-        async for block, certificate in self.blocks(first):
+        async for block, certificate in self._validator.blocks(first):
             outbox.send_nowait(messages.framed(messages.Final(block, certificate)))
 
     async def _send_statuses(self, outbox: _Outbox) -> None:
+        validator = self._validator
         while True:
-            status, counts = self.status(), self._tally.counts
-            self._counters.calls = counts.total()
+            status, counts = validator.status(), self._tally.counts
+            validator.counters.calls = counts.total()
             report = messages.Status(
                 height=status.height,
                 app_hash=status.app_hash,
@@ -154,8 +176,8 @@ class _Member(Validator):
                 leader=status.leader,
                 power=status.power,
                 peers=len(status.peers),
-                counters=self._counters,
-                counts=dict(counts) if self._orders.reports_counts else None,
+                counters=validator.counters,
+                counts=dict(counts) if validator.orders.reports_counts else None,
             )
             outbox.send_nowait(messages.framed(report))
             await anyio.sleep(messages.STATUS_INTERVAL_S)

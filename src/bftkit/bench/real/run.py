@@ -15,8 +15,10 @@ from bftkit.bench.environment import OtherLoad, syncs_to_disk
 from bftkit.bench.experiment.faults import TimedFault
 from bftkit.bench.experiment.network import Topology, even_network
 from bftkit.bench.experiment.runner import TIMEOUT_S, Runner
+from bftkit.bench.load.workload import Ycsb
 from bftkit.bench.percentiles import percentiles
 from bftkit.bench.plan import RunPlan
+from bftkit.bench.real.callers import Callers
 from bftkit.bench.real.client import Client
 from bftkit.bench.real.messages import STATUS_INTERVAL_S, Status
 from bftkit.bench.real.relay import Relay
@@ -27,7 +29,10 @@ from bftkit.errors import NotReady
 from bftkit.platform import cpu_seconds, raise_open_file_limit
 
 OPEN_FILES = 1_024
-"""The descriptors that a run needs besides those of the relay, which has up to four for each pair of members."""
+"""The descriptors that a run needs besides those of the relay, which has up to four for each pair of members.
+
+The HTTP connections to each node of a class need as many again.
+"""
 
 
 def run_once(plan: RunPlan, log: Callable[[str], None], directory: Path | None = None) -> Run:
@@ -36,11 +41,11 @@ def run_once(plan: RunPlan, log: Callable[[str], None], directory: Path | None =
     Raises:
         NotReady: The validators do not start, or one of them or the relay fails.
     """
-    raise_open_file_limit(OPEN_FILES + 4 * plan.validators**2)
+    raise_open_file_limit(OPEN_FILES * (1 + plan.validators * bool(plan.workload)) + 4 * plan.validators**2)
     with (
         temporary_testnet("bench", plan.validators, directory) as testnet,
         closing(Relay(plan.network or even_network())) as relay,
-        closing(Client(testnet, plan.call_bytes)) as client,
+        closing(Callers(testnet, plan.workload) if plan.workload else Client(testnet, plan.call_bytes)) as client,
         ThreadPoolExecutor(1, "sampler") as sampler,
     ):
         needs_relay = plan.network is not None or any(each.kind in ("partition", "slow") for each in plan.faults)
@@ -48,7 +53,7 @@ def run_once(plan: RunPlan, log: Callable[[str], None], directory: Path | None =
         settings = {"leader_timeout_ms": config.leader_timeout_ms, "workers": config.workers}
         testnet.write(config.genesis, settings, {"call_bytes": plan.call_bytes}, relay.listen if needs_relay else None)
         with relay.running() as relaying:
-            run = RealRun(plan, testnet, client, relay, sampler, log)
+            run = (ClassRun if plan.workload else RealRun)(plan, testnet, client, relay, sampler, log)
             _watch(relaying, client)
             run.warm_up()
             return run.measure()
@@ -205,3 +210,49 @@ class RealRun(Runner):
 
     def _newest_engine(self) -> str:
         return max(((each.height, each.engine) for each in self._client.statuses.values()), default=(0, ""))[1]
+
+
+class ClassRun(RealRun):
+    """A run in which each member is a node of a replicated class."""
+
+    _client: Callers
+    _last_height: int | None = None
+
+    def _start(self) -> None:
+        super()._start()
+        self._client.open()
+        if isinstance(workload := self._plan.workload, Ycsb):
+            self._log(f"  loading {workload.records:,} records")
+        self._client.complete(self._client.workload.load(self._client.nodes))
+
+    def _costs(self, seconds: float) -> dict[str, Any]:
+        self._client.measure()
+        return super()._costs(seconds) | {"payloads_per_block": None}
+
+    def _is_settled(self) -> bool:
+        """Return whether all nodes have the last block of the load. The timers of a class may never let them rest.
+
+        Their states are then equal, because a node stops if its result differs from the certified one.
+        """
+        super()._is_settled()  # asks for statuses that are newer than every reply
+        heights = [each.height for each in self._client.statuses.values() if each.counts is not None]
+        if len(heights) < self._plan.validators:
+            return False
+        self._last_height = self._last_height or max(heights)
+        return min(heights) >= self._last_height
+
+    def _verdict(self) -> dict[str, Any]:
+        client, outcomes = self._client, self._client.outcomes()
+        if outcomes.reasons and not outcomes.succeeded:
+            raise NotReady(
+                f"none of the {outcomes.rejected + outcomes.failed:,} measured calls succeeded, so there is no "
+                f"throughput to report ({outcomes.commonest()}); give the class a @sample_command with calls that it "
+                "accepts"
+            )
+        return {
+            "outcomes": outcomes,
+            "operations": {name: percentiles(each) for name, each in sorted(client.latencies_us.items())},
+            "equal_state": self._is_settled(),
+            "unknown": len(self._load.in_flight),
+            **client.complete(client.workload.verdict(client.nodes)),
+        }

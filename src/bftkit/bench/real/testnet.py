@@ -24,6 +24,8 @@ from bftkit.signatures import SigningKey
 CONFIG_FILE = "validator.toml"
 KEY_FILE = "validator.key"
 LOG_FILE = "validator.log"
+WORKLOAD_FILE = "workload.pickle"
+TOKEN_FILE = "tokens.json"
 
 Route = Callable[[int | None, int, int], int]
 """Returns the port that a member, or the client if that is None, dials to reach another member's given port."""
@@ -36,6 +38,8 @@ class MemberSettings(msgspec.Struct, frozen=True):
     """Where the member accepts the load generator."""
     call_bytes: int
     removes_offenders: bool = False
+    http_port: int | None = None
+    """Where the member serves the class in `WORKLOAD_FILE`, if it runs one."""
 
 
 class Testnet:
@@ -49,6 +53,8 @@ class Testnet:
         self.keys: list[bytes] = [key.public_key for key in self._secrets]
         self.client_ports: list[int] = []
         """The port that the load generator dials for each member."""
+        self.http_ports: list[int] = []
+        """Likewise for the HTTP API, if the directory had a `WORKLOAD_FILE` before `write`."""
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         """The process of each member that has been started and not killed."""
         self._reservations: list[socket.socket] = []
@@ -62,7 +68,7 @@ class Testnet:
         Args:
             genesis: The genesis.
             settings: Further keys of the configuration.
-            application: The fields of `MemberSettings` other than the port.
+            application: The fields of `MemberSettings` other than the ports.
             route: The way through a relay. Members then advertise a closed port, so that no peer bypasses the relay.
         """
         write_genesis(genesis, self.directory / "genesis.toml")
@@ -72,9 +78,13 @@ class Testnet:
             values = {"genesis": "../genesis.toml", "listen": f"{HOST}:{peer_ports[own]}", "seeds": seeds, **settings}
             if route is not None:
                 values["advertise"] = f"{HOST}:{self._reserve_port()}"
-            self.client_ports.append(dial(None, own, port := self._reserve_port()))
+            ports = {"port": self._reserve_port()}
+            self.client_ports.append(dial(None, own, ports["port"]))
+            if (self.directory / WORKLOAD_FILE).exists():
+                ports["http_port"] = self._reserve_port()
+                self.http_ports.append(dial(None, own, ports["http_port"]))
             write_private_key(self.home(own) / KEY_FILE, key)
-            text = f"{_toml(values)}\n[application]\n{_toml({'port': port, **application})}"
+            text = f"{_toml(values)}\n[application]\n{_toml({**ports, **application})}"
             (self.home(own) / CONFIG_FILE).write_text(text, encoding="utf-8")
 
     def _reserve_port(self) -> int:

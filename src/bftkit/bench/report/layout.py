@@ -47,7 +47,7 @@ MIN_CALLS = 10
 """Call rate per second below which the interval between calls distorts pauses and timelines."""
 MIN_ROUNDS = 10
 """How many times a closed loop must replace its calls in flight, whose replies may all arrive together."""
-KEYS = {"validators": "n", "payload_bytes": "bytes", "outstanding": "in flight"}
+KEYS = {"validators": "n", "workload": "workload", "payload_bytes": "bytes", "outstanding": "in flight"}
 KEYS |= {"block_size": "block", "leader_region": "leader"}
 KEYS |= {name: name for name in ("envelope", "options", "limits", "workers", "power", "network")}
 """The column headings of the settings that a sweep can vary."""
@@ -102,7 +102,8 @@ def _headline(result: Runs) -> str:
     latency = f", median latency {bound}{span(medians, 1)} ms" if all(medians) else ""
     rates = [run.rate for run in result.runs]
     offered = f" ({span(rates, 0)} offered)" if all(rates) else ""
-    return f"{kind}{span(map(THROUGHPUT.of, result.runs), 0)} payloads per second{offered}{latency}"
+    unit = "calls" if result.runs[0].workload else "payloads"
+    return f"{kind}{span(map(THROUGHPUT.of, result.runs), 0)} {unit} per second{offered}{latency}"
 
 
 def details_of(result: Runs) -> Iterator[Block]:
@@ -116,6 +117,16 @@ def details_of(result: Runs) -> Iterator[Block]:
             if any(map(each.interval, runs))
         }
         yield _by_run(runs, ends)
+    if outcomes := [run.outcomes for run in runs if run.outcomes]:
+        yield "calls after the warm-up, in all repeats together:"
+        counts = ("succeeded", "rejected", "failed", "timeouts")
+        yield _by_run(runs, {name: [f"{getattr(each, name):,}" for each in outcomes] for name in counts})
+    if any(len(run.operations) > 1 for run in runs):
+        yield "latency of the successful calls by operation, in the run with the median throughput:"
+        rows = [(run, name, each) for run in runs for name, each in run.operations.items()]
+        cells = [(name, number(each.p50), number(each.p99), f"{each.samples:,}") for _, name, each in rows]
+        headings = ("operation", "p50 ms", "p99 ms", "samples")
+        yield _by_run([row[0] for row in rows], {name: [row[at] for row in cells] for at, name in enumerate(headings)})
     if costs := {name: each for name, each in COST_COLUMNS.items() if any(map(each.of, runs))}:
         yield "costs of all members together, for each block unless stated:"
         yield _by_run(runs, {name: [each.text(each.of(run)) for run in runs] for name, each in costs.items()})
@@ -142,6 +153,11 @@ def notes_of(result: Runs) -> Iterator[str]:
 
 
 def _load_note(run: Run) -> str:
+    if run.workload:
+        return (
+            "a payload is one call of the class; the figures include the Python client, HTTP without TLS, the nodes' "
+            "signatures and mempool, and the state on disk"
+        )
     size = _call_size(run)
     return f"each call carries {size:,} opaque payload{'s' * (size != 1)} to every validator"
 
@@ -229,6 +245,10 @@ def _notes(runs: Sequence[Run]) -> list[str]:
     for run, name in zip(runs, labels_of(runs), strict=True):
         if run.unknown:
             notes.append(f"{name}: {run.unknown:,} payloads of unknown outcome")
+        if run.outcomes and run.outcomes.reasons:
+            notes.append(f"{name}: {run.outcomes.commonest()}")
+        if run.wrong_answers:
+            notes.append(f"{name}: {run.wrong_answers:,} wrong answers")
         if run.is_too_short:
             notes.append(
                 f"{name}: replies took longer than the measurement, so its throughput is unreliable; "
@@ -248,7 +268,7 @@ def _notes(runs: Sequence[Run]) -> list[str]:
 
 
 def _call_size(run: Run) -> int:
-    return batching_of(run.envelope, run.payload_bytes, run.outstanding).payloads_per_call
+    return batching_of(run.envelope or 1, run.payload_bytes or 1, run.outstanding).payloads_per_call
 
 
 # --- `bench compare` ------------------------------------------------------------------------------------------------

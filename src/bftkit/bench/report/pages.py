@@ -107,10 +107,12 @@ def result_page(result: Runs, plots: Sequence[Plot]) -> str:
 def _verdict(result: Runs) -> str:
     if not result.is_safe:
         wrong = "; ".join(describe_settings(run) for run in result.runs if not run.is_safe)
-        text = "Payloads were lost or executed twice, or states differed, so these figures mean nothing"
+        text = "Payloads were lost or executed twice, or answers or states were wrong, so these figures mean nothing"
         return _tag("p", f"{text}: {wrong}" if wrong else f"{text}.", "bad")
     if result.has_failed_swap:
         return _tag("p", "No violation was found, but a hot swap failed: see the events below.", "bad")
+    if result.runs[0].workload:
+        return _tag("p", "No violation was found, and all validators had the same state.", "good")
     return _tag("p", "No payload was lost or executed twice, and all validators had the same state.", "good")
 
 

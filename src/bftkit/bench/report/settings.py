@@ -18,6 +18,7 @@ WORDS = {
     "power": "power {}",
     "leader_region": "leader in {}",
     "validators": "{} validators",
+    "workload": "{}",
     "payload_bytes": "{:,} bytes",
     "outstanding": "{:,} outstanding",
     "rate": "{:,g} payloads/s offered",
@@ -93,6 +94,7 @@ SENTENCES = {
     Caveat.UNANSWERED: "calls were still waiting at the end, so latencies are lower bounds",
     Caveat.STALLED: "replies had not resumed when the run ended, so the pause is a lower bound",
     Caveat.LATE_RELAY: "the machine was too busy to keep the links' delays: one message in 100 was over 10 ms late",
+    Caveat.UNSUCCESSFUL: "the figures include calls that were rejected or failed, which may cost less than others",
 }
 
 

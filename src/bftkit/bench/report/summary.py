@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from bftkit.bench.report.statistics import spread_of
-from bftkit.bench.results import FAILED_SWAP, Caveat, Run
+from bftkit.bench.results import FAILED_SWAP, Caveat, Outcomes, Run
 
 LATE_MS = 10.0
 """How late the relay may deliver one message in 100."""
@@ -38,6 +38,8 @@ def median_run(repeats: Sequence[Run]) -> Run:
         lost=sum(run.lost for run in repeats),
         duplicated=sum(run.duplicated for run in repeats),
         unknown=sum(run.unknown for run in repeats),
+        wrong_answers=sum(run.wrong_answers for run in repeats),
+        outcomes=middle.outcomes and _total([run.outcomes for run in repeats if run.outcomes]),
         equal_state=all(run.equal_state for run in repeats),
         latency_ms=replace(middle.latency_ms, samples=min(run.latency_ms.samples for run in repeats)),
         warnings=[each for each in Caveat if any(each in _warnings(run) for run in repeats)],
@@ -49,6 +51,14 @@ def median_run(repeats: Sequence[Run]) -> Run:
     )
 
 
+def _total(repeats: Sequence[Outcomes]) -> Outcomes:
+    succeeded, rejected, failed, timeouts = map(sum, zip(*(astuple(each)[:4] for each in repeats), strict=True))
+    total = Outcomes(succeeded, rejected, failed, timeouts)
+    for reason, count in (pair for each in repeats for pair in each.reasons.items()):
+        total.add_reason(reason, count)
+    return total
+
+
 def _warnings(run: Run) -> list[Caveat]:
     is_stalled = bool(run.events and run.timeline) and not any(each.throughput_tx_s for each in run.timeline[-2:])
     applies = {
@@ -56,5 +66,6 @@ def _warnings(run: Run) -> list[Caveat]:
         Caveat.SATURATED_GENERATOR: (run.generator_cpu_share or 0) > SATURATED_SHARE,
         Caveat.STALLED: is_stalled,
         Caveat.LATE_RELAY: (run.relay_late_p99_ms or 0) > LATE_MS,
+        Caveat.UNSUCCESSFUL: bool(run.outcomes and run.outcomes.rejected + run.outcomes.failed),
     }
     return [*run.warnings, *(caveat for caveat, is_true in applies.items() if is_true)]

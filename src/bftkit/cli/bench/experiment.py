@@ -28,7 +28,7 @@ SHORTEST_PAYLOAD = 16
 """A call needs room for its two numbers, and for a byte that an equivocating validator changes."""
 SET_BY_CALLERS = ("--outstanding", "--envelope")
 
-ONLY_TYPED = ("--html", "--plots", "--csv", "--json", "--save", "--dask")
+ONLY_TYPED = ("--html", "--plots", "--csv", "--json", "--save", "--dask", "--application")
 """What a file from someone else must not decide."""
 REPLACES: dict[str, tuple[str, ...]] = {
     "--network": ("--regions", "--link-ms", "--link-mbit"),

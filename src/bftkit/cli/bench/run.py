@@ -1,17 +1,27 @@
 """`bftkit bench run`: measure the throughput, latency and cost of validators on real processes."""
 
+from collections.abc import Mapping
 from functools import partial
+from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
 from bftkit.cli.bench.experiment import ExperimentCommand, axes_of, experiment_options, plans_from
 from bftkit.cli.bench.options import directory_option, listed
 from bftkit.cli.bench.output import Output, output_options, repeating_command
-from bftkit.cli.options import print_progress
+from bftkit.cli.options import Number, genesis_argument_option, print_progress, refuse_options
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
+from bftkit.errors import ConfigurationError
+from bftkit.extras import missing_extra
+
+if TYPE_CHECKING:
+    from bftkit.bench.load.workload import OwnClass, Ycsb
+
+CALLERS = 64
+"""The default number of calls in flight to a replicated class."""
 
 
 @click.command("run", cls=ExperimentCommand)
@@ -22,6 +32,38 @@ from bftkit.cli.sim.options import cluster_at, dask_option
     callback=listed(click.IntRange(0, 8)),
     help="Each validator's worker processes. By default, they depend on the number of cores.",
 )
+@click.option(
+    "--workload",
+    metavar="NAMES",
+    callback=listed(click.Choice([f"ycsb-{letter}" for letter in "abcdef"])),
+    help="Load a replicated table over HTTP with YCSB's core workloads: ycsb-a to ycsb-f.",
+)
+@click.option(
+    "--records",
+    default="1000",
+    show_default=True,
+    metavar="NUMBERS",
+    callback=listed(click.IntRange(1, 10_000_000)),
+    help="The records of 1,000 bytes with which --workload starts.",
+)
+@click.option(
+    "--distribution",
+    metavar="NAMES",
+    callback=listed(click.Choice(["zipfian", "uniform", "latest"])),
+    help="How --workload chooses keys: zipfian, uniform or latest. The default is latest for ycsb-d, else zipfian.",
+)
+@click.option(
+    "--application", metavar="MODULE:CLASS", help="Load your replicated class over HTTP, with calls from its samplers."
+)
+@click.option(
+    "--queries",
+    default="0",
+    show_default=True,
+    metavar="NUMBERS",
+    callback=listed(Number(0, 100)),
+    help="The percentage of the calls to --application that are queries.",
+)
+@genesis_argument_option
 @directory_option
 @dask_option
 @output_options
@@ -32,11 +74,17 @@ def run(
 
     EXPERIMENT is a TOML file of options, or a name as for `bench simulate`. Each call carries opaque payloads, and the
     results count payloads. After each run, the chain is checked for lost and duplicated payloads.
+
+    With --workload or --application, the validators run a replicated class, and the Python client calls it over HTTP.
+    A payload is then one call, and there are 64 --callers by default.
     """
     from bftkit.bench.plan import RunPlan
     from bftkit.bench.sweep import Measurement, Sweep, axis, environment_of_workers, notes_on
 
-    plans, left_out = plans_from(RunPlan, [*axes_of(given), axis("workers", given["workers"])], save, output)
+    if (workloads := _workloads(given)) and not (given["callers"] or given["outstanding"] or given["rate"]):
+        given["outstanding"] = [CALLERS]
+    axes = [*axes_of(given), axis("workers", given["workers"]), axis("workload", workloads)]
+    plans, left_out = plans_from(RunPlan, axes, save, output)
     measurement = Measurement(directory=directory)
     with ends_on_signals(), cluster_at(scheduler) as workers:
         machine = environment_of_workers(measurement, workers) if workers else measurement.environment()
@@ -52,3 +100,27 @@ def run(
     code = output.write(result)
     sweep.clean_up()
     return code
+
+
+def _workloads(given: Mapping[str, Any]) -> "list[Ycsb | OwnClass]":
+    """Return the loads for a replicated class, if any, after checking all that needs no process."""
+    from bftkit.bench.load.workload import OwnClass, SampledLoad, Ycsb
+
+    if not given["workload"]:
+        refuse_options(["--records", "--distribution"], "needs --workload")
+    if not given["application"]:
+        refuse_options(["--queries", "--genesis-argument"], "needs --application")
+        if not given["workload"]:
+            return []
+    refuse_options(["--payload", "--envelope"], "does not apply to a replicated class, whose calls are sent one by one")
+    modules = "httptools", "starlette", "uvicorn", "websockets", "aiohttp", "urllib3"
+    if missing := missing_extra("the benchmark of a replicated class", *modules):
+        raise ConfigurationError(missing)
+    if not given["application"]:
+        chosen = product(given["workload"], given["records"], given["distribution"] or [None])
+        return [Ycsb(*each) for each in chosen]
+    refuse_options(["--workload"], "cannot be combined with --application")
+    own = [OwnClass(given["application"], share, given["genesis_arguments"]) for share in given["queries"]]
+    for each in own:
+        SampledLoad(each)
+    return [*own]

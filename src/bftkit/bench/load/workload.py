@@ -1,0 +1,123 @@
+"""The settings of a load on a replicated class, and the calls that a user's class generates for itself."""
+
+from collections.abc import Callable
+from random import Random
+from typing import TYPE_CHECKING, Any, Protocol
+
+import msgspec
+
+from bftkit.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from bftkit.apps.replicated.model.machine import Interface
+
+YCSB_APPLICATION = "bftkit.bench.load.user_table:UserTable"
+TRIAL_CALLS = 100
+"""The number of calls with which the samplers are checked before any process starts."""
+
+
+class Target(Protocol):
+    """A chain that answers each encoded call, however long that takes, or raises Rejected or CommandFailed."""
+
+    async def submit(self, command: bytes) -> bytes:
+        """Return the result of a command."""
+        ...
+
+    async def query(self, request: bytes) -> bytes:
+        """Return the answer to a query."""
+        ...
+
+
+class Ycsb(msgspec.Struct, frozen=True):
+    """One of YCSB's core workloads."""
+
+    name: str
+    records: int
+    distribution: str | None = None
+    """How keys are chosen, or None for the workload's own way."""
+
+    @property
+    def application(self) -> str:
+        """The class, as "module:Class"."""
+        return YCSB_APPLICATION
+
+    @property
+    def genesis_arguments(self) -> dict[str, Any]:
+        """The arguments of its `@genesis` method."""
+        return {}
+
+    @property
+    def keys(self) -> str:
+        """The distribution that applies."""
+        return self.distribution or ("latest" if self.name == "ycsb-d" else "zipfian")
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.records:,} records, {self.keys})"
+
+
+class OwnClass(msgspec.Struct, frozen=True):
+    """A user's class, with calls from its samplers."""
+
+    application: str
+    queries: float = 0
+    """The percentage of the calls that are queries."""
+    genesis_arguments: dict[str, Any] = {}
+
+    def __str__(self) -> str:
+        parts = [f"{self.queries:g}% queries", *(f"{name}={value}" for name, value in self.genesis_arguments.items())]
+        return f"{self.application} ({', '.join(parts)})"
+
+
+class _SmallNumbers(Random):
+    """Draws integers from 1 to 20 where it can. A class would reject the extreme values of `check-app`."""
+
+    def randint(self, a: int, b: int) -> int:
+        low, high = max(a, 1), min(b, 20)
+        return super().randint(low, high) if low <= high else super().randint(a, b)
+
+
+class SampledLoad:
+    """Makes the calls of an `OwnClass`, the same ones in each run. Without a sampler, their arguments are random.
+
+    Raises:
+        ConfigurationError: The class cannot be loaded, has no method to call, or has a faulty sampler.
+    """
+
+    def __init__(self, settings: OwnClass) -> None:
+        from bftkit.apps.replicated.loading import load_application
+
+        self._settings, self._choice = settings, Random(0)
+        self._interface: Interface = load_application(settings.application).interface
+        self._random = {True: _SmallNumbers(0), False: Random(0)}
+        """The source for random arguments, and that for the class's own samplers."""
+        for is_query, share in ((False, 100 - settings.queries), (True, settings.queries)):
+            for _ in range(TRIAL_CALLS if share else 0):
+                self._sample(is_query=is_query)
+
+    def _sample(self, *, is_query: bool) -> tuple[str, bytes]:
+        interface, name = self._interface, self._settings.application
+        kind, calls = ("query", interface.queries) if is_query else ("command", interface.commands)
+        make: Callable[[Random], bytes] = interface.make_query if is_query else interface.make_command
+        if all(each.is_internal for each in calls.procedures):
+            raise ConfigurationError(f"{name} has no {kind} to call; change --queries")
+        try:
+            call = make(self._random[(interface.own_queries if is_query else interface.own_commands) is None])
+        except Exception as error:
+            raise ConfigurationError(f"@sample_{kind} of {name} raised {error!r}") from error
+        if type(call) is not bytes or (procedure := calls.decode(call)[0]) is None:
+            raise ConfigurationError(f"@sample_{kind} of {name} must return `encode_call` of a {kind}: {call!r:.80}")
+        return procedure.name, call
+
+    async def load(self, target: Target) -> None:
+        """Do nothing: `@genesis` makes the first state."""
+
+    async def execute(self, target: Target) -> str:
+        """Make one call, and return the name of its method."""
+        is_query = 100 * self._choice.random() < self._settings.queries
+        name, call = self._sample(is_query=is_query)
+        await (target.query if is_query else target.submit)(call)
+        return name
+
+    async def verdict(self, target: Target) -> dict[str, int]:
+        """Return no findings, because only the class's author knows what its state should be."""
+        return {"lost": 0, "duplicated": 0}
