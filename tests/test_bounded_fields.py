@@ -43,7 +43,6 @@ EXEMPT = {
     ("apps.replicated.node.transaction", "list[bytes] | Positive"): "it splits a payload, which the genesis bounds",
     ("apps.replicated.node.node", "Any"): "the options of the running engine, which have a bounded length",
     ("apps.replicated.execution.lanes", "LaneRow"): "a row of the state, or one that a certified hash has proved",
-    ("apps.replicated.model.procedures", "_Named"): "it reads only the name in a command, whose length is bounded",
 }
 
 

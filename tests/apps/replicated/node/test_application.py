@@ -1,5 +1,6 @@
 """No proposer can forge or repeat a call, and no account takes more than its quotas."""
 
+import contextlib
 import logging
 import tracemalloc
 from contextlib import closing
@@ -10,11 +11,13 @@ import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
-from bftkit import ApplicationError, Executed, Rejected, Validator, command, end_of_block
-from bftkit.apps.replicated import ErrorCode, Limits, encode_call, on_evidence
-from bftkit.apps.replicated.execution.lanes import PERIOD_MS
+from bftkit import ApplicationError, Caller, Executed, Rejected, Validator, command, end_of_block
+from bftkit.apps.replicated import Change, ErrorCode, Governance, Limits, encode_call, on_evidence
+from bftkit.apps.replicated.execution import lanes
+from bftkit.apps.replicated.execution.lanes import PERIOD_MS, LaneRow, Lanes
+from bftkit.apps.replicated.model.procedures import name_in
 from bftkit.apps.replicated.node.transaction import MAX_CALLS, Transaction, command_room, sign
-from bftkit.errors import CallConflict, CallExpired, QuotaExceeded, TransactionRejected
+from bftkit.errors import CallConflict, CallExpired, OutcomeUnknown, QuotaExceeded, TransactionRejected
 from tests.apps.replicated.node.blocks import SECOND, SIGNERS, STRANGER, WRITE, Blocks, genesis_with
 from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call
 
@@ -123,6 +126,33 @@ def test_a_call_runs_only_in_the_hour_before_it_expires():
     assert (chain.run(early).unapplied, chain.entries) == ((), ["a"])
 
 
+def test_only_a_committed_block_makes_a_call_expire_and_the_call_causes_one():
+    chain = Blocks()
+    data = chain.signed()
+    chain.now_ms += 2 * PERIOD_MS
+    assert (chain.outcomes(data), chain.refusal(data)) == ([None], "")
+    assert not chain.run(data).unapplied
+    assert isinstance(chain.outcomes(data)[0], CallExpired) and chain.entries == []
+
+
+@pytest.mark.parametrize("number", [1, 127, 128, 255, 256, 65_535, 65_536, 1 << 32, (1 << 53) - 2])
+def test_a_lane_knows_each_of_its_numbers(number):
+    chain = Blocks()
+    chain.run(chain.signed(*(chain.new_call(lane="one", number=each) for each in (number, number, number + 1))))
+    assert chain.entries == ["a", "a"]
+
+
+def test_repeating_a_call_with_a_long_result_reads_a_bounded_part_of_it(monkeypatch):
+    chain, decoded = Blocks(), list[int]()
+    chain.run(chain.signed(long := chain.new_call(encode_call(Diary.zeros, 6 << 20))))
+    monkeypatch.setattr(
+        lanes, "decode_row", lambda data: decoded.append(1) or msgspec.msgpack.decode(data, type=LaneRow)
+    )
+    repeated = chain.signed(*[long] * 100)
+    assert chain.refusal(repeated) and not chain.run(repeated).unapplied and not decoded
+    assert list(map(type, chain.outcomes(repeated))) == [bytes] * 3 + [OutcomeUnknown] * 97
+
+
 @pytest.mark.parametrize("offset_ms", [0, PERIOD_MS - 1])
 def test_a_row_outlives_its_call_and_is_then_deleted(offset_ms):
     chain = Blocks()
@@ -194,11 +224,30 @@ def test_a_call_beyond_the_quota_of_a_block_leaves_no_row_and_runs_later():
     assert chain.entries == ["a", "a"]
 
 
-def test_long_results_leave_the_other_names_of_an_account_room_in_the_block():
+@pytest.mark.parametrize("length", [20_000, 40_000, 80_000, 100_000, 1 << 20])
+def test_long_results_leave_the_other_names_of_an_account_room_in_the_block(length):
     chain = Blocks(max_calls_per_block=12)
-    long = [chain.new_call(encode_call(Diary.zeros, 40_000), name="eve") for _ in range(5)]
+    long = [chain.new_call(encode_call(Diary.zeros, length), name="eve") for _ in range(11)]
     chain.run(data := chain.signed(*long, chain.new_call(name="ann")))
-    assert [each is not None for each in chain.outcomes(data)] == [True, True, True, False, False, True]
+    assert [each is not None for each in chain.outcomes(data)][-2:] == [False, True]
+
+
+def test_a_key_that_a_block_adds_signs_from_the_next_block():
+    chain = Blocks()
+    addition = chain.signed(chain.new_call(encode_call(Governance.change_keys, [STRANGER.public_key], [])))
+    early = chain.signed(key=STRANGER)
+    assert (chain.run(addition, early).unapplied, chain.run(early).unapplied) == ((early,), ())
+
+
+def test_a_validator_may_shorten_a_lane_that_has_counted_towards_its_other_share():
+    chain = Blocks()
+    rows = Lanes(chain.state._rows, chain.now_ms, Limits())
+    caller, one = Caller(KEYS[0].public_key.hex()), chain.new_call(lane="one")
+    rows.record("", caller, one, bytes(1_000))
+    with contextlib.suppress(OverflowError):
+        rows.record(caller.account, caller, one, b"")
+        return
+    raise AssertionError("the usage is negative")
 
 
 def test_refused_checks_count_towards_the_quota_of_a_block():
@@ -215,19 +264,20 @@ def test_a_row_of_a_caller_counts_towards_its_half_and_its_account():
         )
         return sum(isinstance(each, bytes) for each in chain.outcomes(data))
 
-    chain = Blocks(max_lane_bytes=100_000)
+    chain = Blocks(max_lane_bytes=100_000, max_result_bytes=2_000)
     assert [fill(name) for name in ("eve", "eve", "mallory")] == [43, 0, 22]
     (refusal,) = chain.outcomes(chain.signed(chain.new_call(name="eve")))
     assert isinstance(refusal, QuotaExceeded) and "'acme/eve' has used up" in str(refusal)
     chain.run(chain.signed(chain.new_call(name="ann")), chain.signed(chain.new_call(name="eve"), account="bank"))
     assert chain.entries == ["a", "a"]
     assert sum(fill(str(name)) for name in range(20)) <= 100 - 43 - 22
+    assert not chain.refusal(chain.signed(chain.new_call(encode_call(Governance.approve, Change(threshold=1)))))
     chain.now_ms += PERIOD_MS
     assert fill("eve") == 43
 
 
 def test_a_lane_that_is_used_again_takes_no_more_room():
-    chain = Blocks(max_lane_bytes=1 << 16)
+    chain = Blocks(max_lane_bytes=1 << 16, max_result_bytes=9)
     chain.run(chain.signed(*(chain.new_call(lane="one", number=number) for number in range(1, 1_001))))
     assert len(chain.entries) == 1_000
 
@@ -302,6 +352,12 @@ def test_a_poisonous_call_or_hook_is_named_and_can_be_skipped(method, name, capl
     assert chain.entries == ["a"] and getattr(chain.outcomes(data)[0], "code", None) in (
         ErrorCode.SKIPPED if name == "crash" else None,
     )
+
+
+@pytest.mark.parametrize("head", [b"\x92\xa5", b"\xdc\0\2\xd9\5", b"\xdd\0\0\0\2\xda\0\5", b"\x92\xdb\0\0\0\5"])
+def test_the_name_of_a_call_depends_neither_on_its_encoding_nor_on_its_arguments(head):
+    assert name_in(head + b"write\xa1a") == name_in(head + b"write" + b"\x91" * 50_000) == "write"
+    assert name_in(head[:-1]) == name_in(b"") == ""
 
 
 # --- With validators ---

@@ -114,6 +114,7 @@ def test_a_key_without_an_account_approves_nothing():
         (Change(limits={"max_rows": 1}), ErrorCode.INVALID_LIMIT),
         (Change(limits={"max_calls_per_block": 0}), ErrorCode.INVALID_LIMIT),
         (Change(limits={"max_command_bytes": 1 << 19}), ErrorCode.INVALID_LIMIT),
+        (Change(limits={"max_lane_bytes": 1 << 20}), ErrorCode.INVALID_LIMIT),
         (Change(version=3), ErrorCode.INVALID_VERSION),
         (Change(version=0), ErrorCode.INVALID_VERSION),
     ],
@@ -245,6 +246,21 @@ def test_readers_see_an_upgrade_only_after_the_commit_of_the_last_confirmation()
         chain.restarted(Diary)
 
 
+@pytest.mark.parametrize(("without", "needed"), [(0, 4), (1, 3), (2, 3)])
+def test_an_upgrade_also_needs_the_validators_that_leave_with_it(without, needed):
+    chain = Blocks().restarted(Second)
+    adopt(chain, Change(version=2, validators=dict.fromkeys(PUBLIC[2:], 0), without=PUBLIC[4 - without :]))
+    assert [bool(confirm(chain, key).validators) for key in KEYS[:needed]] == [False] * (needed - 1) + [True]
+
+
+def test_a_validator_that_has_returned_to_the_old_class_withdraws_its_confirmation():
+    chain = upgrading()
+    confirm(chain, *KEYS[:3])
+    chain.run(chain.signed(chain.new_call(chain.application.withdrawal(PUBLIC[0])), account="", key=KEYS[0]))
+    confirm(chain, KEYS[3])
+    assert (chain.status.waiting_for, chain.application.withdrawal(PUBLIC[0])) == (PUBLIC[:1], None)
+
+
 def test_validators_with_different_schemas_do_not_upgrade_until_they_agree():
     chain = upgrading()
     confirm(chain, *KEYS[1:])
@@ -265,10 +281,9 @@ def test_a_node_without_the_validators_class_stops_at_the_upgrade_and_continues_
 
 
 def test_a_node_with_the_next_version_replays_a_chain_from_its_first_version():
-    old, late = Blocks(), Blocks(Second)
+    old, late = Blocks(), Blocks(Second, is_open=False)
+    late.application.tip()
     old.call(Diary.write, "a")
-    late.state._database.commit({}, [0])
-    late.state.open(type("Open", (), {"open_database": lambda *_: late.state._database})())
     assert not late.application.validate(old.made[0], ())
     assert [late.apply(block) for block in old.made][-1].app_hash == old.state.committed.app_hash
 
@@ -353,3 +368,19 @@ async def test_a_consortium_replaces_a_dead_member_swaps_its_engine_and_upgrades
             while "cannot confirm the pending change" not in caplog.text:
                 await anyio.sleep(0.02)
         assert await call(cluster, Diary.write, "b") == 5 and not (await call(cluster, Governance.status)).ready
+
+
+@pytest.mark.anyio
+@pytest.mark.full
+async def test_a_node_withdraws_its_confirmation_when_it_restarts_without_the_class():
+    async def until_ready(count):
+        with anyio.fail_after(PATIENCE_S):
+            while len((await call(cluster, Governance.status)).ready) != count:
+                await anyio.sleep(0.02)
+
+    async with Cluster.in_memory(2, Diary) as cluster:
+        await call(cluster, Governance.approve, Change(version=2))
+        for factory, count in ((Second, 1), (Diary, 0)):
+            await cluster.stop_node(1)
+            await cluster.start_node(1, factory)
+            await until_ready(count)

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit import Cluster, NotReady, OutcomeUnknown, SigningKey, TransactionRejected
-from bftkit.apps.replicated import Call, encode_call
+from bftkit.apps.replicated import Call, Governance, encode_call
 from bftkit.apps.replicated.node import sender
 from bftkit.apps.replicated.node.sender import MAX_FLIGHTS, Chain, Sender
 from bftkit.apps.replicated.node.transaction import MAX_CALLS, LanePool, Transaction, decode, sign
@@ -216,6 +216,21 @@ async def test_a_node_relays_what_another_key_has_signed():
         for refused, words in ((signed("rude"), "door is closed"), (data[:-1] + b"!", "signature"), (b"", "malformed")):
             with pytest.raises(TransactionRejected, match=words):
                 await node.submit_transaction(refused, timeout=PATIENCE_S)
+
+
+async def test_a_false_account_learns_no_result_but_a_key_that_removes_itself_does():
+    def signed(one):
+        return sign(Transaction(key.public_key, node.account, (one,)), key, node.validator.config.genesis.hash)
+
+    key = SigningKey.generate()
+    async with Group(1).node() as node:
+        await node.submit_call(one := Call("", "a", 1, node.now_ms() + 600_000, encode_call(Diary.write, "a")))
+        for _ in range(2):
+            with pytest.raises(TransactionRejected, match="does not sign for"):
+                await node.submit_transaction(signed(one), timeout=PATIENCE_S)
+            await call(node, Governance.change_keys, [key.public_key], [])
+            removal = LanePool().new_call(encode_call(Governance.change_keys, [], [key.public_key]), node.now_ms(), 0)
+            assert await node.submit_transaction(signed(removal), timeout=PATIENCE_S) == [b"\xc0"]
 
 
 @pytest.mark.full

@@ -72,7 +72,7 @@ class ErrorCode(StrEnum):
         "a chain needs 1 to 256 validators with valid keys that its genesis does not exclude, and a power up to 2**60",
     )
     INVALID_ENGINE = "invalid_engine", "an engine needs the name of its plugin, and its options need an engine"
-    INVALID_LIMIT = "invalid_limit", "the limit {0} does not exist, or cannot be {1} on this chain"
+    INVALID_LIMIT = "invalid_limit", "one of these limits does not exist, or cannot have that value on this chain: {0}"
     INVALID_VERSION = "invalid_version", "the next version is {0}, not {1}"
     NOT_AWAITED = "not_awaited", "no pending change waits for this confirmation"
 

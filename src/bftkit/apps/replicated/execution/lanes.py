@@ -77,6 +77,9 @@ class Fate(Enum):
     """The caller's rows are too long for the rest of the period."""
 
 
+_UINT_8: Final = 0xCC
+"""The first of msgpack's tags for unsigned integers of 1, 2, 4 and 8 bytes."""
+
 decode_row = msgspec.msgpack.Decoder(LaneRow).decode
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -109,7 +112,7 @@ class Lanes:
         self._calls: dict[str, int] = {}
         """What each share has used of this block."""
         self._long: dict[Caller, int] = {}
-        """The part of that which each caller's long results have used. It counts twice for that caller."""
+        """What each caller's long results count. Of its share's quota, one takes at most half of what is left."""
 
     def begin(self, time_ms: int) -> None:
         """Start a block, and delete the periods in which no call that may still run can have its row."""
@@ -124,16 +127,27 @@ class Lanes:
         data = get(row_key(self._period, lane)) or get(row_key(self._period - 1, lane))
         return decode_row(data) if data else None
 
-    def fate(self, share: str, caller: Caller, call: Call, time_ms: int) -> Fate:
-        """Return what a block with this time does with a call. All callers of one `share` have a common quota."""
-        if (row := self.row(caller, call)) is not None and row.number >= call.number:
+    def _last_number(self, caller: Caller, call: Call) -> int:
+        """Read only the number in a lane's row, or repeating a call with a long result would be expensive."""
+        get, lane = self._rows.library.first_piece, lane_id(caller, call.lane)
+        if not (data := get(row_key(self._period, lane)) or get(row_key(self._period - 1, lane))):
+            return 0
+        return data[1] if data[1] < _UINT_8 else int.from_bytes(data[2 : 2 + (1 << data[1] - _UINT_8)])
+
+    def fate(self, share: str, caller: Caller, call: Call, time_ms: int, *, has_reserve: bool = False) -> Fate:
+        """Return what a block with this time does with a call.
+
+        All callers of one `share` have a common quota. With `has_reserve`, the call may use its bytes once more.
+        """
+        if self._last_number(caller, call) >= call.number:
             return Fate.USED
         if call.expires_ms <= time_ms:
             return Fate.EXPIRED
         if call.expires_ms > time_ms + PERIOD_MS:
             return Fate.EARLY
         # A caller may have as much as its share has left, so it takes at most half (Choudhury and Hahne, 1998).
-        if sum(map(self._bytes_of, _usage_keys(time_ms // PERIOD_MS, share, caller))) >= self._limits.max_lane_bytes:
+        stored = sum(map(self._bytes_of, _usage_keys(time_ms // PERIOD_MS, share, caller)))
+        if stored >= self._limits.max_lane_bytes * (1 + has_reserve):
             return Fate.OVER_QUOTA
         used = self._calls.get(share, 0) + self._long.get(caller, 0)
         return Fate.BLOCK_FULL if used >= self._limits.max_calls_per_block else Fate.RUNS
@@ -148,11 +162,12 @@ class Lanes:
         old, new = library.get(key), canonical(LaneRow(call.number, sha256(call.command).digest(), result))
         library.put(key, new)
         if further := len(new) // BYTES_PER_CALL:
-            self.count(share, further)
+            self.count(share, min(further, max(0, self._limits.max_calls_per_block - self._calls.get(share, 0)) // 2))
             self._long[caller] = self._long.get(caller, 0) + further
         if growth := len(new) + (-len(old) if old else ROW_OVERHEAD_BYTES):
             for usage in _usage_keys(self._period, share, caller):
-                library.put(usage, (self._bytes_of(usage) + growth).to_bytes(8))
+                # A validator's key has two shares, so the old row may have counted towards the other one.
+                library.put(usage, max(0, self._bytes_of(usage) + growth).to_bytes(8))
 
     def _bytes_of(self, usage: bytes) -> int:
         return int.from_bytes(self._rows.library.get(usage) or b"")

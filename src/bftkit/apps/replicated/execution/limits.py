@@ -31,3 +31,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Maximum size of the results that the state keeps for one account in an hour. One caller gets at most half."""
     snapshot_interval_ms: Annotated[int, Meta(ge=1, le=1 << 40)] = 600_000
     """Block time between two snapshots, in milliseconds. A node has at least so long to download one."""
+
+    def __post_init__(self) -> None:
+        if self.max_lane_bytes < 16 * self.max_result_bytes:  # a call's result is known only once it has run
+            raise ValueError("max_lane_bytes must be at least 16 times max_result_bytes")

@@ -93,26 +93,30 @@ class Charter(msgspec.Struct, kw_only=True):
         """Return the power of each validator once a change has taken effect."""
         return {key: power for key, power in (self.validators | (change.validators if change else {})).items() if power}
 
-    def missing(self) -> list[bytes]:
-        """Return the validators whose own confirmation the pending change lacks."""
+    def confirmers(self) -> list[bytes]:
+        """Return the validators that may confirm the pending change. The current ones execute an upgrade's block."""
         if (change := self.pending) is None:
             return []
-        asked = (
-            key
-            for key in self.validators_after(change)
-            if change.engine or change.version or key not in self.validators
-        )
+        return [*(self.validators if change.version else {}) | self.validators_after(change)]
+
+    def missing(self) -> list[bytes]:
+        """Return the validators whose own confirmation the pending change lacks."""
+        change = self.pending or Change()
+        asked = (key for key in self.confirmers() if change.engine or change.version or key not in self.validators)
         return [key for key in asked if key not in self.ready and key not in change.without]
 
-    def confirmed_schema(self, *, majority: bool) -> bytes | None:
+    def confirmed_schema(self, *, majority_before: bool, majority_after: bool) -> bytes | None:
         """Return the digest on which the validators that the pending change needs agree, or None if it must wait."""
-        if self.pending is None or self.missing():
+        if (change := self.pending) is None or self.missing():
             return None
-        following = ValidatorSet(ValidatorSet.of(self.validators_after(self.pending)).stakes, majority)
-        digests = [digest for key, digest in self.ready.items() if key not in self.pending.without]
+        digests = [digest for key, digest in self.ready.items() if key not in change.without]
         if not digests or len(set(digests)) > 1:
             return None
-        return digests[0] if following.is_quorum([key for key in self.ready if self.ready[key] == digests[0]]) else None
+        groups = [(self.validators_after(change), majority_after)]
+        groups += [(self.validators, majority_before)] if change.version else []
+        agreeing = [key for key, digest in self.ready.items() if digest == digests[0]]
+        quorums = (ValidatorSet(ValidatorSet.of(powers).stakes, rule).is_quorum(agreeing) for powers, rule in groups)
+        return digests[0] if all(quorums) else None
 
 
 class GovernanceStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -139,7 +143,7 @@ class GovernanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     ready: dict[bytes, bytes]
     """The validators that have confirmed it, each with the digest of its next schema if the version changes."""
     waiting_for: list[bytes]
-    """The other validators that the chain will have."""
+    """The other validators that may confirm it."""
 
 
 _ACCOUNTS, _APPROVALS, _CHARTER, _REVISION = (
@@ -218,17 +222,22 @@ class Governance:
         self._revise()
 
     @command(renamed_from=BUILT_IN + "ready")
-    def ready(self, serial: int, schema: OptionalDigest) -> None:
+    def ready(self, serial: int, schema: OptionalDigest | None) -> None:
         """Confirm that a validator can run the pending change. Each node calls this itself, with its validator's key.
 
         Args:
             serial: Identifies the pending change.
-            schema: The digest of the next version's schema, if the version changes.
+            schema: The digest of the next version's schema, or empty if the version stays. None withdraws the
+                confirmation.
 
         Raises:
             Rejected: The change is not pending, or does not need this confirmation.
         """
-        self._charter().ready[self._require_awaited(serial, schema)] = schema
+        ready, key = self._charter().ready, self._require_awaited(serial, schema)
+        if schema is None:
+            del ready[key]
+        else:
+            ready[key] = schema
         self._revise()
 
     @query(renamed_from=BUILT_IN + "status")
@@ -239,7 +248,6 @@ class Governance:
             A copy of these.
         """
         charter = deepcopy(self._charter())
-        following = charter.validators_after(charter.pending) if charter.pending else {}
         return GovernanceStatus(
             validators=charter.validators,
             accounts=deepcopy(dict(self._accounts.items())),
@@ -251,7 +259,7 @@ class Governance:
             approvals=deepcopy(dict(self._approvals.items())),
             pending=charter.pending,
             ready=charter.ready,
-            waiting_for=[key for key in following if key not in charter.ready],
+            waiting_for=[key for key in charter.confirmers() if key not in charter.ready],
         )
 
     def _charter(self) -> Charter:
@@ -268,14 +276,10 @@ class Governance:
         suffices = quorum.is_quorum if charter.majority else quorum.is_supermajority
         return min(charter.threshold, count) or next(k for k in range(count + 1) if suffices(range(k)))
 
-    def _require_awaited(self, serial: int, schema: bytes) -> bytes:
+    def _require_awaited(self, serial: int, schema: bytes | None) -> bytes:
         charter, key = self._charter(), caller().key or b""
-        is_asked = charter.pending and serial == charter.serial and key in charter.validators_after(charter.pending)
-        if (
-            not is_asked
-            or charter.ready.get(key) == schema
-            or bool(schema) != bool(charter.pending and charter.pending.version)
-        ):
+        fits = schema is None or bool(schema) == bool(charter.pending and charter.pending.version)
+        if not (fits and serial == charter.serial and key in charter.confirmers()) or charter.ready.get(key) == schema:
             raise rejection(ErrorCode.NOT_AWAITED)
         return key
 
@@ -317,11 +321,11 @@ class Governance:
             else _fails(EngineChoice.of, change.engine, change.engine_options)
         ):
             raise rejection(ErrorCode.INVALID_ENGINE)
-        for name, value in change.limits.items():
-            if _fails(msgspec.convert, {name: value}, Limits) or (
-                name == "max_command_bytes" and value > charter.command_room
-            ):
-                raise rejection(ErrorCode.INVALID_LIMIT, name, value)
+        limits = asdict(charter.limits) | change.limits
+        if change.limits and (
+            _fails(msgspec.convert, limits, Limits) or limits["max_command_bytes"] > charter.command_room
+        ):
+            raise rejection(ErrorCode.INVALID_LIMIT, ", ".join(change.limits))
         if change.version not in (None, self._schema.selected.version + 1):
             raise rejection(ErrorCode.INVALID_VERSION, self._schema.selected.version + 1, change.version or 0)
 

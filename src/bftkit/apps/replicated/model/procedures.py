@@ -38,8 +38,7 @@ from bftkit.apps.replicated.model.values import (
     type_hints,
 )
 from bftkit.apps.replicated.state.rows import StateFailure
-from bftkit.core.bounds import Name
-from bftkit.core.ids import DECODE_ERRORS
+from bftkit.core.bounds import MAX_NAME
 from bftkit.errors import ConfigurationError
 
 P = ParamSpec("P")
@@ -451,17 +450,17 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **
 
 def name_in(call: bytes) -> str:
     """Return the name of the method in an encoded call, or "" if the call is malformed."""
-    try:
-        return _decode_name(call).name
-    except DECODE_ERRORS:
+    # msgspec would also skip over the arguments, and whether deep ones overflow the stack differs between nodes.
+    if (match := _NAME.match(call)) is None:
         return ""
+    length = match["short"][0] & 0x1F if match["short"] else int.from_bytes(match["long"][1:])
+    return call[match.end() : match.end() + min(length, MAX_NAME)].decode(errors="replace")
 
 
-class _Named(msgspec.Struct, array_like=True, gc=False):
-    name: Name
-
-
-_decode_name = msgspec.msgpack.Decoder(_Named).decode
+_NAME = re.compile(
+    rb"(?:[\x91-\x9f]|\xdc..|\xdd....)(?:(?P<short>[\xa0-\xbf])|(?P<long>\xd9.|\xda..|\xdb....))", re.DOTALL
+)
+"""The msgpack headers of an array and of the string that is its first item."""
 
 
 @cache

@@ -161,8 +161,13 @@ class ClassApplication:
             ConfigurationError: This node cannot run the version to which the change upgrades.
         """
         state = self._state.committed
-        if (change := state.charter.pending) is None or key not in state.charter.validators_after(change):
+        if (change := state.charter.pending) is None or key not in state.charter.confirmers():
             return None
         schema = self._state.next_schema(state) if change.version else b""
         is_sent = state.charter.ready.get(key) == schema
         return None if is_sent else encode_call(Governance.ready, state.charter.serial, schema)
+
+    def withdrawal(self, key: bytes) -> bytes | None:
+        """Return the command with which a validator that can no longer run the pending change says so, if it must."""
+        charter = self._state.committed.charter
+        return encode_call(Governance.ready, charter.serial, None) if key in charter.ready else None

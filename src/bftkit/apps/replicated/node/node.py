@@ -32,7 +32,7 @@ from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import first_change, parse_skip
 from bftkit.apps.replicated.node.readers import Readers
 from bftkit.apps.replicated.node.sender import Chain, Sender
-from bftkit.apps.replicated.node.state import FirstState, Outcome, Restoring, State, command_limit
+from bftkit.apps.replicated.node.state import FirstState, Outcome, Restoring, State, command_limit, not_a_signer
 from bftkit.apps.replicated.node.transaction import (
     LanePool,
     Transaction,
@@ -275,8 +275,16 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         if len(transaction.calls) > self.limits.max_calls_per_block:
             raise TransactionRejected("the transaction has more calls than max_calls_per_block")
         with anyio.move_on_after(timeout), suppress(NotReady):
+            if not self._has_signer(transaction):
+                with suppress(NoQuorum):
+                    await self.validator.barrier()  # this node may lack the block that has added the key
+                if not self._has_signer(transaction):
+                    raise TransactionRejected(not_a_signer(transaction))
             return await sender.relay(data, transaction)
         raise OutcomeUnknown("the transaction has no result yet; its calls may still be executed, at most once")
+
+    def _has_signer(self, transaction: Transaction) -> bool:
+        return transaction.account in ("", self._state.committed.share_of(transaction))
 
     async def _outcomes(self, transaction: Transaction) -> list[Outcome]:
         def look_up() -> tuple[list[Outcome], int]:
@@ -380,7 +388,7 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         if after is None and self._state.is_restoring:
             await self._catch_up(math.inf, stale=True)
         async with aclosing(
-            self._feed.follow(self._state.committed.position.height if after is None else after)
+            self._feed.follow(self._state.committed.position.height if after is None else max(after, 0))
         ) as blocks:
             async for block in blocks:
                 yield block
@@ -565,19 +573,25 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
 
     async def _confirm_changes(self, sender: Sender) -> None:
         """Admit the validators of a pending change as peers, and confirm the change if this node can run it."""
+        lanes = LanePool()
         while True:
             has_changed, charter = self._has_changed, self._state.committed.charter
             following = charter.validators_after(charter.pending) if charter.pending else {}
             self.validator.expect_validators([key for key in following if key not in charter.validators])
-            if (change := charter.pending) and (key := self._key.public_key) in following:
+            if (change := charter.pending) and (key := self._key.public_key) in charter.confirmers():
                 try:
-                    running = self.validator.status().engine
-                    options = change.engine_options if change.engine else msgspec.json.decode(running.options)
-                    self.validator.check_engine(change.engine or running.name, options, following)
-                    if command := await _in_thread(partial(self._application.confirmation, key)):
-                        await sender.order(self._lanes.new_call(command, self.now_ms(), 0), CONFIRMATION_S)
-                except ConfigurationError as error:
-                    self._log.note_trouble(f"change {charter.serial}", f"cannot confirm the pending change: {error}")
+                    try:
+                        running = self.validator.status().engine
+                        options = change.engine_options if change.engine else msgspec.json.decode(running.options)
+                        self.validator.check_engine(change.engine or running.name, options, following)
+                        command = await _in_thread(partial(self._application.confirmation, key))
+                    except ConfigurationError as error:
+                        self._log.note_trouble(
+                            f"change {charter.serial}", f"cannot confirm the pending change: {error}"
+                        )
+                        command = self._application.withdrawal(key)
+                    if command:
+                        await sender.order(lanes.new_call(command, self.now_ms(), 0), CONFIRMATION_S)
                 except (ClientError, TransactionRejected):  # no quorum has ordered it, or the change has ended
                     await anyio.sleep(TIMER_POLL_S[0])
                     continue

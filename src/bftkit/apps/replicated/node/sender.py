@@ -181,7 +181,7 @@ class Sender:
     async def _fly(self, data: bytes, transaction: Transaction, waiters: list[_Waiter]) -> None:
         with suppress(NotReady):  # the node is stopping, and `close` ends the calls
             for waiter, outcome in zip(waiters, await self._deliver(data, transaction), strict=True):
-                if outcome is not None:
+                if outcome is not None and type(outcome) is not OutcomeUnknown:  # which only a lookup's length causes
                     waiter.outcome = outcome
                     waiter.has_ended.set()
             if again := [each for each in waiters if each.outcome is None]:

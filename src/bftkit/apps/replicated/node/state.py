@@ -53,6 +53,7 @@ from bftkit.errors import (
     ClientError,
     ConfigurationError,
     NotReady,
+    OutcomeUnknown,
     QuotaExceeded,
     Rejected,
     TransactionRejected,
@@ -66,6 +67,9 @@ DATABASE_FILE: Final = "state.db"
 QUERY_LIMIT_S: Final = 5.0
 BLOCKING_LIMIT_S: Final = 0.3
 """How long a query may run, in seconds, and how long if the validator is waiting for it. A check gets the second."""
+
+LOOKUP_BYTES: Final = 16 << 20
+"""The length of the results after which a node looks up no further call of the same transaction."""
 
 SLOW_BLOCK_S: Final = 0.5
 """The time for one caller's commands in a block from which the caller is logged, in seconds."""
@@ -391,10 +395,14 @@ class State:
 
         def calls() -> Iterator[tuple[Caller, bytes]]:
             for index, transaction in enumerate(transactions):
-                share, is_applied = parent.share_of(transaction), True
-                for call in transaction.calls:
+                share = parent.share_of(transaction)
+                is_applied = (
+                    share == transaction.account or not transaction.account
+                )  # a new key signs from the next block
+                for call in transaction.calls if is_applied else ():
                     caller, started = transaction.caller_of(call), time.monotonic()
-                    if (fate := lanes.fate(share, caller, call, block.time_ms)) is not Fate.RUNS:
+                    fate = lanes.fate(share, caller, call, block.time_ms, has_reserve=is_built_in(call.command))
+                    if fate is not Fate.RUNS:
                         is_applied &= fate in (Fate.USED, Fate.EXPIRED)
                         continue
                     lanes.count(share)
@@ -435,7 +443,7 @@ class State:
         if transaction.account:
             if self._governor.signs_for(transaction.key, transaction.account):
                 return None
-            return f"the key {transaction.key.hex()} does not sign for the account {transaction.account!r}"
+            return not_a_signer(transaction)
         version, limits = self.committed.program.version, self.committed.charter.limits
         if len(call.command) > command_limit(call.command, limits):
             return "the command is longer than max_command_bytes"
@@ -448,8 +456,9 @@ class State:
         """End the pending change if the validators that it needs have confirmed it, and return whether they have."""
         if (change := state.charter.pending) is None:
             return False
-        majority = (change.engine or block.header.engine.name) in self._genesis.majority_engines
-        if (schema := state.charter.confirmed_schema(majority=majority)) is None:
+        running, majority_engines = block.header.engine.name, self._genesis.majority_engines
+        before, after = (each in majority_engines for each in (running, change.engine or running))
+        if (schema := state.charter.confirmed_schema(majority_before=before, majority_after=after)) is None:
             return False
         if self._governor.conclude():
             effects.change = change
@@ -543,10 +552,10 @@ class State:
     def require_runnable(self, transaction: Transaction, now_ms: int) -> None:
         """Raise TransactionRejected unless a block on the committed state would run one of the calls."""
         with self._before_queries():
-            for outcome in self._outcomes(transaction, now_ms):
-                if outcome is None:
+            for obstacle in self._obstacles(transaction, now_ms):
+                if obstacle is None:
                     return
-        raise TransactionRejected(str(outcome) if isinstance(outcome, Exception) else "its calls have been executed")
+        raise TransactionRejected("its calls have been executed" if obstacle is Fate.USED else str(obstacle))
 
     def outcomes(self, transaction: Transaction, now_ms: int) -> list[Outcome]:
         """Return what has become of each call in the committed state, whichever transaction has carried it.
@@ -557,21 +566,40 @@ class State:
         """
         with self._rows.lock, _unwrapped():
             self._require_open()
-            return list(self._outcomes(transaction, now_ms))
+            state, outcomes, room = self.committed, list[Outcome](), LOOKUP_BYTES
+            lanes = Lanes(self._rows, state.time_ms, state.charter.limits)
+            for call, obstacle in zip(transaction.calls, self._obstacles(transaction, now_ms), strict=True):
+                if not isinstance(obstacle, Fate):
+                    outcomes.append(obstacle)
+                elif room <= 0:
+                    outcomes.append(OutcomeUnknown("the results are too long together; repeat each call alone", call))
+                elif row := lanes.row(transaction.caller_of(call), call):
+                    room -= len(row.result) if isinstance(row.result, bytes) else 0
+                    conflict = (
+                        f"the idempotency key {call.lane!r} belongs to another call, with the number {row.number}"
+                    )
+                    outcomes.append(row.result if row.is_of(call) else CallConflict(conflict))
+            return outcomes
 
-    def _outcomes(self, transaction: Transaction, now_ms: int) -> Iterator[Outcome]:
+    def _obstacles(
+        self, transaction: Transaction, now_ms: int
+    ) -> Iterator[Fate | ClientError | TransactionRejected | None]:
+        """Yield for each call why the next block would not run it, or None. With `Fate.USED`, its lane has a row."""
         state, share = self.committed, self.committed.share_of(transaction)
-        lanes, now_ms = Lanes(self._rows, state.time_ms, state.charter.limits), max(now_ms, state.time_ms)
+        lanes = Lanes(self._rows, state.time_ms, state.charter.limits)
         for call in transaction.calls:
-            caller = transaction.caller_of(call)
-            if (row := lanes.row(caller, call)) is not None and row.number >= call.number:
-                conflict = f"the idempotency key {call.lane!r} belongs to another call, with the number {row.number}"
-                yield row.result if row.is_of(call) else CallConflict(conflict)
-            elif (fate := lanes.fate(share, caller, call, now_ms)) is Fate.EXPIRED:
+            # Only a committed block proves that a call has expired, because a proposer may choose any later time than
+            # that block's. Until then the call is admitted, and so causes such a block.
+            caller, time_ms = transaction.caller_of(call), max(min(now_ms, call.expires_ms - 1), state.time_ms)
+            if (fate := lanes.fate(share, caller, call, time_ms, has_reserve=is_built_in(call.command))) is Fate.USED:
+                yield fate
+            elif fate is Fate.EXPIRED:
                 yield CallExpired("the call has expired, and this node has no result for it", call)
+            elif transaction.account not in ("", share):  # only now, because a call may have removed its own key
+                yield TransactionRejected(not_a_signer(transaction))
             elif fate is Fate.EARLY:
                 yield TransactionRejected("the call expires more than an hour ahead; compare the clocks")
-            elif (refusal := self._current_refusal(transaction, call, now_ms)) is not None:
+            elif not transaction.account and (refusal := self._current_refusal(transaction, call, now_ms)):
                 yield TransactionRejected(refusal)
             elif fate is Fate.OVER_QUOTA:
                 text = f"{str(caller)!r} has used up its part of max_lane_bytes until the next full hour"
@@ -584,7 +612,7 @@ class State:
         header = self.committed.header
         refusal = partial(self._refusal, transaction, call, replace(header, time_ms=max(now_ms, header.time_ms)))
         try:
-            return refusal() if transaction.account else self._within(BLOCKING_LIMIT_S, refusal)
+            return self._within(BLOCKING_LIMIT_S, refusal)
         except (ApplicationError, NotReady) as error:
             return str(error)
 
@@ -686,6 +714,11 @@ class State:
             database, self._database, self._store, self.is_restoring = self._database, None, None, False
             if database is not None:
                 database.close()
+
+
+def not_a_signer(transaction: Transaction) -> str:
+    """Return the reason for refusing a transaction whose account lacks its key."""
+    return f"the key {transaction.key.hex()} does not sign for the account {transaction.account!r}"
 
 
 def command_limit(call: bytes, limits: Limits) -> int:

@@ -95,6 +95,10 @@ class Tree:
             pieces.append(self._find(piece_key(key, len(pieces))) or b"")
         return b"".join(pieces)
 
+    def first_piece(self, key: bytes) -> bytes | None:
+        """Return up to `PIECE_BYTES` of the value of a key, in a time that does not depend on its length."""
+        return self._recent.get(key) or self._find(key)
+
     def _find(self, key: bytes) -> bytes | None:
         node = self._root
         while node.level:
