@@ -41,6 +41,7 @@ EXEMPT = {
     ("chain.protocol.consensus.ordering", "spec.records"): "the validator's own log",
     ("core.codec", "union_type"): "`Codec` checks its type itself",
     ("apps.replicated.node.transaction", "list[bytes] | Positive"): "it splits a payload, which the genesis bounds",
+    ("apps.replicated.http.documents", "self.arguments"): "the class's own types, within a bounded body",
     ("apps.replicated.node.node", "Any"): "the options of the running engine, which have a bounded length",
     ("apps.replicated.execution.lanes", "LaneRow"): "a row of the state, or one that a certified hash has proved",
 }

@@ -40,8 +40,8 @@ _RULES = [
      "lanes.fate(share, caller, call,", "lanes.fate(share, own := Caller(transaction.key.hex(), call.name), call,",
      "results[-1] = b", "lanes.record(share, own, call, b''); results[-1] = b", "calm"),
     ("a lane belongs to an account", _LANES + "lane_id", "caller.account, ", "", "byzantine"),
-    ("a number runs once", _LANES + "Lanes.fate", "row.number >= call", "row.number > call", "calm"),
-    ("the previous period counts", _LANES + "Lanes.row", "self._period - 1", "self._period", "calm"),
+    ("a number runs once", _LANES + "Lanes.fate", ">= call.number", "> call.number", "calm"),
+    ("the previous period counts", _LANES + "Lanes._last_number", "self._period - 1", "self._period", "calm"),
     ("the previous period is kept", _LANES + "Lanes.begin", "period < self._period - 1", "period < self._period",
      "calm"),
     ("an expired call does not run", _LANES + "Lanes.fate", "call.expires_ms <= time_ms", "False", "byzantine"),
@@ -56,7 +56,7 @@ _RULES = [
     ("an upgrade waits for the validators", _GOVERNANCE + "Charter.confirmed_schema", " or self.missing()", "",
      "calm"),
     ("a change takes effect despite a false confirmation", _GOVERNANCE + "Charter.confirmed_schema",
-     " if key not in self.pending.without]", "]", "byzantine"),
+     " if key not in change.without]", "]", "byzantine"),
 ]
 # fmt: on
 

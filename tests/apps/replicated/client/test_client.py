@@ -255,6 +255,9 @@ async def test_a_method_that_does_not_match_the_schema_is_not_sent(connect):
 
 
 class First(Replicated, name="versions"):
+    @command
+    def act(self) -> None: ...
+
     @query
     def old(self) -> int:
         return 1
