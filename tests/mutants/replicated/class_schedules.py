@@ -38,7 +38,7 @@ _STATE, _TRANSACTION = _CLASS + "node.state:State.", _CLASS + "node.transaction:
 _RULES = [
     ("a lane does not belong to the signing key", _STATE + "_run",
      "lanes.fate(share, caller, call,", "lanes.fate(share, own := Caller(transaction.key.hex(), call.name), call,",
-     "results[-1] = b", "lanes.record(share, own, call, b''); results[-1] = b", "calm"),
+     "results[-1] = b", "lanes.record(share, own, call, results[-1]); results[-1] = b", "calm"),
     ("a lane belongs to an account", _LANES + "lane_id", "caller.account, ", "", "byzantine"),
     ("a number runs once", _LANES + "Lanes.fate", ">= call.number", "> call.number", "calm"),
     ("the previous period counts", _LANES + "Lanes._last_number", "self._period - 1", "self._period", "calm"),

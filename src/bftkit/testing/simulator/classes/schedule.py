@@ -114,7 +114,8 @@ class ClassSchedule(ChainSchedule):
             self._spawn(callers.keep_calling(who))
         self._spawn(callers.keep_calling(Caller("city", "ann"), world.first_keys["city"][0]))
         self._spawn(callers.keep_calling(Caller(stranger.hex()), stranger))
-        self._spawn(callers.keep_reading())
+        for _ in range(2):
+            self._spawn(callers.keep_reading())
         self._spawn(self._keep_governing(random.choice((0, 3, 8))))
         for node in world.nodes:
             if random.random() < 0.8:
@@ -198,8 +199,7 @@ class ClassSchedule(ChainSchedule):
         try:
             return super()._run()
         finally:  # a broken rule is a better report than the stall or the halt that it has caused
-            if self._is_live:
-                self.world.history.check()
+            self.world.history.check()
 
     def _expect_recovery(self) -> int:
         world, healed_at = self.world, self.world.now_ms
