@@ -2,6 +2,7 @@
 
 from contextlib import AsyncExitStack
 
+import anyio
 import msgspec
 import pytest
 
@@ -83,6 +84,29 @@ async def test_a_block_is_encoded_once_for_all_readers(monkeypatch):
         for reader in readers:
             assert [len(str(await message_of(reader))) > 600_000 for _ in range(3)] == [False, False, True]
         assert len(encoded) == 2
+
+
+@pytest.mark.parametrize("options", [{}, BINARY], ids=["json", "msgpack"])
+async def test_a_reader_gets_the_small_blocks_that_are_due_with_one_write_and_all_in_order(monkeypatch, options):
+    async def read_all():
+        async with site.socket("/events?after=1", **options) as socket:
+            return [await message_of(socket) for _ in range(1 + len(sizes))]
+
+    writes, flush, sizes = [], connections.Connection.flush, [1, 2, 3, 10_000, 4, 5]
+    monkeypatch.setattr(connections.Connection, "flush", lambda self: writes.append(bytes(self._posted)) or flush(self))
+    async with running() as site:
+        for size in sizes:
+            await site.node.call(Market.shout, size)
+        assert await read_all() == await read_all()  # the first reader has the frames built
+    assert len([data for data in writes if data]) == 2
+
+
+async def test_small_blocks_do_not_pile_up_for_a_reader_that_does_not_read():
+    connection = connections.Connection(None, "")
+    assert [connection.post(bytes(connections.MAX_POSTED_BYTES // 2)) for _ in range(3)] == [True, True, False]
+    connection.flush()
+    connection.drained = anyio.Event()
+    assert not connection.post(b"a")
 
 
 async def test_a_reader_that_pauses_loses_no_event_and_delays_no_other():

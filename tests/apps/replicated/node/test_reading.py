@@ -56,6 +56,7 @@ async def test_a_reader_gets_each_event_from_memory_or_from_the_disk_also_after_
             return [await anext(reader) for _ in range(count)]
 
     monkeypatch.setattr(events, "PAGE_BLOCKS", 2)
+    monkeypatch.setattr(events, "RECENT_BLOCKS", 2)
     group = Group(1)
     async with group.node() as node, aclosing(node.events(bytes, after=0)) as slow:
         await announce("a")
@@ -93,6 +94,27 @@ async def test_a_reader_cannot_pass_over_blocks_that_its_node_has_skipped():
     feed.add(EventBlock(6, 0, []))
     with pytest.raises(BlockPruned):
         await anext(reader)
+
+
+@pytest.mark.anyio
+async def test_the_node_can_commit_a_block_before_all_readers_have_got_the_last_one():
+    async def read():
+        async with aclosing(feed.follow(0)) as blocks:
+            async for block in blocks:
+                seen.append(block)
+
+    feed, seen = EventFeed(0, None), []
+    async with anyio.create_task_group() as tasks:
+        for _ in range(500):
+            tasks.start_soon(read)
+        await anyio.wait_all_tasks_blocked()
+        feed.add(EventBlock(1, 0, []))
+        while not seen:
+            await anyio.lowlevel.checkpoint()
+        assert len(seen) < 250
+        await anyio.wait_all_tasks_blocked()
+        assert len(seen) == 500
+        tasks.cancel_scope.cancel()
 
 
 # --- Queries ---

@@ -29,6 +29,8 @@ MAX_BODY_BYTES = 1 << 20
 """The size of a body or a WebSocket message. No transaction is longer."""
 MAX_HEAD_BYTES, MAX_HEADERS = 16 << 10, 100
 """The size of all parts of a request other than its body, and the number of its headers."""
+MAX_POSTED_BYTES = 4 << 10
+"""The size of the frames that a WebSocket collects for one write."""
 MAX_PIPELINED = 4
 """The number of unanswered requests on one connection."""
 FRAME_RATE, FRAME_BURST = 2, 32
@@ -64,6 +66,8 @@ class Connection:
         self.holders: int = 0
         self.drained: anyio.Event | None = None
         """Exists while the write buffer is full."""
+        self.transport: asyncio.WriteTransport | None = None
+        self._posted = bytearray()
 
     def report(self, offence: str, detail: str = "", error: Exception | None = None) -> None:
         """Name this connection's user in the log."""
@@ -94,6 +98,21 @@ class Connection:
         finally:
             if self.holders:
                 self.deadline = math.inf
+
+    def post(self, data: bytes) -> bool:
+        """Write a few bytes in the next turn of the event loop, with all others posted until then, or return False."""
+        if self.drained is not None or len(self._posted) + len(data) > MAX_POSTED_BYTES:
+            return False
+        if not self._posted:
+            asyncio.get_running_loop().call_soon(self.flush)
+        self._posted += data
+        return True
+
+    def flush(self) -> None:
+        """Write the posted bytes now."""
+        data, self._posted = self._posted, bytearray()
+        if data and self.transport is not None and not self.transport.is_closing():
+            self.transport.write(data)
 
     async def drain(self) -> None:
         """Wait until the peer has read most of what has been sent, or the connection is closed."""
@@ -241,6 +260,10 @@ def _tracked(protocol: Any) -> Any:
             super().__init__(**arguments)
             self.tracked: Connection = arguments["app_state"][_KEY]
             self.logger, self.access_log = _SILENT, False
+
+        def connection_made(self, transport: asyncio.WriteTransport) -> None:
+            self.tracked.transport = transport
+            super().connection_made(transport)
 
         def pause_writing(self) -> None:
             self.tracked.drained = self.tracked.drained or anyio.Event()

@@ -2,6 +2,9 @@
 
 Nothing is queued for a reader. Its task asks the node for the next message only when the reader has taken the last one,
 so a slow reader of events falls behind and continues from the node's disk, and a slow reader of a watch skips answers.
+
+A write costs far more than a small message. So the frame of a small block is built once, and a reader gets all such
+frames that are due with one write. A busy node thus needs less time for each message, and keeps up with its chain.
 """
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable
@@ -13,9 +16,10 @@ import anyio
 import msgspec
 from anyio.lowlevel import checkpoint
 from starlette.websockets import WebSocket, WebSocketDisconnect
+from websockets import Frame, Opcode
 
 from bftkit.apps.replicated.execution.events import EVENT_OVERHEAD_BYTES
-from bftkit.apps.replicated.http.connections import connection_of
+from bftkit.apps.replicated.http.connections import Connection, connection_of
 from bftkit.apps.replicated.http.documents import events_json, failure_in, result_json
 from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.http.users import SMALL_BYTES, User, Users
@@ -33,7 +37,7 @@ class Stream:
 
     def __init__(self, socket: WebSocket) -> None:
         self.socket: WebSocket = socket
-        self._connection = connection_of(socket.scope)
+        self.connection: Connection = connection_of(socket.scope)
         self._subprotocol = next((each for each in socket.scope["subprotocols"] if each in ("msgpack", "json")), None)
         self.is_binary: bool = self._subprotocol == "msgpack"
         self.following: anyio.CancelScope = anyio.CancelScope()
@@ -46,7 +50,7 @@ class Stream:
 
     async def receive(self) -> bytes:
         """Return the peer's first message, or raise a Problem."""
-        with self._connection.waiting_for_peer():
+        with self.connection.waiting_for_peer():
             data: bytes | None = (await self.socket.receive()).get("bytes")
         if data is None:
             raise Problem(ProblemCode.MALFORMED, "the first message must be the encoded query")
@@ -54,12 +58,13 @@ class Stream:
 
     async def send(self, message: bytes | str) -> None:
         """Send a message, and wait until the peer has read most of it."""
-        with self._connection.waiting_for_peer():
+        self.connection.flush()
+        with self.connection.waiting_for_peer():
             try:
                 await (self.socket.send_text(message) if isinstance(message, str) else self.socket.send_bytes(message))
             except (WebSocketDisconnect, RuntimeError):  # the connection is closing
                 self.following.cancel()
-            await self._connection.drain()
+            await self.connection.drain()
         await checkpoint()  # neither a stored block nor a writable socket lets other tasks run
 
     def end(self, problem: Problem) -> None:
@@ -69,9 +74,10 @@ class Stream:
 
     async def close(self, problem: Problem | None) -> None:
         """Close the WebSocket. A problem is the last message, and 4000 plus its status is the close code."""
+        self.connection.flush()
         if problem is not None:
             await self.send(problem.encode().decode())
-        with suppress(WebSocketDisconnect, RuntimeError), self._connection.waiting_for_peer():
+        with suppress(WebSocketDisconnect, RuntimeError), self.connection.waiting_for_peer():
             await self.socket.close(1000 if problem is None else 4000 + problem.code.status)
 
 
@@ -79,6 +85,8 @@ class Stream:
 class _Shared:
     size: int
     message: bytes | str | None = None
+    frame: bytes | None = None
+    """The message as a WebSocket frame, if it is small."""
 
 
 class Streams:
@@ -141,6 +149,9 @@ class Streams:
         await stream.send(_events_message(EventBlock(after, 0, []), stream.is_binary))
         async with aclosing(self._node.event_blocks(after)) as blocks:
             async for block in blocks:
+                shared = self._shared.get((block.height, stream.is_binary))
+                if shared and shared.frame and stream.connection.post(shared.frame):
+                    continue
                 message = await self._once(
                     block.height, stream, user, partial(_size_of, block), partial(_events_message, block)
                 )
@@ -160,7 +171,9 @@ class Streams:
         shared = found
 
         def message() -> bytes | str:
-            shared.message = shared.message or encode(stream.is_binary)
+            if shared.message is None:
+                shared.message = encode(stream.is_binary)
+                shared.frame = _frame_of(shared.message) if len(shared.message) <= SMALL_BYTES else None
             return shared.message
 
         if not (shared.message or stream.is_binary or shared.size <= SMALL_BYTES):
@@ -168,6 +181,11 @@ class Streams:
                 if shared.message is None:  # another reader may have had the lock first
                     await self._users.in_thread(message)
         return message()
+
+
+def _frame_of(message: bytes | str) -> bytes:
+    frame = Frame(Opcode.TEXT, message.encode()) if isinstance(message, str) else Frame(Opcode.BINARY, message)
+    return frame.serialize(mask=False)
 
 
 def _size_of(block: EventBlock) -> int:

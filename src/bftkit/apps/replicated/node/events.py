@@ -1,11 +1,14 @@
 """The events of committed blocks: stored beside the state, and the recent ones in memory for all readers."""
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from operator import attrgetter
 from typing import Final
 
 import anyio
 import msgspec
+from anyio.lowlevel import checkpoint
 
 from bftkit.apps.replicated.execution.events import BlockEvent
 from bftkit.apps.replicated.state.store import sealed, unsealed
@@ -20,8 +23,12 @@ PAGE_BLOCKS: Final = 64
 PAGE_BYTES: Final = 1 << 20
 """A read from the database ends after so many blocks, or with the block that exceeds this size."""
 
+RECENT_BLOCKS: Final = 1_024
 RECENT_BYTES: Final = 16 << 20
-"""The size of the events in memory, apart from those of the last block."""
+"""The number of blocks whose events are in memory, and the size of these events apart from those of the last block."""
+
+READERS_AT_ONCE: Final = 32
+"""The number of waiting readers that resume in one turn of the event loop. The node commits blocks in between."""
 
 
 class EventBlock(msgspec.Struct, frozen=True, array_like=True):
@@ -58,6 +65,9 @@ def read_page(database: Database, after: int) -> list[EventBlock]:
     return page
 
 
+_height_of = attrgetter("height")
+
+
 def _size_of(block: EventBlock) -> int:
     return sum(256 + len(each.data) + len(each.shape) for each in block.events)
 
@@ -76,10 +86,11 @@ class EventFeed:
         self._floor = height
         """`_recent` has all blocks with events above this height."""
         self._bytes = 0
+        self._resuming = anyio.Semaphore(READERS_AT_ONCE, fast_acquire=True)
 
     def add(self, block: EventBlock) -> None:
         """Announce the events of a committed block."""
-        while self._recent and (self._bytes > RECENT_BYTES or len(self._recent) >= PAGE_BLOCKS):
+        while self._recent and (self._bytes > RECENT_BYTES or len(self._recent) >= RECENT_BLOCKS):
             self._floor = (oldest := self._recent.popleft()).height
             self._bytes -= _size_of(oldest)
         self._recent.append(block)
@@ -110,6 +121,8 @@ class EventFeed:
                     after = floor
             elif not (page := self._above(after)):
                 await has_news.wait()
+                async with self._resuming:
+                    await checkpoint()
             for block in page:
                 after = block.height
                 yield block
@@ -117,9 +130,5 @@ class EventFeed:
 
     def _above(self, after: int) -> list[EventBlock]:
         """Return the next block in memory. A reader that stalls thus keeps only one from being freed."""
-        found: list[EventBlock] = []
-        for block in reversed(self._recent):
-            if block.height <= after:
-                break
-            found = [block]
-        return found
+        index = bisect_right(self._recent, after, key=_height_of)
+        return [self._recent[index]] if index < len(self._recent) else []
