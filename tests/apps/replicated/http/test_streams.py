@@ -109,6 +109,13 @@ async def test_small_blocks_do_not_pile_up_for_a_reader_that_does_not_read():
     assert not connection.post(b"a")
 
 
+async def test_a_websocket_reaches_no_log_of_uvicorn(caplog):
+    caplog.set_level("INFO")
+    async with running() as site, site.socket("/events") as socket:
+        await message_of(socket)
+    assert not [record for record in caplog.records if record.name.startswith("uvicorn")]
+
+
 async def test_a_reader_that_pauses_loses_no_event_and_delays_no_other():
     async with (
         running() as site,

@@ -331,6 +331,10 @@ def _bounded_websocket(protocol: Any) -> Any:
         _paid_at = 0.0
         """The time at which the peer may send a full burst again."""
 
+        def __init__(self, **arguments: Any) -> None:
+            super().__init__(**arguments)
+            self.conn.logger = _SILENT
+
         def data_received(self, data: bytes) -> None:
             # The first call has the upgrade request, which the HTTP protocol has read in full.
             if self._has_handshake:
