@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from benchmarks import engines, storage
+from benchmarks import engines, event_readers, storage
 from bftkit.cli.main import FINE
 from tests.house.sources import ROOT
 
@@ -23,6 +23,12 @@ def test_storage(capsys):
     assert [each["load"] for each in json.loads(capsys.readouterr().out)["loads"]] == ["quiet", "busy"]
 
 
+@pytest.mark.processes
+@pytest.mark.network
+def test_many_readers_of_a_full_node_get_each_event():
+    assert event_readers.run(readers=300, rate=20, seconds=1)["delivered"] == 300 * 20
+
+
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.network
@@ -31,6 +37,10 @@ class TestWithProcesses:
         command = [sys.executable, "-m", "benchmarks.validators", "raft", "128", "1", "--catch-up"]
         figures = json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)
         assert figures["catch_up_blocks_per_s"] > 0
+
+    def test_slow_query(self):
+        command = [sys.executable, "-m", "benchmarks.slow_query", "--runs", "1", "--seconds", "0.5"]
+        assert json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)["rows"] > 0
 
     @pytest.mark.parametrize("words", ["admit 0 99", "threads 2 99", "light 0 3", "transfers 40 1", "valid 0 1"])
     def test_transactions(self, words):
