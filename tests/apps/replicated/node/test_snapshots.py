@@ -27,7 +27,7 @@ from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from tests.apps.replicated.node.blocks import Blocks
 from tests.apps.replicated.node.parts import KEYS, Diary
 from tests.apps.replicated.node.test_governance import Second, adopt, confirm
-from tests.apps.replicated.state.states import reachable, rows_with
+from tests.apps.replicated.state.states import reachable, rows_with, stored
 
 INTERVAL_MS = 600_000
 
@@ -126,6 +126,20 @@ def test_the_database_keeps_only_the_nodes_of_two_snapshots_and_the_state():
         assert len(database.blobs) - len(nodes) <= 14
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "depth"), [(1_000, 3), (200_000, 5)])
+def test_a_write_reads_and_writes_one_path_of_the_tree_although_a_snapshot_keeps_the_old_one(size, depth):
+    keys = [sha256(b"%d" % number).hexdigest().encode() for number in range(size)]
+    database, rows, store = stored(dict.fromkeys(keys, bytes(500)))
+    store.commit(snapshot=1)
+    for key in keys[:100]:
+        database.reads = database.writes = 0
+        rows.put({key: b"x" * 500})
+        store.commit()
+        assert database.reads < depth
+        assert database.writes <= depth + 2  # the catalogue, and an entry of the queue
+
+
 def test_a_released_snapshot_is_neither_offered_nor_served():
     chain, shelf = archive(), Shelf(4_096)
     shelved = Shelve(*chain.application.export(next_snapshot(chain)[0]))
@@ -190,6 +204,7 @@ def test_a_changed_snapshot_is_refused_or_has_another_hash():
     for each in wrong:
         with suppress(StateDamaged):
             assert other.application.restore(height, io.BytesIO(each)).app_hash != chain.state.committed.app_hash
+    other.application.restore(height, io.BytesIO(next_snapshot(archive())[1]))
     other.application.restore(height, io.BytesIO(data))
     assert other.apply(block := chain.block()) == chain.apply(block)
     assert set(other.state._database.blobs) == reachable(other.state._database)
@@ -243,8 +258,11 @@ def test_a_crash_at_any_step_of_a_restore_leaves_a_whole_state_or_none():
             copy.end_faults()
             copy.crash(CrashMode.NOTHING if has_returned else CrashMode.KILL)
             if stored_label(database := copy.open_database(DATABASE_FILE)):
-                StateStore(rows := Rows(), database)
-                found.add(states[b"".join(rows.stream())])
+                try:
+                    StateStore(rows := Rows(), database)
+                    found.add(states[b"".join(rows.stream())])
+                except StateDamaged:
+                    pytest.fail(f"step {step} has left a part of a state")
             if has_returned:
                 assert height_of(Blocks(Archive, disk=copy)) == height
                 break
