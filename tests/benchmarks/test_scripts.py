@@ -4,9 +4,10 @@ import json
 import subprocess
 import sys
 
+import anyio
 import pytest
 
-from benchmarks import engines, event_readers, storage
+from benchmarks import engines, event_readers, large_state, storage
 from bftkit.cli.main import FINE
 from tests.house.sources import ROOT
 
@@ -27,6 +28,13 @@ def test_storage(capsys):
 @pytest.mark.network
 def test_many_readers_of_a_full_node_get_each_event():
     assert event_readers.run(readers=300, rate=20, seconds=1)["delivered"] == 300 * 20
+
+
+@pytest.mark.slow
+def test_a_node_that_has_missed_100_of_200_000_rows_fetches_at_most_a_tenth(tmp_path):
+    anyio.run(large_state.fill, tmp_path, 200_000)
+    fetched, size = anyio.run(large_state.repair_bytes, tmp_path, 200_000, 100)
+    assert 100 * large_state.ROW_BYTES < fetched <= size // 10
 
 
 @pytest.mark.slow
