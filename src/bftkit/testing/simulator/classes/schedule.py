@@ -223,13 +223,28 @@ class ClassSchedule(ChainSchedule):
     def _start_newcomer(self) -> None:
         """Start the node that has been down since the faults, once its peers have pruned its next block."""
         world, height = self.world, max(self._newcomer.height, self.world.genesis.initial_height)
-        while (first := min(node.machine.first_block for node in world.correct if node.machine)) <= height + 1:
+        while self._first_block() <= height + 1:
             world.skip(SNAPSHOT_INTERVAL_MS)
             self._spawn(self._callers.keep_calling(Caller("acme", "eve")))
             world.expect("a call", lambda: not self._running)
-        trusted = StateSync(first, world.checks.blocks[first].hash)
-        self._newcomer.state_sync, self._newcomer.is_retired = self._random.choice((StateSync(), trusted)), False
+        self._newcomer.state_sync, self._newcomer.is_retired = StateSync(), False
+        if self._random.random() < 0.5:
+            self._spawn(self._name_trusted_block())
         self._newcomer.start()
+
+    def _name_trusted_block(self) -> Process:
+        """Let the newcomer trust the oldest block of its peers, and another one if they prune that too soon."""
+        node, trusted = self._newcomer, 0
+        while not node.is_serving:
+            if trusted < (first := self._first_block()):
+                node.state_sync = StateSync(trusted := first, self.world.checks.blocks[first].hash)
+                node.crash()
+                node.start()
+            yield Wait(2 * POLL_MS)
+
+    def _first_block(self) -> int:
+        peers = (node.machine for node in self.world.correct if node is not self._newcomer)
+        return min(machine.first_block for machine in peers if machine is not None)
 
     def _expect_change(self, what: str, change: Change) -> None:
         """Approve a change, which does not wait for Byzantine validators, and check that it takes effect."""
