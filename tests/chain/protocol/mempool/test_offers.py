@@ -767,6 +767,44 @@ def test_a_sweep_is_narrow_again_after_a_view_was_lost_during_its_recheck():
     assert MIN_WINDOW < max(len(call.context.transactions) for call in rig.of_kind(Propose)) < 2 * SWEEP_WIDTH
 
 
+def test_a_slow_recheck_of_a_full_pool_does_not_keep_propose_from_running():
+    def admit_after_gap(values):
+        return [Admission(sender=each, sequence=int(each not in HONEST), next_sequence=0) for each in values]
+
+    world = world_with(max_payload_bytes=1 << 20, block_interval_ms=1_000)
+    for node in world.nodes:
+        node.ledger.admit = admit_after_gap
+    submit(world, *(b"waiting %d" % each for each in range(2_000)))
+    world.run(2_000)
+    for node in world.nodes:
+        node.call_us = {"admit": 1_000 * TICK + 1_000}
+    for each in HONEST[:3]:
+        submit(world, each)
+        world.expect("the transaction", lambda each=each: each in final(world), 5_000)
+
+
+def test_a_slow_recheck_leaves_the_sweep_a_share():
+    def propose(context):
+        rig.now += TICK
+        return usual(context)
+
+    def attack(number):
+        rig.now += SWEEP_TIMEOUTS * TIMEOUT
+        return [b"$%d %d" % (number, each) for each in range(300)] + (cheap + junk[:300]) * (number == 0)
+
+    junk, cheap = ([OMITTED + b"%s %d" % (kind, each) for each in range(5_000)] for kind in (b"junk", b"cheap"))
+    rig, batches = Leader(max_payload_bytes=1 << 20), list[list[bytes]]()
+    usual, rig.ledger.propose = rig.ledger.propose, propose
+    rig.ledger.admit = lambda values: (
+        batches.append(values) or [Admission(priority=2 * (each[0] == 36) + (b"junk" in each)) for each in values]
+    )
+    paying(rig, 3, attack)
+    start = len(batches)
+    paying(rig, 1, lambda _: attack(9))
+    first = next(each for each in batches[start:] if len(each) > MIN_WINDOW and any(OMITTED in one for one in each))
+    assert sum(b"cheap" in each for each in first) >= MIN_WINDOW
+
+
 def test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time():
     rig, transactions = Rig(), [bytes([65 + number]) * 100_000 for number in range(12)]
     rig.settle(*map(Submitted, transactions))

@@ -103,6 +103,8 @@ class Intake:
         self._longest = 0
         """The length of the longest transaction that may be in the pool."""
         self._has_news = False
+        self._continued_in = -1
+        """The last version of the state in which a tick has gone on with the recheck."""
         self._rechecks = 0
         """The number of stale transactions for the next stateful check."""
         self._ticked_version = self._openings = 0
@@ -223,8 +225,8 @@ class Intake:
 
     @property
     def is_stale(self) -> bool:
-        """Whether a routine recheck is due."""
-        return bool(self._rechecks)
+        """Whether the recheck after a block is due. Further ones wait for `propose`, or they could keep it out."""
+        return bool(self._rechecks) and self._continued_in != self.pool.version
 
     def next_call(self) -> Admit | None:
         """Return the stateful check for some stale transactions, and for those that have passed the stateless one."""
@@ -412,8 +414,8 @@ class Intake:
         for entry in list(pool.entries.values()) if self._longest < before else ():
             if len(entry.data) > self._longest:
                 pool.remove(entry, "the payload limit was lowered")
-        if self._ticked_version == pool.version and pool.stale(1, 1):
-            self._rechecks = self._rules.rechecks
+        if self._ticked_version == pool.version and not self._rechecks and pool.stale(1, 1):
+            self._rechecks, self._continued_in = self._rules.rechecks, pool.version
         self._ticked_version = pool.version
         pool.end_holds(now)
         return self._has_opened() or self._longest < before

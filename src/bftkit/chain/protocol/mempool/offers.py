@@ -19,7 +19,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import islice, zip_longest
 from typing import TypeVar
 
 from bftkit.chain.protocol.context import Context
@@ -164,7 +164,9 @@ class Offers:
             self._stale = [each for each in offer.entries if each.checked_in < version]
             if not (self._stale and has_time and self._rounds < MAX_ROUNDS):
                 break
-            self._rounds += 1
+            self._rounds, swept = self._rounds + 1, set(offer.swept)  # the sweep comes last, but gets half of the time
+            halves = ([each for each in self._stale if (each.lane in swept) == side] for side in (False, True))
+            self._stale = [each for pair in zip_longest(*halves) for each in pair if each]
         if first := {each.lane: each.position for each in reversed(self._stale)}:
             offer.entries = [each for each in offer.entries if each.position < first.get(each.lane, each.position + 1)]
             offer.swept = [lane for lane in offer.swept if lane not in first]
