@@ -202,7 +202,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
         ("turns keep pace with time", "Offers._extend", "self._unserved and", "False and", _STOPS, 0),
         ("idle turns take a share of the time", "Offers._extend", " and self._context.now < self._spare_until", "",
          offers.test_turns_that_add_nothing_take_an_eighth_of_the_time),
-        ("a sweep shares the recheck", "Offers.make", "set(offer.swept)", "set()",
+        ("a sweep shares the recheck", "Offers._after", "sweep_start = len(offer.entries)", "sweep_start = _ALL",
          offers.test_a_slow_recheck_leaves_the_sweep_a_share),
         ("a slow search has a sweep", "Offers._best", "self._is_slow and", "False and", _SWEEPS, TICK),
         ("a sweep brings successors", "Offers._after", "in self._payers", "in ()",

@@ -784,25 +784,14 @@ def test_a_slow_recheck_of_a_full_pool_does_not_keep_propose_from_running():
 
 
 def test_a_slow_recheck_leaves_the_sweep_a_share():
-    def propose(context):
-        rig.now += TICK
-        return usual(context)
-
-    def attack(number):
-        rig.now += SWEEP_TIMEOUTS * TIMEOUT
-        return [b"$%d %d" % (number, each) for each in range(300)] + (cheap + junk[:300]) * (number == 0)
-
-    junk, cheap = ([OMITTED + b"%s %d" % (kind, each) for each in range(5_000)] for kind in (b"junk", b"cheap"))
-    rig, batches = Leader(max_payload_bytes=1 << 20), list[list[bytes]]()
-    usual, rig.ledger.propose = rig.ledger.propose, propose
-    rig.ledger.admit = lambda values: (
-        batches.append(values) or [Admission(priority=2 * (each[0] == 36) + (b"junk" in each)) for each in values]
-    )
-    paying(rig, 3, attack)
-    start = len(batches)
-    paying(rig, 1, lambda _: attack(9))
-    first = next(each for each in batches[start:] if len(each) > MIN_WINDOW and any(OMITTED in one for one in each))
-    assert sum(b"cheap" in each for each in first) >= MIN_WINDOW
+    rig = Rig(max_payload_bytes=1 << 20)
+    rig.ledger.admit, rig.machine.proposals = admit, None  # the test makes the offers itself
+    rig.settle(*(Submitted(b"%s %d" % (kind, each)) for kind in (b"honest", b"junk") for each in range(700)))
+    pool, offers = rig.machine.intake.pool, rig.machine.intake.offers
+    pool.version, offers._window, offers._is_slow = pool.version + 1, 600, True
+    offers.begin(leads=True, is_required=False)
+    first_batch = offers.make(set())
+    assert sum(each.data.startswith(b"honest") for each in first_batch) == MIN_WINDOW
 
 
 def test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time():

@@ -60,6 +60,8 @@ class Offer:
     """Whether one may have been left out because of their number."""
     swept: list[Lane] = field(default_factory=list)
     """The senders that have had their place in a sweep."""
+    sweep_start: int = _ALL
+    """The index of the first entry that the sweep has added."""
     needs_verdict: bool = False
     """Whether `validate` must accept the payload before the search builds on it."""
     contents: set[bytes] | None = None
@@ -164,8 +166,9 @@ class Offers:
             self._stale = [each for each in offer.entries if each.checked_in < version]
             if not (self._stale and has_time and self._rounds < MAX_ROUNDS):
                 break
-            self._rounds, swept = self._rounds + 1, set(offer.swept)  # the sweep comes last, but gets half of the time
-            halves = ([each for each in self._stale if (each.lane in swept) == side] for side in (False, True))
+            self._rounds += 1
+            parts = offer.entries[: offer.sweep_start], offer.entries[offer.sweep_start :]  # each gets half of the time
+            halves = ([entry for entry in part if entry.checked_in < version] for part in parts)
             self._stale = [each for pair in zip_longest(*halves) for each in pair if each]
         if first := {each.lane: each.position for each in reversed(self._stale)}:
             offer.entries = [each for each in offer.entries if each.position < first.get(each.lane, each.position + 1)]
@@ -427,6 +430,7 @@ class Offers:
         for lane in lanes:
             add(lane)
         if sweeps:
+            offer.sweep_start = len(offer.entries)
             swept = [*islice(self._pool.sweep, min(max(self._unswept, MIN_WINDOW), self._width))]
             # The first one goes to the back even if it has not fitted, or long transactions would block the sweep.
             offer.swept = [lane for lane in swept if add(lane) or lane is swept[0]]
