@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
-from bftkit import ApplicationError, Caller, Executed, Rejected, Validator, command, end_of_block
+from bftkit import ApplicationError, Executed, Rejected, Validator, command, end_of_block
 from bftkit.apps.replicated import Change, ErrorCode, Governance, Limits, encode_call, on_evidence
 from bftkit.apps.replicated.execution import lanes
-from bftkit.apps.replicated.execution.lanes import PERIOD_MS, LaneRow, Lanes
+from bftkit.apps.replicated.execution.lanes import PERIOD_MS, LaneRow
 from bftkit.apps.replicated.model.procedures import name_in
 from bftkit.apps.replicated.node.transaction import MAX_CALLS, Transaction, command_room, sign
 from bftkit.errors import CallConflict, CallExpired, OutcomeUnknown, QuotaExceeded, TransactionRejected
@@ -239,15 +239,24 @@ def test_a_key_that_a_block_adds_signs_from_the_next_block():
     assert (chain.run(addition, early).unapplied, chain.run(early).unapplied) == ((early,), ())
 
 
-def test_a_validator_may_shorten_a_lane_that_has_counted_towards_its_other_share():
+def test_built_in_calls_neither_use_nor_free_the_room_of_the_others():
+    def runs(command, name, **options):
+        chain.run(data := chain.signed(chain.new_call(command, name=name, **options)))
+        return not isinstance(chain.outcomes(data)[0], QuotaExceeded)
+
+    chain, zeros, junk = Blocks(max_lane_bytes=1 << 16, max_result_bytes=4_000), Diary.zeros, b"\x91\xa8bftkit.x"
+    pairs = (encode_call(zeros, 3_000), junk) * 40
+    assert not all(runs(each, "eve", lane="one", number=number) for number, each in enumerate(pairs, 1))
+    assert not all(runs(junk, "eve") for _ in range(400))
+    assert runs(WRITE, "ann") and runs(encode_call(Governance.approve, None), "ann")
+
+
+def test_a_call_that_replaces_a_longer_built_in_one_makes_no_usage_negative():
     chain = Blocks()
-    rows = Lanes(chain.state._rows, chain.now_ms, Limits())
-    caller, one = Caller(KEYS[0].public_key.hex()), chain.new_call(lane="one")
-    rows.record("", caller, one, bytes(1_000))
+    chain.run(chain.signed(chain.new_call(b"\x91\xa8bftkit.x", lane="one")))
     with contextlib.suppress(OverflowError):
-        rows.record(caller.account, caller, one, b"")
-        return
-    raise AssertionError("the usage is negative")
+        chain.run(chain.signed(chain.new_call(lane="one", number=2)))
+    assert chain.state.committed.header.height == 2
 
 
 def test_refused_checks_count_towards_the_quota_of_a_block():

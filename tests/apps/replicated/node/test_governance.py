@@ -17,6 +17,7 @@ from bftkit import (
     query,
 )
 from bftkit.apps.replicated import Change, ErrorCode, Governance, encode_call, govern, governance, migration
+from bftkit.apps.replicated.node.transaction import decode
 from bftkit.testing import Sandbox
 from tests.apps.replicated.node.blocks import ACCOUNTS, SECOND, SIGNERS, STRANGER, Blocks, genesis_with
 from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, call
@@ -182,6 +183,18 @@ def test_a_swap_waits_for_all_validators_except_those_that_it_names(without):
     assert (results[-1].engine_options, results[-1].validators) == ({"a": 1}, None)
 
 
+@pytest.mark.parametrize("twin", [1.0, True])
+def test_options_that_only_python_finds_equal_make_another_change(twin):
+    chain, (real, forged) = Blocks(), (Change(engine="raft", engine_options={"a": each}) for each in (1, twin))
+    for account in ACCOUNTS[:2]:
+        chain.call(Governance.approve, real, account=account)
+    assert chain.call(Governance.approve, forged, account="dock") == 2
+    adopt(chain, real)
+    confirm(chain, *KEYS[:3])
+    adopt(chain, forged)
+    assert not chain.status.ready
+
+
 def test_only_a_coming_validator_confirms_and_only_the_pending_change():
     chain = Blocks()
     adopt(chain, JOINING)
@@ -250,6 +263,8 @@ def test_readers_see_an_upgrade_only_after_the_commit_of_the_last_confirmation()
 def test_an_upgrade_also_needs_the_validators_that_leave_with_it(without, needed):
     chain = Blocks().restarted(Second)
     adopt(chain, Change(version=2, validators=dict.fromkeys(PUBLIC[2:], 0), without=PUBLIC[4 - without :]))
+    confirmation = chain.new_call(chain.application.confirmation(PUBLIC[3]))
+    assert chain.state.committed.share_of(decode(chain.signed(confirmation, account="", key=KEYS[3])))
     assert [bool(confirm(chain, key).validators) for key in KEYS[:needed]] == [False] * (needed - 1) + [True]
 
 

@@ -4,12 +4,13 @@ import io
 import tracemalloc
 from contextlib import suppress
 from hashlib import sha256
+from io import BytesIO
 from itertools import count
 from random import Random
 
 import pytest
 
-from bftkit import ConfigurationError, Table, command, query
+from bftkit import ConfigurationError, NotReady, StorageError, Table, command, query
 from bftkit.apps.replicated import Change, encode_call
 from bftkit.apps.replicated.node.events import FIRST_BLOB
 from bftkit.apps.replicated.node.state import DATABASE_FILE, Restoring
@@ -328,3 +329,12 @@ def test_a_restored_node_has_no_events_up_to_its_snapshot():
     assert other.state.events(height) == []
     with pytest.raises(BlockPruned):
         other.state.events(2)
+
+
+def test_the_fields_of_the_instance_cannot_be_read_during_a_restore():
+    diary = Diary()
+    chain = Blocks(lambda: diary)
+    with pytest.raises(StorageError):
+        chain.state.restore(chain.disk, 5, BytesIO(b"malformed"))
+    with pytest.raises(NotReady, match="until it has restored"):
+        len(diary.entries)

@@ -9,6 +9,7 @@ The rows are in the library's tree, under a prefix for their period::
     l LANE       the last call of a lane
     s SHARE      the bytes of the rows of one account, or of all keys without an account
     c CALLER     the bytes of the rows of one caller
+    b ...        the same two for built-in calls, so that an account whose quota is used up can still govern
 """
 
 from enum import Enum, auto
@@ -84,6 +85,11 @@ decode_row = msgspec.msgpack.Decoder(LaneRow).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
+def is_built_in(call: bytes) -> bool:
+    """Return whether an encoded call names a built-in method. Such a name is short, and has few arguments."""
+    return call.startswith(b"bftkit.", 2)
+
+
 def lane_id(caller: Caller, lane: str) -> bytes:
     """Return the 24 bytes that identify a caller's lane."""
     return sha256(_encode((caller.account, caller.name, lane))).digest()[:24]
@@ -134,11 +140,8 @@ class Lanes:
             return 0
         return data[1] if data[1] < _UINT_8 else int.from_bytes(data[2 : 2 + (1 << data[1] - _UINT_8)])
 
-    def fate(self, share: str, caller: Caller, call: Call, time_ms: int, *, has_reserve: bool = False) -> Fate:
-        """Return what a block with this time does with a call.
-
-        All callers of one `share` have a common quota. With `has_reserve`, the call may use its bytes once more.
-        """
+    def fate(self, share: str, caller: Caller, call: Call, time_ms: int) -> Fate:
+        """Return what a block with this time does with a call. All callers of one `share` have a common quota."""
         if self._last_number(caller, call) >= call.number:
             return Fate.USED
         if call.expires_ms <= time_ms:
@@ -146,8 +149,8 @@ class Lanes:
         if call.expires_ms > time_ms + PERIOD_MS:
             return Fate.EARLY
         # A caller may have as much as its share has left, so it takes at most half (Choudhury and Hahne, 1998).
-        stored = sum(map(self._bytes_of, _usage_keys(time_ms // PERIOD_MS, share, caller)))
-        if stored >= self._limits.max_lane_bytes * (1 + has_reserve):
+        stored = sum(map(self._bytes_of, _usage_keys(time_ms // PERIOD_MS, share, caller, call)))
+        if stored >= self._limits.max_lane_bytes:
             return Fate.OVER_QUOTA
         used = self._calls.get(share, 0) + self._long.get(caller, 0)
         return Fate.BLOCK_FULL if used >= self._limits.max_calls_per_block else Fate.RUNS
@@ -165,13 +168,14 @@ class Lanes:
             self.count(share, min(further, max(0, self._limits.max_calls_per_block - self._calls.get(share, 0)) // 2))
             self._long[caller] = self._long.get(caller, 0) + further
         if growth := len(new) + (-len(old) if old else ROW_OVERHEAD_BYTES):
-            for usage in _usage_keys(self._period, share, caller):
-                # A validator's key has two shares, so the old row may have counted towards the other one.
+            for usage in _usage_keys(self._period, share, caller, call):
+                # The old row may have counted towards the other kind of calls. That count then stays as it is.
                 library.put(usage, max(0, self._bytes_of(usage) + growth).to_bytes(8))
 
     def _bytes_of(self, usage: bytes) -> int:
         return int.from_bytes(self._rows.library.get(usage) or b"")
 
 
-def _usage_keys(period: int, share: str, caller: Caller) -> tuple[bytes, bytes]:
-    return _prefix(period) + b"s" + share.encode(), _prefix(period) + b"c" + lane_id(caller, "")
+def _usage_keys(period: int, share: str, caller: Caller, call: Call) -> tuple[bytes, bytes]:
+    prefix = _prefix(period) + b"b" * is_built_in(call.command)
+    return prefix + b"s" + share.encode(), prefix + b"c" + lane_id(caller, "")

@@ -192,10 +192,10 @@ class Governance:
         if charter.application_governs:
             raise rejection(ErrorCode.APPLICATION_GOVERNS)
         self._approvals.pop(account, None)
-        if change is None or change == charter.pending or self._alters_nothing(change):
+        if change is None or _is_same(change, charter.pending) or self._alters_nothing(change):
             return 0
         self._require_valid(change)
-        others = sum(each == change for each in self._approvals.values())
+        others = sum(_is_same(change, each) for each in self._approvals.values())
         if (missing := self._threshold() - others - 1) > 0:
             self._approvals[account] = change
             return missing
@@ -334,7 +334,7 @@ class Governance:
         if not change.needs_validators and change != Change():
             return self._apply(change)
         before, after = (
-            each and (each.engine, each.engine_options, each.version, charter.validators_after(each).keys())
+            each and (each.engine, _options_of(each), each.version, charter.validators_after(each).keys())
             for each in (charter.pending, change)
         )
         if before != after:  # otherwise frequent changes of stake would never be confirmed
@@ -357,6 +357,15 @@ class Governance:
         self._revise()
 
 
+def _options_of(change: Change) -> dict[str, str]:
+    """Return the engine's options in a form that distinguishes 1 from 1.0 and True, as an engine does."""
+    return {name: repr(value) for name, value in change.engine_options.items()}
+
+
+def _is_same(change: Change, other: Change | None) -> bool:
+    return other is not None and change == other and _options_of(change) == _options_of(other)
+
+
 def _either(new: Any, old: Any) -> Any:
     return old if new is None else new
 
@@ -375,11 +384,6 @@ def _fails(function: Callable[..., object], *arguments: Any) -> bool:
 
 BUILT_IN_PROCEDURES: Final[Mapping[str, Procedure]] = {each.name: each for each in procedures_of(Governance)}
 _COMMANDS, _QUERIES = (Calls(BUILT_IN_PROCEDURES.values(), kind) for kind in ("command", "query"))
-
-
-def is_built_in(call: bytes) -> bool:
-    """Return whether an encoded call names a built-in method. Such a name is short, and has few arguments."""
-    return call.startswith(b"bftkit.", 2)
 
 
 class Governor(Governance):

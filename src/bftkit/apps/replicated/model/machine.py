@@ -12,11 +12,12 @@ import msgspec
 from bftkit.apps.replicated.execution.context import command_context, current_context
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.hooks import AT_ONCE, Hook
+from bftkit.apps.replicated.execution.lanes import is_built_in
 from bftkit.apps.replicated.execution.user_code import require_standard_limits
 from bftkit.apps.replicated.model.active_schema import ActiveSchema, Calls, Program
 from bftkit.apps.replicated.model.checks import Checks, active_checks, checks_of
 from bftkit.apps.replicated.model.events import declared_events
-from bftkit.apps.replicated.model.governance import Governor, current_governor, is_built_in
+from bftkit.apps.replicated.model.governance import Governor, current_governor
 from bftkit.apps.replicated.model.hooks import (
     END_OF_BLOCK,
     ON_EVIDENCE,

@@ -264,7 +264,8 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
             For each call, the encoded result or the failure.
 
         Raises:
-            TransactionRejected: The transaction is invalid, or its key may not sign a call now. That is not final.
+            TransactionRejected: The transaction is invalid, or its key may not sign a call now. That is not final,
+                and an earlier attempt may have run.
             CallConflict, CallExpired, QuotaExceeded: As for `submit_call`, for one of the calls.
             OutcomeUnknown: The timeout has expired, or the node has stopped.
             NotReady: The node is not running.

@@ -23,13 +23,13 @@ from bftkit.apps.replicated.execution.blocks import BlockHeader, after_block
 from bftkit.apps.replicated.execution.context import Caller, CommandContext
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.first_state import run_genesis
-from bftkit.apps.replicated.execution.lanes import Call, Fate, Lanes
+from bftkit.apps.replicated.execution.lanes import Call, Fate, Lanes, is_built_in
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result, value_of
 from bftkit.apps.replicated.execution.user_code import CommandRunner, failure_of
 from bftkit.apps.replicated.export.files import read_export, write_export
 from bftkit.apps.replicated.model.active_schema import Program
-from bftkit.apps.replicated.model.governance import Change, Charter, is_built_in
+from bftkit.apps.replicated.model.governance import Change, Charter
 from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.apps.replicated.model.procedures import name_in
 from bftkit.apps.replicated.model.schema import decode_schema
@@ -77,6 +77,7 @@ SLOW_BLOCK_S: Final = 0.5
 Outcome = Result | ClientError | TransactionRejected | None
 """A call's certified result, or why it does not run, or None if a block may run it."""
 
+_RESTORING = "the node has no state until it has restored a snapshot"
 _ORIGIN, _HEADER = b"origin", b"header"
 
 
@@ -133,9 +134,8 @@ class Summary:
         """Return whose quotas a transaction uses: its account's, its validator's, or "" for those of all other keys."""
         if transaction.account:
             return transaction.account if transaction.key in self.accounts.get(transaction.account, ()) else ""
-        pending = self.charter.pending
-        is_validator = pending and pending.validators.get(transaction.key, self.charter.validators.get(transaction.key))
-        return transaction.key.hex() if is_validator and is_built_in(transaction.calls[0].command) else ""
+        is_confirmation = is_built_in(transaction.calls[0].command) and transaction.key in self.charter.confirmers()
+        return transaction.key.hex() if is_confirmation else ""
 
 
 @dataclass
@@ -316,6 +316,7 @@ class State:
         with self._rows.lock:
             self.is_restoring, self._is_wanted, self._store, self._restored = True, False, None, None
             self._rows.clear()
+            self._rows.failure = Restoring(_RESTORING)  # for a program that reads the fields of its instance
             database = self._database = self._database or storage.open_database(DATABASE_FILE)
         position = _Position(self._genesis.hash, height, b"", height, height)
         trees = replace_state(database, iter(partial(file.read, 1 << 18), b""), canonical(position), height)
@@ -332,6 +333,7 @@ class State:
         """
         if (position := self._restored) is not None and self._database is not None:
             with self._rows.lock, _unwrapped():
+                self._rows.failure = None
                 self.skipped_to = position.height
                 self._load(self._database, position)
                 self.is_restoring, self._restored = False, None
@@ -401,7 +403,7 @@ class State:
                 )  # a new key signs from the next block
                 for call in transaction.calls if is_applied else ():
                     caller, started = transaction.caller_of(call), time.monotonic()
-                    fate = lanes.fate(share, caller, call, block.time_ms, has_reserve=is_built_in(call.command))
+                    fate = lanes.fate(share, caller, call, block.time_ms)
                     if fate is not Fate.RUNS:
                         is_applied &= fate in (Fate.USED, Fate.EXPIRED)
                         continue
@@ -591,7 +593,7 @@ class State:
             # Only a committed block proves that a call has expired, because a proposer may choose any later time than
             # that block's. Until then the call is admitted, and so causes such a block.
             caller, time_ms = transaction.caller_of(call), max(min(now_ms, call.expires_ms - 1), state.time_ms)
-            if (fate := lanes.fate(share, caller, call, time_ms, has_reserve=is_built_in(call.command))) is Fate.USED:
+            if (fate := lanes.fate(share, caller, call, time_ms)) is Fate.USED:
                 yield fate
             elif fate is Fate.EXPIRED:
                 yield CallExpired("the call has expired, and this node has no result for it", call)
@@ -700,7 +702,7 @@ class State:
 
     def _require_open(self) -> Database:
         if self.is_restoring:
-            raise Restoring("the node has no state until it has restored a snapshot")
+            raise Restoring(_RESTORING)
         if self._database is None:
             raise NotReady("the node has stopped", is_final=True)
         if self._rows.failure is not None:
