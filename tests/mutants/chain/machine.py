@@ -26,6 +26,7 @@ from tests.chain.protocol.mempool import (
     test_intake as intake,
     test_offers as offers,
     test_pool as pool,
+    test_recheck as recheck,
 )
 from tests.chain.storage import (
     test_changes as changes,
@@ -44,8 +45,8 @@ _STOPS = offers.test_the_turns_cover_the_pool_in_time_if_propose_stops_at_what_d
 _SWEEPS = offers.test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads
 _FORGED = ingress.test_the_sender_of_forged_early_certificates_pays_for_one_signature
 _CHECKS = ingress.test_only_a_validators_valid_transactions_are_checked_for_free
-_COSTLY = offers.test_a_recheck_that_has_become_slow_ends_in_time_and_skips_no_sender
-_HANGS = offers.test_a_cancelled_recheck_of_a_whole_batch_finds_the_transaction_that_hangs
+_COSTLY = recheck.test_a_recheck_that_has_become_slow_ends_in_time_and_skips_no_sender
+_HANGS = recheck.test_a_cancelled_recheck_of_a_whole_batch_finds_the_transaction_that_hangs
 _SORTING = ingress.test_the_source_of_a_batch_pays_for_its_sorting_out_unless_a_correct_validator_might_send_it
 _GO_ROUND = offers.test_transactions_that_are_good_only_alone_go_round
 _EXECUTED = intake.test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit
@@ -180,16 +181,16 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          offers.test_transactions_that_have_failed_for_a_while_fill_one_block_afterwards),
         ("a hold ends", "Pool.end_holds", "<= now", "< 0", offers.test_an_omitted_transaction_is_offered_again, "time"),
         ("a recheck has a bounded size", "Pool.stale", " or size <= 0", "",
-         offers.test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time),
+         recheck.test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time),
     ],
     "protocol.mempool.offers": [
         ("a stale transaction is not offered", "Offers.make", "if each.checked_in < version", "if False",
-         offers.test_no_transaction_that_a_block_has_invalidated_is_offered, 900),
+         recheck.test_no_transaction_that_a_block_has_invalidated_is_offered, 900),
         ("a recheck is made in batches", "Offers.make", "RECHECK_BATCH", "_ALL", _COSTLY),
         ("a recheck ends in time", "Offers.make", "self._rechecked_in < version", "True", _COSTLY),
         ("a stale sender is not swept", "Offers.make", "if lane not in first", "", _COSTLY),
         ("an abandoned sweep narrows the next", "Offers.begin", "if self._is_open:", "if False:",
-         offers.test_a_sweep_is_narrow_again_after_a_view_was_lost_during_its_recheck),
+         recheck.test_a_sweep_is_narrow_again_after_a_view_was_lost_during_its_recheck),
         ("an omission starts turns", "Offers._give_turns", "while self._head():", "while False:",
          offers.test_junk_behind_a_paying_transaction_clogs_nothing, b"stop", 490),
         ("the head of the queue goes to the back", "Offers._extend", "_rotate(pool.queue, served)", "pass",
@@ -203,7 +204,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
         ("idle turns take a share of the time", "Offers._extend", " and self._context.now < self._spare_until", "",
          offers.test_turns_that_add_nothing_take_an_eighth_of_the_time),
         ("a sweep shares the recheck", "Offers._after", "sweep_start = len(offer.entries)", "sweep_start = _ALL",
-         offers.test_a_slow_recheck_leaves_the_sweep_a_share),
+         recheck.test_a_slow_recheck_leaves_the_sweep_a_share),
         ("a slow search has a sweep", "Offers._best", "self._is_slow and", "False and", _SWEEPS, TICK),
         ("a sweep brings successors", "Offers._after", "in self._payers", "in ()",
          offers.test_a_sender_that_a_sweep_has_found_gets_all_its_transactions_into_the_block),
@@ -231,7 +232,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
         ("waiting is no omission", "Offers._offer_best", "not _may_be_waiting(offer)", "True",
          offers.test_propose_may_wait_for_a_fuller_block),
         ("an offer follows what is taken", "Offers._offer_best", "max(MIN_WINDOW, ", "max(self._window, ",
-         offers.test_the_recheck_after_a_block_is_bounded_and_reaches_all),
+         recheck.test_the_recheck_after_a_block_is_bounded_and_reaches_all),
         ("a repeated omission makes no block", "Offers._offer_best", " and is_new", "",
          offers.test_a_payload_that_never_has_its_transaction_makes_one_block_at_most_and_then_it_expires,
          b"with a\nseparator"),
@@ -261,13 +262,13 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
     "protocol.mempool.intake": [
         ("a cancelled recheck drops no batch", "Intake.on_admissions", "if count == 1", "if True", _HANGS),
         ("a cancelled recheck is divided", "Intake.on_admissions", "max(1, count // SUSPECT_DIVISOR)", "count",
-         offers.test_a_cancelled_recheck_is_divided_until_one_transaction_hangs_alone),
+         recheck.test_a_cancelled_recheck_is_divided_until_one_transaction_hangs_alone),
         ("a peer without power pays for duplicates", "Intake.take", "True, inbox.has_power", "True, True", _SORTING),
         ("a validator pays for empty transactions", "Intake.take", "0 < len(data)", "0 <= len(data)", _SORTING),
         ("a peer without power pays for admit", "Intake._take", "None if inbox.has_power else inbox.key", "None",
          ingress.test_only_a_peer_without_power_pays_for_admit),
         ("a tick's recheck waits for propose", "Intake.tick", "rechecks, pool.version", "rechecks, -1",
-         offers.test_a_slow_recheck_of_a_full_pool_does_not_keep_propose_from_running),
+         recheck.test_a_slow_recheck_of_a_full_pool_does_not_keep_propose_from_running),
         ("transactions expire", "Intake.tick", "lifetime_ms <= now", "lifetime_ms < 0",
          offers.test_the_submitter_of_a_poisonous_transaction_learns_why),
         ("a removed transaction is not gossiped back", "Intake._why_removed", "< until", "< 0",

@@ -1,0 +1,159 @@
+"""The recheck after a block is bounded, reaches every transaction, and holds up neither blocks nor sweeps."""
+
+import pytest
+
+from bftkit.chain import Admission
+from bftkit.chain.protocol.events import Admit, Propose, Submitted
+from bftkit.chain.protocol.mempool.intake import RECHECK_BYTES
+from bftkit.chain.protocol.mempool.offers import MIN_WINDOW, RECHECK_BATCH, SWEEP_TIMEOUTS, SWEEP_WIDTH
+from bftkit.testing.simulator.ledger import OMITTED
+from bftkit.testing.simulator.node import ChainNode
+from tests.chain.lone import TICK, TIMEOUT
+from tests.chain.protocol.mempool.test_offers import (
+    HONEST,
+    Leader,
+    admit,
+    behind_heavy,
+    final,
+    join,
+    reason,
+    submit,
+    world_with,
+)
+from tests.chain.protocol.test_ingress import Rig
+
+
+def backlog(number: int) -> Leader:
+    transactions = (b"honest %d" % each for each in range(number))
+    return Leader(*transactions, propose=lambda context: join(context.transactions[:2]), max_payload_bytes=1 << 20)
+
+
+def test_the_recheck_after_a_block_is_bounded_and_reaches_all():
+    rig, rechecked = backlog(1_000), set()
+    for _ in range(16):
+        rig.admitted = []
+        rig.finish()
+        assert len(rig.admitted) <= 4 * MIN_WINDOW
+        rechecked.update(rig.admitted)
+    assert rechecked >= {each.data for each in rig.machine.intake.pool.entries.values()}
+
+
+def test_a_cancelled_recheck_drops_only_the_transaction_that_has_hung():
+    rig = Rig()
+    rig.settle(*map(Submitted, HONEST))
+    rig.machine.proposals = None  # as on a full node, which makes no offers
+    rig.ledger.admit = lambda values: [Admission(), "it hangs"]
+    rig.grow()
+    assert [each.data for each in rig.machine.intake.pool.entries.values()] == HONEST[:1] + HONEST[2:]
+
+
+def test_a_cancelled_recheck_of_a_whole_batch_finds_the_transaction_that_hangs():
+    class Node(ChainNode):
+        def _perform(self, output, store) -> None:
+            hangs = isinstance(output, Admit) and self.ledger.height and waiting[5] in output.values
+            self.call_us = {"admit": 10**12} if hangs else {}
+            super()._perform(output, store)
+
+    world, waiting = world_with(), [OMITTED + b"%d" % each for each in range(40)]
+    world.nodes[1].__class__ = Node
+    submit(world, *waiting, HONEST[0])
+    world.expect("the refusal", lambda: world.checks.height and reason(world, waiting[5]), 30_000)
+    assert [each for each in waiting if reason(world, each)] == [waiting[5]]
+
+
+def test_a_cancelled_recheck_is_divided_until_one_transaction_hangs_alone():
+    rig, transactions = Rig(), [b"%d" % each for each in range(40)]
+    rig.settle(*map(Submitted, transactions))
+    rig.machine.proposals = None  # as on a full node, which makes no offers
+    rig.ledger.admit = lambda values: [] if b"5" in values else rig.admit(values)
+    rig.grow()
+    rig.wait(2 * TIMEOUT)
+    assert [each.data for each in rig.machine.intake.pool.entries.values()] == transactions[:5] + transactions[6:]
+
+
+def with_wide_sweeps() -> Leader:
+    """Return a leader whose next sweep has its whole pool, which is stale."""
+    rig, _ = behind_heavy(3_000, filter, lambda _: TICK // 2, 6, SWEEP_TIMEOUTS * TIMEOUT)
+    rig.now += SWEEP_TIMEOUTS * TIMEOUT
+    rig.submit(b"$")
+    return rig
+
+
+def test_a_recheck_that_has_become_slow_ends_in_time_and_skips_no_sender():
+    def slow(values):
+        rig.now += len(values) * TICK // (2 * RECHECK_BATCH)
+        return usual(values)
+
+    rig = with_wide_sweeps()
+    usual, rig.ledger.admit, began, rig.outputs = rig.ledger.admit, slow, rig.now, []
+    sweep = rig.machine.intake.pool.sweep
+    before = [lane.ready(0).data for lane in sweep]
+    rig.change_view(leader=0)
+    assert rig.open and rig.now - began < 3 * TICK
+    offered = {each for call in rig.of_kind(Propose) for each in call.context.transactions}
+    others = [each for each in before if each not in offered]
+    assert [lane.ready(0).data for lane in sweep][: len(others)] == others
+    assert next(iter(sweep)).ready(0).data != before[0] and len(others) > 2_000
+
+
+def test_a_sweep_is_narrow_again_after_a_view_was_lost_during_its_recheck():
+    rig = with_wide_sweeps()
+    offers = rig.machine.intake.offers
+    offers.begin(leads=True, is_required=False)
+    while not offers._is_open:
+        if isinstance(offer := offers.make(set()), list):
+            rig.machine.intake.pool.recheck(offer, rig.ledger.admit([each.data for each in offer]))
+        else:
+            offer.contents, offer.taken = {offer.entries[0].data}, offer.entries[:1]
+            offers.on_outcome(offer)
+    rig.outputs = []
+    rig.change_view(leader=0)
+    assert MIN_WINDOW < max(len(call.context.transactions) for call in rig.of_kind(Propose)) < 2 * SWEEP_WIDTH
+
+
+def test_a_slow_recheck_of_a_full_pool_does_not_keep_propose_from_running():
+    def admit_after_gap(values):
+        return [Admission(sender=each, sequence=int(each not in HONEST), next_sequence=0) for each in values]
+
+    world = world_with(max_payload_bytes=1 << 20, block_interval_ms=1_000)
+    for node in world.nodes:
+        node.ledger.admit = admit_after_gap
+    submit(world, *(b"waiting %d" % each for each in range(2_000)))
+    world.run(2_000)
+    for node in world.nodes:
+        node.call_us = {"admit": 1_000 * TICK + 1_000}
+    for each in HONEST[:3]:
+        submit(world, each)
+        world.expect("the transaction", lambda each=each: each in final(world), 5_000)
+
+
+def test_a_slow_recheck_leaves_the_sweep_a_share():
+    rig = Rig(max_payload_bytes=1 << 20)
+    rig.ledger.admit, rig.machine.proposals = admit, None  # the test makes the offers itself
+    rig.settle(*(Submitted(b"%s %d" % (kind, each)) for kind in (b"honest", b"junk") for each in range(700)))
+    pool, offers = rig.machine.intake.pool, rig.machine.intake.offers
+    pool.version, offers._window, offers._is_slow = pool.version + 1, 600, True
+    offers.begin(leads=True, is_required=False)
+    first_batch = offers.make(set())
+    assert sum(each.data.startswith(b"honest") for each in first_batch) == MIN_WINDOW
+
+
+def test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time():
+    rig, transactions = Rig(), [bytes([65 + number]) * 100_000 for number in range(12)]
+    rig.settle(*map(Submitted, transactions))
+    rig.admitted = []
+    rig.machine.proposals = None  # as on a full node, which makes no offers
+    rig.grow()
+    assert 0 < 2 * sum(map(len, rig.admitted[:-1])) < 64 * RECHECK_BYTES
+    rig.wait(2 * TIMEOUT)
+    assert rig.admitted == transactions
+
+
+@pytest.mark.parametrize("valid_from", [10, 900])
+def test_no_transaction_that_a_block_has_invalidated_is_offered(valid_from):
+    rig = backlog(1_000)
+    rig.ledger.admit = lambda values: [Admission() if int(each[7:]) >= valid_from else "spent" for each in values]
+    rig.outputs = [each for each in rig.outputs if not isinstance(each, Propose)]
+    rig.finish()
+    assert min(int(each[7:]) for call in rig.of_kind(Propose) for each in call.context.transactions) == valid_from
+    assert rig.finish()[0] == b"honest %d" % valid_from
