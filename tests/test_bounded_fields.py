@@ -19,6 +19,7 @@ TRUSTED = {
     "the node's own files": (
         *("chain.storage.store", "apps.abci.genesis", "apps.abci.home", "apps.abci.store"),
         *("apps.replicated.node.state", "apps.replicated.state.store", "apps.replicated.model.indexes.backfill"),
+        "apps.replicated.http.tokens",
     ),
     "types of the application, within the limits on commands and rows": tuple(
         f"apps.replicated.{name}"
@@ -42,6 +43,15 @@ EXEMPT = {
     ("core.codec", "union_type"): "`Codec` checks its type itself",
     ("apps.replicated.node.transaction", "list[bytes] | Positive"): "it splits a payload, which the genesis bounds",
     ("apps.replicated.http.documents", "self.arguments"): "the class's own types, within a bounded body",
+    ("apps.replicated.http.api", "_Method"): "the start of a bounded body, whose name must then be the URL's",
+    **{
+        (f"apps.replicated.client.{module}", kind): "a response of a bounded length, to which a newer node may add"
+        for module, kinds in {
+            "client": ("_Chain", "EventBlock", "Result", "tuple[Result]"),
+            "retry": ("Failure",),
+        }.items()
+        for kind in kinds
+    },
     ("apps.replicated.node.node", "Any"): "the options of the running engine, which have a bounded length",
     ("apps.replicated.execution.lanes", "LaneRow"): "a row of the state, or one that a certified hash has proved",
 }
