@@ -8,7 +8,7 @@ import pytest
 from tests.house.sources import ROOT, Source, check, product
 
 LIBRARIES = {"h11", "httptools", "uvicorn", "websockets"}
-DOCUMENTED = {"uvicorn", "websockets", "websockets.sync.client"}
+DOCUMENTED = {"httptools", "uvicorn", "websockets", "websockets.sync.client"}
 
 
 def private_imports(sources: Iterable[Source]) -> Iterator[str]:

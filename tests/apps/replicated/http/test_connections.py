@@ -1,5 +1,6 @@
 """Hostile peers cost bounded memory, are named in the log, and leave room for the others."""
 
+import logging
 from contextlib import AsyncExitStack
 
 import anyio
@@ -7,11 +8,12 @@ import pytest
 
 from bftkit.apps.replicated.http import connections, users
 from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES
-from tests.apps.replicated.http.parts import code_of, message_of, rest_of, result_of, running
+from tests.apps.replicated.http.parts import code_of, message_of, rest_of, result_of, running, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
 CHUNKED = b"POST /livez HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"
+UPGRADE = b"GET /events HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
 
 
 async def test_a_body_is_bounded_whether_or_not_it_declares_its_size():
@@ -36,8 +38,11 @@ async def test_a_body_is_bounded_whether_or_not_it_declares_its_size():
         (CHUNKED + b"1\r\na\r\n" * 10_000, "too long"),
         (b"GET /livez HTTP/1.1\r\n" + b"A: a\r\n" * 200, "too many headers"),
         (b"GET /livez HTTP/1.1\r\n\r\n" * 200, "pipelined"),
+        (b"GET /livez HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n" * 200, "pipelined"),
+        (b"GET /livez HTTP/1.1\r\n\r\n" + UPGRADE + b"\r\n", "pipelined a WebSocket"),
+        (UPGRADE + b"A: " + b"a" * 20_000 + b"\r\n\r\n", "too long"),
     ],
-    ids=["url", "header", "trailer", "chunks", "headers", "pipeline"],
+    ids=["url", "header", "trailer", "chunks", "headers", "pipeline", "h2c", "pipelined websocket", "websocket"],
 )
 async def test_the_rest_of_a_request_is_bounded(data, offence):
     async with running() as site, site.raw(data) as (reader, _):
@@ -48,7 +53,12 @@ async def test_the_rest_of_a_request_is_bounded(data, offence):
 
 async def test_garbage_reaches_no_log_of_uvicorn(caplog):
     async with running() as site:
-        for data in (b"\x16\x03\x01", b"GET /\xff HTTP/1.1\r\n\r\n", b"GET / HTTP/1.1\r\nContent-Length: x\r\n\r\n"):
+        for data in (
+            b"\x16\x03\x01",
+            b"CONNECT a:1 HTTP/1.1\r\n\r\n",
+            b"GET /\xff HTTP/1.1\r\n\r\n",
+            b"GET / HTTP/1.1\r\nContent-Length: x\r\n\r\n",
+        ):
             async with site.raw(data) as (reader, _):
                 assert (await rest_of(reader)).startswith(b"HTTP/1.1 400")
     assert not [record for record in caplog.records if record.name.startswith(("uvicorn", "asyncio"))]
@@ -100,3 +110,41 @@ async def test_pings_and_fragments_are_bounded(frames):
         socket.transport.write(frames)
         await socket.wait_closed()
         await site.logs("the token eve has sent too many WebSocket frames")
+
+
+async def test_a_request_outlives_its_connection_only_briefly(monkeypatch):
+    async def hang(*_, **__):
+        try:
+            events.append("begun")
+            await anyio.sleep_forever()
+        finally:
+            events.append("ended")
+
+    events = []
+    async with running() as site:
+        monkeypatch.setattr(site.node, "query", hang)
+        async with site.raw(site.head("GET /calls/page")):
+            await until(lambda: events)
+            monkeypatch.setattr(connections, "PEER_TIMEOUT_S", 0.01)
+        await until(lambda: "ended" in events)
+
+
+@pytest.mark.parametrize("connection", ["Upgrade, HTTP2-Settings", "upgrade, close"])
+async def test_an_upgrade_to_another_protocol_keeps_the_body(connection):
+    body = b'{"name": "al", "amount": 5}' + b" " * 50_000
+    framings = {
+        f"Content-Length: {len(body)}": body,
+        "Transfer-Encoding: chunked": b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body),
+    }
+    async with running() as site:
+        for count, (framing, data) in enumerate(framings.items(), 1):
+            head = site.head("POST /calls/deposit", f"Connection: {connection}", "Upgrade: h2c", framing)
+            async with site.raw(head + data) as (reader, _):
+                assert (await reader.readuntil(b"}")).endswith(b'{"result":%d}' % (5 * count))
+
+
+async def test_a_handshake_reaches_no_log_of_uvicorn(caplog):
+    caplog.set_level(logging.DEBUG, "uvicorn.error")
+    async with running() as site, site.socket("/events") as socket:
+        await message_of(socket)
+    assert not [record for record in caplog.records if record.name.startswith("uvicorn")]

@@ -17,6 +17,7 @@ from email.utils import formatdate
 from typing import Any
 
 import anyio
+import httptools
 import uvicorn
 from anyio.abc import TaskGroup
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -24,7 +25,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from bftkit.apps.replicated.http.watched_files import WatchedFiles
 
 PEER_TIMEOUT_S = 30.0
-"""How long a peer may take to begin its next request, to send a body, or to read a response or a message."""
+"""How long a peer may take to begin its next request, to send a body, or to read a response or a message.
+
+It is also how long a request may outlive its connection.
+"""
 MAX_BODY_BYTES = 1 << 20
 """The size of a body or a WebSocket message. No transaction is longer."""
 MAX_HEAD_BYTES, MAX_HEADERS = 16 << 10, 100
@@ -62,6 +66,8 @@ class Connection:
         self.deadline: float = math.inf
         self.lifetime: anyio.CancelScope = anyio.CancelScope()
         """Cancelled to close the connection, and when the peer has closed it."""
+        self.requests: set[anyio.CancelScope] = set()
+        """The running requests, which get a deadline when the connection is closed."""
         self.unanswered: int = 0
         self.holders: int = 0
         self.drained: anyio.Event | None = None
@@ -161,11 +167,15 @@ class Connections:
         self._state = uvicorn.Server(self._config).server_state
 
     async def _serve_request(self, scope: Scope, receive: Receive, send: Send) -> None:
+        connection = connection_of(scope)
+        connection.requests.add(running := anyio.move_on_after(None if connection in self.open else PEER_TIMEOUT_S))
         try:
-            await self._application(scope, receive, send)
+            with running:
+                await self._application(scope, receive, send)
         finally:
-            connection_of(scope).unanswered -= 1
-            self.add_idle(connection_of(scope))
+            connection.requests.remove(running)
+            connection.unanswered -= 1
+            self.add_idle(connection)
 
     async def accept(self, listener: socket.socket, tasks: TaskGroup) -> None:
         """Accept connections until cancelled."""
@@ -224,6 +234,8 @@ class Connections:
     def _remove(self, connection: Connection) -> None:
         self.remove_idle(connection)
         self.open.pop(connection, None)
+        for request in connection.requests:  # not at once, so that leaving does not free a user's slot for more work
+            request.deadline = anyio.current_time() + PEER_TIMEOUT_S
 
     def sweep(self) -> None:
         """Close the connections whose deadlines have passed, and update the `Date` header."""
@@ -289,9 +301,36 @@ def _bounded_http(protocol: Any) -> Any:
 
         def data_received(self, data: bytes) -> None:
             self._head_bytes += len(data)
-            super().data_received(data)
+            self._unset_keepalive_if_required()
+            while data:
+                try:
+                    self.parser.feed_data(data)
+                    break
+                except httptools.HttpParserUpgrade as upgrade:
+                    data = self._upgrade(data[upgrade.args[0] :])
+                except httptools.HttpParserError:
+                    self.send_400_response("Invalid HTTP request received.")
+                    break
             if self._head_bytes > MAX_HEAD_BYTES:
                 self.tracked.abort("has sent a URL or headers that are too long")
+
+        def _upgrade(self, rest: bytes) -> bytes:
+            """Handle a request that asks for another protocol, and return the bytes to parse next."""
+            if (method := self.parser.get_method()) == b"CONNECT":
+                self.send_400_response("CONNECT is not supported.")
+            elif not self._should_upgrade():
+                # The parser skips the body of any upgrade, such as h2c, so a call would run with its default arguments.
+                # A new parser reads the request again without that header (RFC 9110 §7.8).
+                line = b" ".join([method, self.url, b"HTTP/" + self.parser.get_http_version().encode()])
+                headers = [name + b": " + value for name, value in self.headers if name != b"upgrade"]
+                self.parser: Any = httptools.HttpRequestParser(self)
+                self.tracked.unanswered -= 1
+                return b"\r\n".join([line, *headers, b"", rest])
+            elif self.cycle is None or self.cycle.response_complete:
+                self.handle_websocket_upgrade()
+            else:  # the earlier request would never learn that the socket is writable or closed
+                self.tracked.abort("has pipelined a WebSocket behind a request")
+            return b""
 
         def _require(self, condition: bool, offence: str) -> None:
             if not condition:
@@ -309,11 +348,17 @@ def _bounded_http(protocol: Any) -> Any:
             self._require(self._headers <= MAX_HEADERS, "has sent too many headers")
             super().on_header(name, value)
 
+        def on_headers_complete(self) -> None:
+            if not self.parser.should_upgrade() or self._should_upgrade():  # see `_upgrade`
+                super().on_headers_complete()
+
         def on_body(self, body: bytes) -> None:
             self._head_bytes -= len(body)
             super().on_body(body)
 
         def on_message_complete(self) -> None:
+            if self.parser.should_upgrade():
+                return
             self._require(self._head_bytes <= MAX_HEAD_BYTES, "has sent a URL or headers that are too long")
             self._head_bytes = 0
             super().on_message_complete()
