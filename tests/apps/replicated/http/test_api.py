@@ -141,7 +141,7 @@ async def test_proofs_of_rows_fields_and_results():
             assert state.result(Market.deposit, eve, call) == 4
         for request in [
             *([], {}, {"row": "YQ=="}, {"lane": "k"}, {"field": "accounts"}, {"field": []}, {"table": "accounts"}),
-            *({"table": "accounts", "key": key} for key in (1, None, {}, "a" * 100_000)),
+            *({"table": "accounts", "key": key} for key in (1, None, {}, "a" * 50_000)),
             {"table": "motto", "key": 1},
             {"lane": "\ud800", "caller": ["a", "b"]},
             {"field": "motto", "since": 2**70},

@@ -2,11 +2,12 @@
 
 import logging
 from contextlib import AsyncExitStack
+from functools import partial
 
 import anyio
 import pytest
 
-from bftkit.apps.replicated.http import connections, users
+from bftkit.apps.replicated.http import HttpConfig, connections, users
 from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES
 from tests.apps.replicated.http.parts import code_of, message_of, rest_of, result_of, running, until
 
@@ -143,8 +144,32 @@ async def test_an_upgrade_to_another_protocol_keeps_the_body(connection):
                 assert (await reader.readuntil(b"}")).endswith(b'{"result":%d}' % (5 * count))
 
 
-async def test_a_handshake_reaches_no_log_of_uvicorn(caplog):
+async def test_no_part_of_a_handshake_reaches_a_log_of_uvicorn(caplog):
     caplog.set_level(logging.DEBUG, "uvicorn.error")
     async with running() as site, site.socket("/events") as socket:
         await message_of(socket)
-    assert not [record for record in caplog.records if record.name.startswith("uvicorn")]
+    logged = {record.getMessage() for record in caplog.records if record.name.startswith("uvicorn")}
+    assert logged <= {"= connection is CONNECTING"}  # a constructor logs this at DEBUG
+
+
+async def test_json_that_would_take_long_to_convert_is_refused():
+    async with running() as site:
+        assert code_of(await site.call("balance", name=[0] * 140_000)) == (413, "too_large")
+        assert (
+            result_of(await site.call("offer", name="al", number=1, offer={"price": 3}, picture="00" * 65_000)) is None
+        )
+        long = await site.request("POST", "/proofs", json={"table": "accounts", "key": [0] * 40_000})
+        assert code_of(long) == (413, "too_large")
+        colliding = {"$map": [[index * (2**61 - 1), 0] for index in range(100)]}
+        for key in (colliding, [colliding], {"a": colliding}):
+            response = await site.request("POST", "/proofs", json={"table": "accounts", "key": key})
+            assert "cannot contain a `$map`" in response.json()["detail"]
+
+
+async def test_users_take_turns_in_converting():
+    everyone, order = users.Users("", HttpConfig(public=True)), []
+    busy, other = users.User(None), users.User(None)
+    async with anyio.create_task_group() as tasks:
+        for user in [busy] * 5 + [other]:
+            tasks.start_soon(everyone.convert, user, 1 << 20, partial(order.append, user))
+    assert order.index(other) == 1

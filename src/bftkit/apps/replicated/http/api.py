@@ -15,6 +15,7 @@ from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from bftkit.apps.replicated.execution.lanes import Call
+from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result
 from bftkit.apps.replicated.http.config import HttpConfig
 from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES, connection_of
@@ -30,6 +31,9 @@ from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import CommandFailed, NotReady, Rejected, TransactionRejected
 
 DEFAULT_EXPIRY_MS = 60_000
+MAX_PROOF_REQUEST_BYTES = 64 << 10
+JSON_EXPANSION = 4
+"""How many times longer than the longest command a call in JSON may be. Other users wait while it is converted."""
 
 _OFFENCES = {
     ProblemCode.UNAUTHORIZED: "has been refused",
@@ -142,16 +146,16 @@ class Api:
         user.require(*rights)
         return await route(request, user, rest)
 
-    async def _body(self, request: Request, user: User) -> bytes:
+    async def _body(self, request: Request, user: User, limit: int = MAX_BODY_BYTES) -> bytes:
         parts, size, declared = [], 0, float(request.headers.get("content-length", 0))  # it may have too many digits
         with connection_of(request.scope).waiting_for_peer():
-            if declared <= MAX_BODY_BYTES:
+            if declared <= limit:
                 async for part in request.stream():
                     parts.append(part)
-                    if (size := size + len(part)) > MAX_BODY_BYTES:
+                    if (size := size + len(part)) > limit:
                         break
-        if max(size, declared) > MAX_BODY_BYTES:
-            raise Problem(ProblemCode.TOO_LARGE, f"the body has more than {MAX_BODY_BYTES:,} bytes")
+        if max(size, declared) > limit:
+            raise Problem(ProblemCode.TOO_LARGE, f"the body has more than {limit:,} bytes")
         user.require()  # the token may have been revoked while the body was arriving
         return b"".join(parts)
 
@@ -183,8 +187,11 @@ class Api:
         else:
             stale = procedure.is_query and _is_stale(parameters)
             _require_none(parameters)
-            data = await self._body(request, user)
-            if not _is_msgpack(request):
+            if _is_msgpack(request):
+                data = await self._body(request, user)
+            else:
+                longest = max(self._node.limits.max_command_bytes, Limits().max_command_bytes)
+                data = await self._body(request, user, min(JSON_EXPANSION * longest, MAX_BODY_BYTES))
                 data = await self.users.convert(
                     user, len(data), partial(self._version.json_calls(procedure).from_body, data)
                 )
@@ -260,7 +267,7 @@ class Api:
         return Response(body, media_type=JSON)
 
     async def _proof(self, request: Request, user: User, _: str) -> Response:
-        body = await self._body(request, user)
+        body = await self._body(request, user, MAX_PROOF_REQUEST_BYTES)
         decode = partial(self._version.proof_request, body, is_json=not _is_msgpack(request))
         asked = await self.users.convert(user, len(body), decode)
         if asked.lane and asked.caller is None:

@@ -74,6 +74,12 @@ def _rendered(value: Any) -> Any:
     return value
 
 
+def _has_map(value: Any) -> bool:
+    if isinstance(value, dict):
+        return "$map" in value or any(map(_has_map, value.values()))
+    return isinstance(value, list) and any(map(_has_map, value))
+
+
 def failure_in(error: Rejected | CommandFailed) -> CommandFailure:
     """Return the result that a node has raised as an exception."""
     return CommandFailure(error.kind) if isinstance(error, CommandFailed) else failure_of(error)
@@ -172,6 +178,8 @@ class Version:
                     raise ValueError(f"{name!r} must be a `table` with a `key`, or a plain `field` without one")
                 given["row"] = field.row
                 if field.schema.keys is not None:
+                    if _has_map(given["key"]):  # colliding keys would take quadratic time
+                        raise ValueError("a key cannot contain a `$map`")
                     plain = from_json(given.pop("key"), field.schema.keys)
                     given["row"] = field.row_of(
                         msgspec.convert(plain, get_args(field.annotation)[0], builtin_types=(bytes,))
