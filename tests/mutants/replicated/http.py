@@ -109,4 +109,11 @@ MUTANTS = [
         'Call("",',
         api.test_an_idempotency_key_is_a_lane_of_its_token,
     ),
+    Mutant(
+        "http: one refused call refuses its transaction",
+        "A refusal means that none of the calls runs.",
+        "bftkit.apps.replicated.node.sender:Sender.relay",
+        rewriting("if all(type(each)", "if any(type(each)"),
+        fails(api.test_a_transaction_is_refused_only_if_all_its_calls_are),
+    ),
 ]

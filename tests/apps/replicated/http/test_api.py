@@ -6,13 +6,23 @@ import msgspec
 import pytest
 
 from bftkit import SigningKey, query
-from bftkit.apps.replicated import Caller, Proof, ProofRequest, encode_call
+from bftkit.apps.replicated import Caller, Governance, Proof, ProofRequest, encode_call
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.model.schema import decode_schema
 from bftkit.apps.replicated.node.transaction import Transaction, sign
 from bftkit.chain import Block, Certificate
-from tests.apps.replicated.http.parts import Market, Offer, code_of, message_of, result_of, running, site_at, until
+from tests.apps.replicated.http.parts import (
+    PATIENCE_S,
+    Market,
+    Offer,
+    code_of,
+    message_of,
+    result_of,
+    running,
+    site_at,
+    until,
+)
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -207,3 +217,31 @@ async def test_a_node_whose_key_may_not_sign_reads_and_sends_writers_to_another_
     async with running() as first, site_at(await first.cluster.add_node(account=first.node.account)) as site:
         assert code_of(await site.call("deposit", name="al", amount=1)) == (503, "not_ready")
         assert result_of(await site.get("/calls/balance?name=al")) == 0
+
+
+def signed_for_account(node, key, *calls):
+    return sign(Transaction(key.public_key, node.account, calls), key, node.validator.config.genesis.hash)
+
+
+async def test_a_false_account_reads_no_result():
+    async with running() as site:
+        await site.call("deposit", None, {"Idempotency-Key": "k"}, name="al", amount=77)
+        relay = site.add("mallory", "relay")
+        for amount in (77, 1):  # neither the result nor a conflict
+            call = Call("eve", "k", 1, site.node.now_ms() + 600_000, encode_call(Market.deposit, "al", amount))
+            forged = signed_for_account(site.node, SigningKey.generate(), call)
+            assert code_of(await site.post("/transactions", forged, relay)) == (400, "transaction_rejected")
+
+
+async def test_a_transaction_is_refused_only_if_all_its_calls_are():
+    async with running() as site:
+        node, key, deposit = site.node, SigningKey.generate(), encode_call(Market.deposit, "al", 5)
+        await node.within(PATIENCE_S).call(Governance.change_keys, [key.public_key], [])
+        valid, early = (Call("", lane, 1, node.now_ms() + ms, deposit) for lane, ms in [("a", 600_000), ("b", 10**8)])
+        for calls in [(early, valid), (valid, early)]:
+            response = await site.post("/transactions", signed_for_account(node, key, *calls))
+            assert code_of(response) == (504, "outcome_unknown")
+        assert (await site.post("/transactions", signed_for_account(node, key, valid))).status_code == 200
+        assert await node.within(PATIENCE_S).call(Market.balance, "al") == 5
+        response = await site.post("/transactions", signed_for_account(node, key, early))
+        assert code_of(response) == (400, "transaction_rejected")

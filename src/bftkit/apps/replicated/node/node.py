@@ -264,10 +264,10 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
             For each call, the encoded result or the failure.
 
         Raises:
-            TransactionRejected: The transaction is invalid, or its key may not sign a call now. That is not final,
-                and an earlier attempt may have run.
-            CallConflict, CallExpired, QuotaExceeded: As for `submit_call`, for one of the calls.
-            OutcomeUnknown: The timeout has expired, or the node has stopped.
+            TransactionRejected: The transaction is invalid, or its key may sign none of the calls now. That is not
+                final, and an earlier attempt may have run.
+            CallConflict, CallExpired, QuotaExceeded: As for `submit_call`, for all the calls.
+            OutcomeUnknown: The timeout has expired, the node has stopped, or only some of the calls are refused.
             NotReady: The node is not running.
         """
         sender, transaction = self._running(), self._application.check(data)

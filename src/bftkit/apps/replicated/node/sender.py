@@ -111,13 +111,19 @@ class Sender:
         """Submit a signed transaction until all its calls have results.
 
         Raises:
-            CallConflict, CallExpired, QuotaExceeded, TransactionRejected: One of the calls does not run.
+            CallConflict, CallExpired, QuotaExceeded, TransactionRejected: This is true of all the calls.
+            OutcomeUnknown: One call has no result, but others have run or still can.
             NotReady: The node has stopped.
         """
         while True:
             outcomes = await self._deliver(data, transaction)
             if error := next((each for each in outcomes if isinstance(each, Exception)), None):
-                raise error
+                if all(type(each) is type(error) for each in outcomes):
+                    raise error
+                raise OutcomeUnknown(
+                    f"the call at index {outcomes.index(error)} has no result: {error}; the other calls may have been "
+                    "executed, or may still be, so repeat each call alone"
+                )
             if None not in outcomes:
                 return [each for each in outcomes if each is not None and not isinstance(each, Exception)]
             await anyio.sleep(RETRY_S)
