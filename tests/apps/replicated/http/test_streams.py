@@ -1,5 +1,6 @@
 """Watches and events over WebSockets."""
 
+import sys
 from contextlib import AsyncExitStack
 
 import anyio
@@ -12,7 +13,7 @@ from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.http import connections, streams, users
 from bftkit.apps.replicated.node.events import EventBlock
 from bftkit.errors import BlockPruned
-from tests.apps.replicated.http.parts import Market, Offer, message_of, running, site_at
+from tests.apps.replicated.http.parts import Market, Offer, message_of, running, site_at, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -159,3 +160,35 @@ async def test_missing_events_end_the_stream_with_an_error():
             assert [(await message_of(socket)).get("code") for _ in range(3)] == [None, None, "pruned"]
             await socket.wait_closed()
             assert socket.close_code == 4410
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_a_waiting_watch_holds_no_large_answer(is_remote, monkeypatch):
+    async def watch(size):
+        if is_remote:
+            async with site.socket("/watch/blob", **BINARY) as socket:
+                await socket.send(encode_call(Market.blob, size))
+                seen.append(len(await message_of(socket)))
+                await anyio.sleep_forever()
+        async for answer in site.cluster.watch(Market.blob, size):
+            seen.append(len(answer))
+            del answer
+
+    async def query(*arguments):
+        answers.append(await read(*arguments))
+        return answers[-1]
+
+    def held():
+        return sum(sys.getrefcount(answers[index]) > 2 for index in range(len(answers)))
+
+    seen, answers = [], []
+    async with running() as site, anyio.create_task_group() as tasks:
+        read = site.node._read
+        monkeypatch.setattr(site.node, "_read", query)
+        for index in range(6):
+            tasks.start_soon(watch, 100_000 + index)
+        await until(lambda: len(seen) == 6 and held() <= 2)
+        await site.node.call(Market.deposit, "al", 1)
+        await until(lambda: len(answers) >= 12 and held() <= 2)
+        assert len(seen) == 6
+        tasks.cancel_scope.cancel()

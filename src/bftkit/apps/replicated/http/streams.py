@@ -23,6 +23,7 @@ from bftkit.apps.replicated.http.connections import Connection, connection_of
 from bftkit.apps.replicated.http.documents import events_json, failure_in, result_json
 from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.http.users import SMALL_BYTES, User, Users
+from bftkit.apps.replicated.model.calls import digest_of_answer
 from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.node.events import EventBlock
 from bftkit.apps.replicated.node.node import Node
@@ -131,18 +132,23 @@ class Streams:
         try:
             async with aclosing(answers):
                 async for answer in answers:
-                    if answer != last:
-                        last, procedure = answer, self._node.procedures.get(name)
-                        if procedure is None:
-                            raise Problem(ProblemCode.NOT_FOUND, f"an upgrade has removed the query {name}")
-                        encode = partial(_answer_message, procedure, answer)
-                        message = await self._once((procedure, answer), stream, user, partial(len, answer), encode)
-                        with user.holding(len(message)):
-                            await stream.send(message)
+                    if (digest := digest_of_answer(answer)) != last:
+                        last = digest
+                        await self._send_answer(stream, user, name, answer, digest)
+                    del answer
         except (Rejected, CommandFailed) as error:
             if not stream.is_binary:
                 raise
             await stream.send(msgspec.msgpack.encode(failure_in(error)))
+
+    async def _send_answer(self, stream: Stream, user: User, name: str, answer: bytes, digest: bytes) -> None:
+        if (procedure := self._node.procedures.get(name)) is None:
+            raise Problem(ProblemCode.NOT_FOUND, f"an upgrade has removed the query {name}")
+        key, encode = (procedure, digest), partial(_answer_message, procedure, answer)
+        with user.holding(0 if (key, stream.is_binary) in self._shared else len(answer)):  # it may wait for its turn
+            message = await self._once(key, stream, user, partial(len, answer), encode)
+        with user.holding(len(message)):
+            await stream.send(message)
 
     async def send_events(self, stream: Stream, user: User, after: int) -> None:
         """Send the height at which the stream starts, and then each later block that has events."""

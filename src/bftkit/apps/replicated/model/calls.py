@@ -4,6 +4,8 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from functools import lru_cache
+from hashlib import sha256
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from bftkit.apps.replicated.execution.lanes import Call
@@ -157,9 +159,10 @@ class TypedCalls(ABC):
         await self._check_method(procedure, timeout=math.inf)
         async with aclosing(self.answers(request)) as answers:
             async for answer in answers:
-                if answer != last:
-                    last = answer
+                if (digest := digest_of_answer(answer)) != last:
+                    last = digest
                     yield value_in(procedure, answer)
+                del answer
 
 
 class _View(TypedCalls):
@@ -187,6 +190,12 @@ class _View(TypedCalls):
     def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
         """Follow a query."""
         return self._target.answers(request, stale=stale or self._is_stale)
+
+
+@lru_cache(maxsize=1)  # the watches of one query get the same answer, one after another
+def digest_of_answer(answer: bytes) -> bytes:
+    """Return what a waiting watch keeps of its last answer, which may be large."""
+    return sha256(answer).digest()
 
 
 def value_in(procedure: Procedure, result: bytes) -> Any:

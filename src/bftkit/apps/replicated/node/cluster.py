@@ -337,6 +337,7 @@ class Cluster(TypedProofs, anyio.AsyncContextManagerMixin):
                 async with aclosing(node.answers(request, stale=stale)) as answers:
                     async for answer in answers:
                         yield answer
+                        del answer
             except NotReady:
                 if node in self.nodes:
                     raise

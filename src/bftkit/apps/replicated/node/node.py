@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
+from weakref import WeakValueDictionary
 
 import anyio
 import msgspec
@@ -60,6 +61,9 @@ from bftkit.errors import (
 )
 
 T = TypeVar("T")
+
+KEPT_ANSWER_BYTES = 64 << 10
+"""The size up to which a waiting watch keeps its answer for slower watches of the same query."""
 
 TIMER_POLL_S = 0.05, 1.0
 """The shortest and the longest time between two comparisons of the next timer with the clock, in seconds."""
@@ -343,9 +347,11 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         while True:
             self._running()  # a node that is stopping can still be read, but announces no further block
             async with answer.lock:
-                read = partial(self._read, request, name)
-                answer.value = value = await _once_restored(read) if answer.value is None else answer.value
-            yield value
+                if answer.value is None:
+                    answer.value = await _once_restored(partial(self._read, request, name))
+            yield answer.value
+            if len(answer.value) > KEPT_ANSWER_BYTES:
+                del answer
             await has_changed.wait()
             has_changed = self._has_changed
             answer = self._answers.get(request) or self._answers.setdefault(request, _Answer())
@@ -506,7 +512,7 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         self._prover = Prover(validator)
         self._has_changed = anyio.Event()
         """Is set and replaced after each committed block that changes the state."""
-        self._answers: dict[bytes, _Answer] = {}
+        self._answers = WeakValueDictionary[bytes, _Answer]()
         """The watched queries, since then."""
         chain = Chain(
             validator.config.genesis,
@@ -561,7 +567,7 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
             while events:
                 self._feed.add(events.popleft())
             if seen is None or state.trees != seen.trees:
-                self._answers = {}
+                self._answers.clear()
                 self._has_changed.set()
                 self._has_changed = anyio.Event()
             seen = state
