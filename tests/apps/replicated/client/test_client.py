@@ -1,11 +1,14 @@
 """Both clients against served nodes, through proxies that lose, delay and forge responses."""
 
+import asyncio
+import gzip
+import logging
 import os
 import pickle
 import re
 import sys
 import traceback
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import anyio
 import pytest
@@ -421,3 +424,47 @@ def test_a_missing_extra_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "aiohttp", None)
     with pytest.raises(ConfigurationError, match=r"bftkit\[client\]"):
         Client("http://a")
+
+
+@both
+async def test_a_compressed_or_overlong_response_is_not_used(connect, monkeypatch):
+    for module in (async_http, blocking_http):
+        monkeypatch.setattr(module, "MAX_RESPONSE_BYTES", 100_000)
+    async with served(nodes=1) as chain, connect(chain.urls, chain.token) as client:
+        compressed = response(200, gzip.compress(canonical(b"forged")), "Content-Encoding: gzip")
+        endless = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % 2**60 + bytes(300_000)
+        chain.proxies[0].faults += [compressed, response(200, canonical(bytes(100_000))), endless]
+        assert await client.query(encode_call(Market.balance, "al"), timeout=PATIENCE_S) == canonical(0)
+
+
+@both
+@pytest.mark.parametrize("start", [b"A: ", b"Content-Length: 1000000\r\n\r\n"], ids=["head", "body"])
+async def test_single_bytes_do_not_extend_the_timeout(connect, start):
+    async def drip(_, writer):
+        writers.append(writer)
+        with suppress(OSError):
+            writer.write(b"HTTP/1.1 200 OK\r\n" + start)
+            while not writer.is_closing():
+                writer.write(b"a")
+                await writer.drain()
+                await anyio.sleep(0.01)
+
+    writers = []
+    async with await asyncio.start_server(drip, "127.0.0.1", 0) as server:
+        try:
+            async with connect(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}") as client:
+                with anyio.fail_after(PATIENCE_S), pytest.raises(NotReady):
+                    await client.status(timeout=0.3)
+        finally:
+            for writer in writers:
+                writer.transport.abort()
+            await anyio.lowlevel.checkpoint()
+
+
+@both
+async def test_a_websocket_logs_no_token(connect, caplog):
+    caplog.set_level(logging.DEBUG)
+    async with served(nodes=1) as chain, connect(chain.urls, chain.token) as client:
+        async with aclosing(client.watch(Market.balance, "al")) as balances:
+            assert await anext(balances) == 0
+        assert chain.token not in caplog.text

@@ -8,7 +8,7 @@ from typing import Final
 
 import aiohttp
 
-from bftkit.apps.replicated.client.connections import CLOSE_S, CLOSED, PING_S, Request
+from bftkit.apps.replicated.client.connections import CLOSE_S, CLOSED, MAX_RESPONSE_BYTES, PING_S, TOO_LONG, Request
 from bftkit.apps.replicated.client.retry import Attempt, Failure, failure_of
 from bftkit.errors import ConfigurationError
 
@@ -27,6 +27,7 @@ class AsyncConnections:
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=tls or True),
             headers=headers,
+            auto_decompress=False,
             timeout=aiohttp.ClientTimeout(),
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=[_refuse_redirect],
@@ -45,10 +46,14 @@ class AsyncConnections:
                 if self._session.closed:
                     return CLOSED
                 async with self._session.request(method, url, data=request.body, headers=request.headers) as response:
-                    body = await response.read()
+                    body = bytearray()
+                    while part := await response.content.readany():
+                        body += part
+                        if len(body) > MAX_RESPONSE_BYTES:
+                            return TOO_LONG
         except (aiohttp.ClientError, OSError) as error:
             return _failure(error)
-        return body if response.status == 200 else failure_of(response.status, body)
+        return bytes(body) if response.status == 200 else failure_of(response.status, bytes(body))
 
     async def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure, None]:
         """Open a WebSocket, and yield its messages. Pings detect a node that hangs."""
@@ -61,7 +66,7 @@ class AsyncConnections:
                         protocols=["msgpack"],
                         heartbeat=PING_S,
                         timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_S),
-                        max_msg_size=0,
+                        max_msg_size=MAX_RESPONSE_BYTES,
                     )
                     if request.body is not None:
                         await socket.send_bytes(request.body)

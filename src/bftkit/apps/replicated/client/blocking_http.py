@@ -1,10 +1,13 @@
 """The connections of `BlockingClient`, on urllib3 and websockets. These coroutines block, and never suspend."""
 
+import http.client
+import logging
 import socket
 import ssl
 import time
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack
+from typing import Any
 from urllib.parse import urlsplit
 
 import urllib3
@@ -12,8 +15,36 @@ from urllib3.exceptions import ConnectTimeoutError, HTTPError
 from websockets import InvalidStatus, Subprotocol, WebSocketException
 from websockets.sync.client import ClientConnection, connect
 
-from bftkit.apps.replicated.client.connections import CLOSE_S, PING_S, Request
+from bftkit.apps.replicated.client.connections import CLOSE_S, MAX_RESPONSE_BYTES, PING_S, TOO_LONG, Request
 from bftkit.apps.replicated.client.retry import Attempt, Failure, failure_of
+
+_SILENT = logging.Logger("websockets", logging.CRITICAL)
+"""Takes the place of the logger of websockets, which would show the token."""
+
+
+class _TimedResponse(http.client.HTTPResponse):
+    """Applies the socket's timeout to all reads together, so that a node cannot extend it with single bytes."""
+
+    def __init__(self, connection: socket.socket, *arguments: Any, **options: Any) -> None:
+        super().__init__(connection, *arguments, **options)
+        file: Any = self.fp.raw
+        read, deadline = file.readinto, time.monotonic() + (connection.gettimeout() or 0)
+
+        def read_in_time(buffer: memoryview) -> Any:
+            if (remaining_s := deadline - time.monotonic()) <= 0:
+                raise TimeoutError("timed out")
+            connection.settimeout(remaining_s)
+            return read(buffer)
+
+        file.readinto = read_in_time
+
+
+def _timed(pool: Any) -> Any:
+    connection = type(pool.ConnectionCls.__name__, (pool.ConnectionCls,), {"response_class": _TimedResponse})
+    return type(pool.__name__, (pool,), {"ConnectionCls": connection})
+
+
+_POOLS = {"http": _timed(urllib3.HTTPConnectionPool), "https": _timed(urllib3.HTTPSConnectionPool)}
 
 
 class BlockingConnections:
@@ -22,6 +53,7 @@ class BlockingConnections:
     def __init__(self, headers: dict[str, str], tls: ssl.SSLContext | None) -> None:
         self._headers, self._tls, self._streams = headers, tls, set[ClientConnection]()
         self._pools = urllib3.PoolManager(num_pools=64, maxsize=256, retries=False, ssl_context=tls)
+        self._pools.pool_classes_by_scheme = _POOLS
 
     async def sleep(self, seconds: float) -> None:
         """Wait."""
@@ -37,10 +69,18 @@ class BlockingConnections:
                 body=request.body,
                 headers=self._headers | dict(request.headers),
                 timeout=urllib3.Timeout(total=attempt.timeout_s),
+                preload_content=False,
+                decode_content=False,
             )
+            body = bytearray()
+            for part in response.stream(1 << 16, decode_content=False):
+                body += part
+                if len(body) > MAX_RESPONSE_BYTES:
+                    response.close()
+                    return TOO_LONG
         except HTTPError as error:  # a refused connection is also a `ConnectTimeoutError`
             return Failure("unreached" if isinstance(error, ConnectTimeoutError) else "lost", str(error))
-        return response.data if response.status == 200 else failure_of(response.status, response.data)
+        return bytes(body) if response.status == 200 else failure_of(response.status, bytes(body))
 
     async def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure, None]:
         """Open a WebSocket, and yield its messages. Pings detect a node that hangs."""
@@ -62,7 +102,8 @@ class BlockingConnections:
                     ping_interval=PING_S,
                     ping_timeout=PING_S,
                     close_timeout=CLOSE_S,
-                    max_size=None,
+                    max_size=MAX_RESPONSE_BYTES,
+                    logger=_SILENT,
                 )
                 self._streams.add(stream := stack.enter_context(opening))
                 stack.callback(self._streams.discard, stream)

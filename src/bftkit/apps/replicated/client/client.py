@@ -129,7 +129,7 @@ class Client(TypedProofs):
             await connections.close()
 
     def _begin(self) -> tuple[Connections, LanePool]:
-        headers = {"Accept": _MSGPACK, "Content-Type": _MSGPACK}
+        headers = {"Accept": _MSGPACK, "Accept-Encoding": "identity", "Content-Type": _MSGPACK}
         headers |= {"Authorization": f"Bearer {self._token}"} if self._token else {}
         self._open = opened = os.getpid(), self._connect(headers), LanePool()
         return opened[1:]

@@ -4,12 +4,18 @@ from collections.abc import AsyncGenerator
 from typing import Final, NamedTuple, Protocol
 
 from bftkit.apps.replicated.client.retry import Attempt, Failure
+from bftkit.apps.replicated.execution.limits import MAX_RESULT_BYTES
 
 PING_S: Final = 5.0
 """The time between two pings on an idle WebSocket, in seconds."""
 
 CLOSE_S: Final = 0.5
 """How long closing a WebSocket waits for the node, in seconds."""
+
+MAX_RESPONSE_BYTES: Final = MAX_RESULT_BYTES + (1 << 20)
+"""The size of a response or a message, which has room for the longest result that any chain allows."""
+
+TOO_LONG: Final = Failure("lost", "the response is too long")
 
 CLOSED: Final = Failure("closed", "the client is not open; use it inside its `with` statement")
 
@@ -23,7 +29,10 @@ class Request(NamedTuple):
 
 
 class Connections(Protocol):
-    """The I/O of a client. It never repeats a request, never follows a redirect, and returns each error as a value."""
+    """The I/O of a client. It never repeats a request, never follows a redirect, and returns each error as a value.
+
+    A node may lie, so nothing is decompressed, and an attempt's timeout covers the whole response.
+    """
 
     async def sleep(self, seconds: float) -> None:
         """Wait."""
