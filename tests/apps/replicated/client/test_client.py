@@ -253,8 +253,11 @@ async def test_a_method_that_does_not_match_the_schema_is_not_sent(connect):
         with pytest.raises(Rejected, match="does not match the chain's class"):
             await client.within(PATIENCE_S).call(Other.deposit, "ann", 1.0)
         assert chain.proxies[0].requests == []
-        with pytest.raises(Rejected, match="no method 'missing'"):
+        with pytest.raises(Rejected, match="no method 'missing'") as no_query:
             await client.within(PATIENCE_S).call(Other.missing)
+        with pytest.raises(Rejected, match="no method 'act'") as no_command:
+            await client.within(PATIENCE_S).call(First.act)
+        assert (no_query.value.code, no_command.value.code) == (ErrorCode.NO_SUCH_QUERY, ErrorCode.NO_SUCH_COMMAND)
 
 
 class First(Replicated, name="versions"):

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from bftkit.apps.replicated.execution.error_codes import ErrorCode
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import (
@@ -143,6 +144,10 @@ class Retry:
         url, count = route.urls[self._index], len(route.urls)
         self.reason = f"{url}: {failure.detail}"
         self._may_have_run |= has_call and code not in _UNDELIVERED
+        if code == "not_found" and has_call:
+            missing = Rejected(self.reason)
+            missing.code = (ErrorCode.NO_SUCH_COMMAND if self._call else ErrorCode.NO_SUCH_QUERY).value
+            raise self._hedged(missing)
         if code in _ERRORS and code not in _LOCAL:
             raise self._refusal(code)
         following = (self._index + 1) % count
