@@ -88,9 +88,9 @@ class Callers(Client):
         """The latency of the successful calls that were due after `measure`, by operation."""
 
     def open(self) -> None:
-        """Open a client for each node, which uses the other nodes while its own fails."""
+        """Open two clients for each node, for 200 calls in flight. They use the other nodes while theirs fails."""
         urls = [f"http://{HOST}:{port}" for port in self._testnet.http_ports]
-        self._clients += (HttpClient(urls[at:] + urls[:at], self._token) for at in range(len(urls)))
+        self._clients += (HttpClient(urls[at:] + urls[:at], self._token) for at in [*range(len(urls))] * 2)
         self.nodes: Nodes = Nodes(self._clients)
         for client in self._clients:
             self.complete(client.__aenter__())

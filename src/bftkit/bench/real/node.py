@@ -31,4 +31,4 @@ def node_of(
     workload = pickle.loads((directory / WORKLOAD_FILE).read_bytes())
     load_application(workload.application)  # finds the module as the load generator has, or explains the failure
     node = Node(config, key, resolve_name(workload.application)(), genesis_arguments=workload.genesis_arguments)
-    return node, serve(node, HttpConfig(f"{HOST}:{port}", tokens=directory / TOKEN_FILE))
+    return node, serve(node, HttpConfig(f"{HOST}:{port}", tokens=directory / TOKEN_FILE, max_requests=256))

@@ -471,3 +471,8 @@ async def test_a_websocket_logs_no_token(connect, caplog):
         async with aclosing(client.watch(Market.balance, "al")) as balances:
             assert await anext(balances) == 0
         assert chain.token not in caplog.text
+
+
+def test_by_default_a_client_fits_its_token_and_a_token_takes_a_quarter_of_the_connections():
+    config = HttpConfig(public=True)
+    assert async_http.MAX_REQUESTS < config.max_requests <= config.max_connections // 4

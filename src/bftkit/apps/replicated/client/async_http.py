@@ -12,8 +12,8 @@ from bftkit.apps.replicated.client.connections import CLOSE_S, CLOSED, MAX_RESPO
 from bftkit.apps.replicated.client.retry import Attempt, Failure, failure_of
 from bftkit.errors import ConfigurationError
 
-MAX_REQUESTS: Final = 200
-"""The number of requests in flight to one node. By default, a node accepts 256 for a token, with its WebSockets."""
+MAX_REQUESTS: Final = 100
+"""The number of requests in flight to one node. By default, a node accepts 128 for a token, with its WebSockets."""
 
 
 class AsyncConnections:

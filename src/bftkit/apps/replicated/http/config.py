@@ -37,10 +37,10 @@ class HttpConfig:
     """How long a request waits for the chain, in seconds."""
     max_connections: int = 512
     """Maximum number of connections. The process's limit on open files must be at least 512 higher."""
-    max_requests: int = 256
+    max_requests: int = 128
     """Maximum number of one token's unanswered requests and open WebSockets. Callers without a token share one limit.
 
-    Keep it below `max_connections`, so that one token cannot take all connections.
+    Keep it at most a quarter of `max_connections`, so that a few tokens cannot take all connections.
     """
 
     def __post_init__(self) -> None:
