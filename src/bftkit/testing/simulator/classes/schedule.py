@@ -234,7 +234,7 @@ class ClassSchedule(ChainSchedule):
 
     def _name_trusted_block(self) -> Process:
         """Let the newcomer trust the oldest block of its peers, and another one if they prune that too soon."""
-        node, trusted = self._newcomer, 0
+        node, trusted = self.world.nodes[self._newcomer.instance], 0
         while not node.is_serving:
             if trusted < (first := self._first_block()):
                 node.state_sync = StateSync(trusted := first, self.world.checks.blocks[first].hash)
