@@ -137,7 +137,12 @@ def governance(found: dict[str, Any]) -> None:
         Change(threshold=9),
         Change(version=9),
     ]
-    invalid += [Change(validators={bytes(32): 1}), Change(engine=""), Change(limits={"a": 1})]
+    invalid += [
+        Change(validators={bytes(32): 1}),
+        Change(engine=""),
+        Change(limits={"a": 1}),
+        Change(accounts={"b": []}),
+    ]
     replica.calls(Governance.approve, *((each,) for each in invalid))
     replica.calls(Governance.ready, (1, b""))
 

@@ -17,6 +17,7 @@ from bftkit import (
     query,
 )
 from bftkit.apps.replicated import Change, ErrorCode, Governance, encode_call, govern, governance, migration
+from bftkit.apps.replicated.model import governance as governance_module
 from bftkit.apps.replicated.node.transaction import decode
 from bftkit.testing import Sandbox
 from tests.apps.replicated.node.blocks import ACCOUNTS, SECOND, SIGNERS, STRANGER, Blocks, genesis_with
@@ -116,6 +117,8 @@ def test_a_key_without_an_account_approves_nothing():
         (Change(limits={"max_calls_per_block": 0}), ErrorCode.INVALID_LIMIT),
         (Change(limits={"max_command_bytes": 1 << 19}), ErrorCode.INVALID_LIMIT),
         (Change(limits={"max_lane_bytes": 1 << 20}), ErrorCode.INVALID_LIMIT),
+        (Change(accounts={"dokc": []}), ErrorCode.NOTHING_TO_REMOVE),
+        (Change(validators={SECOND.public_key: 0, NEW.public_key: 1}), ErrorCode.NOTHING_TO_REMOVE),
         (Change(version=3), ErrorCode.INVALID_VERSION),
         (Change(version=0), ErrorCode.INVALID_VERSION),
     ],
@@ -226,6 +229,23 @@ def test_a_change_that_needs_no_validator_passes_a_pending_one_and_may_invalidat
     assert (confirm(chain, *KEYS).engine, chain.status.pending) == (None, None)
 
 
+def test_a_pending_change_cannot_bring_back_an_account_that_was_removed_later():
+    chain = Blocks()
+    adopt(chain, Change(validators={NEW.public_key: 1}, accounts={"dock": [NEW.public_key]}))
+    adopt(chain, Change(accounts={"dock": []}))
+    assert chain.status.pending is None
+
+
+def test_a_long_approval_makes_no_other_call_expensive_and_a_block_has_few_built_in_calls(monkeypatch):
+    chain, codec, decoded = Blocks(), governance_module._APPROVAL_CODECS[1], list[int]()
+    chain.call(Governance.approve, Change(without=PUBLIC * 400))
+    monkeypatch.setattr(codec, "decode", lambda data, decode=codec.decode: decoded.append(len(data)) or decode(data))
+    commands = [encode_call(Governance.approve, each) for each in (Change(version=9), JOINING)]
+    flood = chain.signed(*map(chain.new_call, commands * 200), account="bank")
+    chain.run(flood, chain.signed(*map(chain.new_call, commands)))
+    assert max(decoded, default=0) < 1_000 and sum(each is not None for each in chain.outcomes(flood)) <= 32
+
+
 def test_a_restarted_chain_has_the_validators_of_its_new_genesis_and_no_pending_change():
     chain = Blocks()
     adopt(chain, JOINING)
@@ -259,10 +279,11 @@ def test_readers_see_an_upgrade_only_after_the_commit_of_the_last_confirmation()
         chain.restarted(Diary)
 
 
+@pytest.mark.parametrize("program", [{"version": 2}, {"engine": "raft"}], ids=str)
 @pytest.mark.parametrize(("without", "needed"), [(0, 4), (1, 3), (2, 3)])
-def test_an_upgrade_also_needs_the_validators_that_leave_with_it(without, needed):
+def test_an_upgrade_also_needs_the_validators_that_leave_with_it(without, needed, program):
     chain = Blocks().restarted(Second)
-    adopt(chain, Change(version=2, validators=dict.fromkeys(PUBLIC[2:], 0), without=PUBLIC[4 - without :]))
+    adopt(chain, Change(**program, validators=dict.fromkeys(PUBLIC[2:], 0), without=PUBLIC[4 - without :]))
     confirmation = chain.new_call(chain.application.confirmation(PUBLIC[3]))
     assert chain.state.committed.share_of(decode(chain.signed(confirmation, account="", key=KEYS[3])))
     assert [bool(confirm(chain, key).validators) for key in KEYS[:needed]] == [False] * (needed - 1) + [True]
@@ -280,7 +301,7 @@ def test_validators_with_different_schemas_do_not_upgrade_until_they_agree():
     chain = upgrading()
     confirm(chain, *KEYS[1:])
     confirm(chain, KEYS[0], like=upgrading().restarted(Rival))
-    assert chain.status.version == 1
+    assert (chain.status.version, chain.status.waiting_for) == (1, PUBLIC[:1])
     confirm(chain, KEYS[0])
     assert chain.status.version == 2
 
@@ -367,7 +388,10 @@ async def test_a_consortium_replaces_a_dead_member_swaps_its_engine_and_upgrades
         east = await cluster.add_node(NEW, account="east")
         accounts = {"dock": [], "east": [NEW.public_key]}
         await settle(
-            cluster, Change(validators={PUBLIC[3]: 0, NEW.public_key: 1}, accounts=accounts, engine="hotstuff")
+            cluster,
+            Change(
+                validators={PUBLIC[3]: 0, NEW.public_key: 1}, accounts=accounts, engine="hotstuff", without=PUBLIC[3:]
+            ),
         )
         assert (await call(east, Diary.context))[0] == ("east", "")
         assert east.validator.status().engine.name == "hotstuff"

@@ -74,6 +74,7 @@ class ErrorCode(StrEnum):
     INVALID_ENGINE = "invalid_engine", "an engine needs the name of its plugin, and its options need an engine"
     INVALID_LIMIT = "invalid_limit", "one of these limits does not exist, or cannot have that value on this chain: {0}"
     INVALID_VERSION = "invalid_version", "the next version is {0}, not {1}"
+    NOTHING_TO_REMOVE = "nothing_to_remove", "cannot remove {0}: it is not an account, or not a validator's vote key"
     NOT_AWAITED = "not_awaited", "no pending change waits for this confirmation"
 
     # State

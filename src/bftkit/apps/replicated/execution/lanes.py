@@ -35,6 +35,9 @@ ROW_OVERHEAD_BYTES: Final = 128
 BYTES_PER_CALL: Final = 16_384
 """The length of a result that counts as a further call towards `Limits.max_calls_per_block`."""
 
+BUILT_IN_CALLS: Final = 32
+"""The further calls as which a built-in one counts. It may read all accounts and validators."""
+
 
 class Call(WireStruct, frozen=True):
     """A command with its identity, which stays the same when the call is sent again, also through another node."""
@@ -164,7 +167,7 @@ class Lanes:
         library, key = self._rows.library, row_key(self._period, lane_id(caller, call.lane))
         old, new = library.get(key), canonical(LaneRow(call.number, sha256(call.command).digest(), result))
         library.put(key, new)
-        if further := len(new) // BYTES_PER_CALL:
+        if further := len(new) // BYTES_PER_CALL + BUILT_IN_CALLS * is_built_in(call.command):
             self.count(share, min(further, max(0, self._limits.max_calls_per_block - self._calls.get(share, 0)) // 2))
             self._long[caller] = self._long.get(caller, 0) + further
         if growth := len(new) + (-len(old) if old else ROW_OVERHEAD_BYTES):

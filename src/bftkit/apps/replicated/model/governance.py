@@ -6,6 +6,7 @@ engine or the version, it is then *pending* until the validators that it needs h
 """
 
 import re
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
 from copy import deepcopy
@@ -26,6 +27,7 @@ from bftkit.apps.replicated.model.transaction import STATE, ObjectState
 from bftkit.apps.replicated.model.values import ValueCodec
 from bftkit.chain import EngineChoice, ValidatorSet
 from bftkit.core.bounds import MAX_POWER, OptionalDigest, PublicKey
+from bftkit.core.ids import digest_of
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Rejected
@@ -67,6 +69,11 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return bool(self.validators or self.engine or self.version)
 
 
+def _is_new_program(change: Change) -> bool:
+    """Return whether a change needs something installed, also on the current validators, which execute its block."""
+    return bool(change.engine or change.version)
+
+
 class Charter(msgspec.Struct, kw_only=True):
     """The rules of a chain apart from its accounts, and its pending change."""
 
@@ -82,6 +89,8 @@ class Charter(msgspec.Struct, kw_only=True):
     """Identifies what the validators must confirm."""
     ready: dict[bytes, bytes] = {}
     """The validators that have confirmed it, each with the digest of its next schema if the version changes."""
+    adopted: bytes = b""
+    """The digest of the last change that the accounts have adopted."""
     excluded: list[bytes] = []
     """The keys to which the genesis denies any power."""
     majority: bool = False
@@ -94,15 +103,15 @@ class Charter(msgspec.Struct, kw_only=True):
         return {key: power for key, power in (self.validators | (change.validators if change else {})).items() if power}
 
     def confirmers(self) -> list[bytes]:
-        """Return the validators that may confirm the pending change. The current ones execute an upgrade's block."""
+        """Return the validators that may confirm the pending change."""
         if (change := self.pending) is None:
             return []
-        return [*(self.validators if change.version else {}) | self.validators_after(change)]
+        return [*(self.validators if _is_new_program(change) else {}) | self.validators_after(change)]
 
     def missing(self) -> list[bytes]:
         """Return the validators whose own confirmation the pending change lacks."""
         change = self.pending or Change()
-        asked = (key for key in self.confirmers() if change.engine or change.version or key not in self.validators)
+        asked = (key for key in self.confirmers() if _is_new_program(change) or key not in self.validators)
         return [key for key in asked if key not in self.ready and key not in change.without]
 
     def confirmed_schema(self, *, majority_before: bool, majority_after: bool) -> bytes | None:
@@ -113,7 +122,7 @@ class Charter(msgspec.Struct, kw_only=True):
         if not digests or len(set(digests)) > 1:
             return None
         groups = [(self.validators_after(change), majority_after)]
-        groups += [(self.validators, majority_before)] if change.version else []
+        groups += [(self.validators, majority_before)] if _is_new_program(change) else []
         agreeing = [key for key, digest in self.ready.items() if digest == digests[0]]
         quorums = (ValidatorSet(ValidatorSet.of(powers).stakes, rule).is_quorum(agreeing) for powers, rule in groups)
         return digests[0] if all(quorums) else None
@@ -143,7 +152,7 @@ class GovernanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     ready: dict[bytes, bytes]
     """The validators that have confirmed it, each with the digest of its next schema if the version changes."""
     waiting_for: list[bytes]
-    """The other validators that may confirm it."""
+    """The validators that have not confirmed it, or have confirmed another schema than most."""
 
 
 _ACCOUNTS, _APPROVALS, _CHARTER, _REVISION = (
@@ -151,6 +160,8 @@ _ACCOUNTS, _APPROVALS, _CHARTER, _REVISION = (
 )
 _ACCOUNT_KEYS, _KEY_LISTS = KeyCodec(_ACCOUNTS, str, _ACCOUNTS), ValueCodec(list[bytes], _ACCOUNTS)
 _APPROVAL_CODECS = KeyCodec(_APPROVALS, str, _APPROVALS), ValueCodec(Change, _APPROVALS)
+_DIGESTS = BUILT_IN + "approved"
+_DIGEST_CODECS = KeyCodec(_DIGESTS, str, _DIGESTS), ValueCodec(bytes, _DIGESTS)
 _CHARTER_CODEC, _NUMBER = ValueCodec(Charter, _CHARTER), ValueCodec(int, _REVISION)
 _NO_CHARTER, _ZERO = _CHARTER_CODEC.encode(Charter()), _NUMBER.encode(0)
 
@@ -169,6 +180,7 @@ class Governance:
         self._state, self._schema, self.__dict__[STATE] = state, schema, state
         self._accounts: Table[str, list[bytes]] = Table(state, _ACCOUNTS, _ACCOUNT_KEYS, _KEY_LISTS)
         self._approvals: Table[str, Change] = Table(state, _APPROVALS, *_APPROVAL_CODECS)
+        self._digests: Table[str, bytes] = Table(state, _DIGESTS, *_DIGEST_CODECS)
 
     @command(renamed_from=BUILT_IN + "approve")
     def approve(self, change: Change | None) -> int:
@@ -180,10 +192,10 @@ class Governance:
             change: The change, or None to withdraw the account's approval.
 
         Returns:
-            The number of approvals that the change still needs. It is 0 if the change is adopted, or alters nothing.
+            The number of approvals that the change still needs. It is 0 if the change is adopted.
 
         Raises:
-            Rejected: The change is invalid, or the application governs.
+            Rejected: The change is invalid or removes something that does not exist, or the application governs.
         """
         return self._approve(change, caller().account)
 
@@ -191,17 +203,31 @@ class Governance:
         charter = self._charter()
         if charter.application_governs:
             raise rejection(ErrorCode.APPLICATION_GOVERNS)
-        self._approvals.pop(account, None)
-        if change is None or _is_same(change, charter.pending) or self._alters_nothing(change):
+        if change is None:
+            self._withdraw(account)
             return 0
+        if (digest := _digest_of(change)) == charter.adopted and (charter.pending or self._alters_nothing(change)):
+            return 0  # the approval is late, and must not linger
         self._require_valid(change)
-        others = sum(_is_same(change, each) for each in self._approvals.values())
-        if (missing := self._threshold() - others - 1) > 0:
-            self._approvals[account] = change
+        unknown = [key.hex() for key, power in change.validators.items() if not (power or key in charter.validators)]
+        if unknown := unknown + [
+            name for name, keys in change.accounts.items() if not (keys or name in self._accounts)
+        ]:
+            raise rejection(ErrorCode.NOTHING_TO_REMOVE, unknown[0])
+        self._withdraw(account)
+        # Only digests are compared, or one account could make each approval expensive with a long one of its own.
+        if (missing := self._threshold() - list(self._digests.values()).count(digest) - 1) > 0:
+            self._approvals[account], self._digests[account] = change, digest
             return missing
         self._approvals.clear()
+        self._digests.clear()
+        charter.adopted = digest
         self._adopt(change)
         return 0
+
+    def _withdraw(self, account: str) -> None:
+        if account in self._digests:
+            del self._approvals[account], self._digests[account]
 
     @command(renamed_from=BUILT_IN + "change_keys")
     def change_keys(self, add: list[PublicKey], remove: list[PublicKey]) -> None:
@@ -248,6 +274,8 @@ class Governance:
             A copy of these.
         """
         charter = deepcopy(self._charter())
+        digests = [*charter.ready.values()]
+        usual = max(digests, key=digests.count, default=b"")
         return GovernanceStatus(
             validators=charter.validators,
             accounts=deepcopy(dict(self._accounts.items())),
@@ -259,7 +287,7 @@ class Governance:
             approvals=deepcopy(dict(self._approvals.items())),
             pending=charter.pending,
             ready=charter.ready,
-            waiting_for=[key for key in charter.confirmers() if key not in charter.ready],
+            waiting_for=[key for key in charter.confirmers() if charter.ready.get(key) != usual],
         )
 
     def _charter(self) -> Charter:
@@ -274,7 +302,7 @@ class Governance:
         charter, count = self._charter(), max(1, len(self._accounts))
         quorum = Quorum.of(FaultModel.CRASH, count)
         suffices = quorum.is_quorum if charter.majority else quorum.is_supermajority
-        return min(charter.threshold, count) or next(k for k in range(count + 1) if suffices(range(k)))
+        return min(charter.threshold, count) or bisect_left(range(count), True, key=lambda k: suffices(range(k)))
 
     def _require_awaited(self, serial: int, schema: bytes | None) -> bytes:
         charter, key = self._charter(), caller().key or b""
@@ -332,6 +360,8 @@ class Governance:
     def _adopt(self, change: Change) -> None:
         charter = self._charter()
         if not change.needs_validators and change != Change():
+            if charter.pending and charter.pending.accounts.keys() & change.accounts.keys():
+                charter.pending, charter.ready = None, {}  # or it would undo this change
             return self._apply(change)
         before, after = (
             each and (each.engine, _options_of(each), each.version, charter.validators_after(each).keys())
@@ -349,7 +379,7 @@ class Governance:
         charter.application_governs = _either(change.application_governs, charter.application_governs)
         charter.limits = msgspec.convert(asdict(charter.limits) | change.limits, Limits)
         for name, keys in change.accounts.items():
-            self._approvals.pop(name, None)  # the account may have been taken over
+            self._withdraw(name)  # the account may have been taken over
             if keys:
                 self._accounts[name] = list(keys)
             else:
@@ -362,8 +392,10 @@ def _options_of(change: Change) -> dict[str, str]:
     return {name: repr(value) for name, value in change.engine_options.items()}
 
 
-def _is_same(change: Change, other: Change | None) -> bool:
-    return other is not None and change == other and _options_of(change) == _options_of(other)
+def _digest_of(change: Change) -> bytes:
+    """Return a digest that does not depend on the order of a dictionary."""
+    values = (asdict(change) | {"engine_options": _options_of(change)}).values()
+    return digest_of("change", [sorted(each.items()) if isinstance(each, dict) else each for each in values])
 
 
 def _either(new: Any, old: Any) -> Any:
