@@ -1,5 +1,7 @@
 """The recheck after a block is bounded, reaches every transaction, and holds up neither blocks nor sweeps."""
 
+from functools import partial
+
 import pytest
 
 from bftkit.chain import Admission
@@ -124,7 +126,7 @@ def test_a_slow_recheck_of_a_full_pool_does_not_keep_propose_from_running():
         node.call_us = {"admit": 1_000 * TICK + 1_000}
     for each in HONEST[:3]:
         submit(world, each)
-        world.expect("the transaction", lambda each=each: each in final(world), 5_000)
+        world.expect("the transaction", partial(lambda one: one in final(world), each), 5_000)
 
 
 def test_a_slow_recheck_leaves_the_sweep_a_share():

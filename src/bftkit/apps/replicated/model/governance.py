@@ -206,7 +206,8 @@ class Governance:
         if change is None:
             self._withdraw(account)
             return 0
-        if (digest := _digest_of(change)) == charter.adopted and (charter.pending or self._alters_nothing(change)):
+        is_pending = (digest := _digest_of(change)) == (charter.pending and _digest_of(charter.pending))
+        if is_pending or (digest == charter.adopted and self._alters_nothing(change)):
             return 0  # the approval is late, and must not linger
         self._require_valid(change)
         unknown = [key.hex() for key, power in change.validators.items() if not (power or key in charter.validators)]

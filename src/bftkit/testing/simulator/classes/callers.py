@@ -1,6 +1,7 @@
 """Callers that send one call to one correct node after another, and readers that wait for a barrier."""
 
 from collections.abc import Generator
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any
@@ -16,7 +17,7 @@ from bftkit.apps.replicated.model.procedures import encode_call
 from bftkit.apps.replicated.node.state import Outcome
 from bftkit.apps.replicated.node.transaction import DEFAULT_LIFETIME_MS, Transaction
 from bftkit.chain.protocol.events import Submitted
-from bftkit.errors import CallConflict, CallExpired, TransactionRejected
+from bftkit.errors import CallConflict, CallExpired, NotReady, TransactionRejected
 from bftkit.testing.simulator.classes.history import answer_of
 from bftkit.testing.simulator.classes.node import ClassNode
 from bftkit.testing.simulator.classes.world import ClassWorld, Process, Wait
@@ -133,7 +134,9 @@ _STATUS = encode_call(Governance.status)
 
 
 def _outcome(node: ClassNode, transaction: Transaction) -> Outcome:
-    return node.ledger.state.outcomes(transaction, node.wall_ms())[0] if node.is_serving else None
+    with suppress(NotReady):  # the execution has failed, which the node is about to report
+        return node.ledger.state.outcomes(transaction, node.wall_ms())[0] if node.is_serving else None
+    return None
 
 
 def _freshness(node: ClassNode, barrier: int) -> bool | None:

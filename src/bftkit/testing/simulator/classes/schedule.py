@@ -177,12 +177,13 @@ class ClassSchedule(ChainSchedule):
                 yield Wait(2 * POLL_MS)
 
     def _draw_pending(self, kind: str) -> Change:
-        """Draw a change that validators must confirm. It names all powers, so it is safe after any other change."""
+        """Draw a change that validators must confirm. It names all members' powers, so it is safe after any other."""
         world, random, change = self.world, self._random, Change(without=self._unreliable() * self._random.randrange(2))
         if kind != "swap":
             correct = [node for node in range(self._candidates) if node not in self._byzantine]
             members = [*random.sample(correct, max(1, len(correct) - random.randrange(3))), *self._byzantine]
-            change = replace(change, validators=dict(world.stakes(self._draw_powers(members))))
+            stakes, present = dict(world.stakes(self._draw_powers(members))), self._latest().charter.validators
+            change = replace(change, validators={key: each for key, each in stakes.items() if each or key in present})
         if kind != "stake" and not self._has_rollout:
             choice = random.choice(self._engines)
             change = replace(change, engine=choice.name, engine_options=json.loads(choice.options))
