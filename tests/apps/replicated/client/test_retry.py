@@ -45,6 +45,11 @@ def test_after_a_possible_delivery_every_failure_is_an_unknown_outcome():
         assert error.call is CALL
 
 
+def test_a_timeout_names_the_lack_of_a_quorum_as_a_possible_cause():
+    for call in (CALL, None):
+        assert "may lack a quorum (see /readyz)" in str(outcome(["lost"], call)[0])
+
+
 def test_a_repeated_call_is_in_doubt_from_the_start():
     for codes in [(), *itertools.product(set(CODES) - {"conflict"}, repeat=2)]:
         assert isinstance(outcome(codes, is_repeat=True)[0], OutcomeUnknown), codes

@@ -105,6 +105,21 @@ async def test_malformed_requests_are_refused_and_change_nothing():
         assert await site.node.call(Market.page) == {}
 
 
+async def test_a_problem_says_how_to_correct_a_common_mistake():
+    async with running() as site:
+        for response, advice in [
+            (await site.get("/events"), "need a WebSocket"),
+            (await site.get("/watch/balance"), "need a WebSocket"),
+            (await site.request("POST", "/calls/deposit", data={"name": "al"}), "must be a JSON object"),
+            (await site.request("POST", "/proofs", data={"field": "motto"}), "must be a JSON object"),
+            (await site.call("approve"), "bftkit.approve"),
+            (await site.get("/calls/Governance.status"), "bftkit.status"),
+            (await site.request("POST", "/proofs", json={"table": "x", "key": 1}), "no table or field 'x'"),
+            (await site.post("/transactions", b"", ""), "needs a token with the right relay"),
+        ]:
+            assert advice in response.json()["detail"]
+
+
 async def test_a_signed_transaction_is_relayed_and_runs_once():
     async with running() as site:
         key = SigningKey.generate()

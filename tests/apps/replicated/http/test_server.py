@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from bftkit import Cluster
+from bftkit import Cluster, Genesis, Node, SigningKey, ValidatorConfig
 from bftkit.apps.replicated.http import HttpConfig, serve
 from bftkit.errors import ConfigurationError
 from tests.apps.replicated.http.parts import Market, message_of, rest_of, result_of, running, site_at
@@ -105,6 +105,14 @@ async def test_a_cancelled_server_leaves_no_task_and_no_socket():
         writer.close()
         assert not [task for task in asyncio.all_tasks() if "run_asgi" in repr(task)]
         async with serve(cluster.nodes[0], HttpConfig(site.url.removeprefix("http://"), public=True)):
+            pass
+
+
+async def test_a_node_without_an_account_names_the_key_that_signs_its_calls(tmp_path):
+    key, call_key = SigningKey.generate(), SigningKey.generate()
+    node = Node(ValidatorConfig(Genesis("a", {key.public_key: 1}), tmp_path), key, Market(), call_key=call_key)
+    with pytest.raises(ConfigurationError, match=f"{call_key.public_key.hex()}.*pass `call_key`"):
+        async with serve(node, HttpConfig("127.0.0.1:0", tokens=tmp_path / "tokens.json")):
             pass
 
 

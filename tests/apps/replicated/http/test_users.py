@@ -161,8 +161,11 @@ async def test_the_token_file_has_no_secret_and_refuses_what_is_ambiguous(tmp_pa
     for arguments in [("acme", "eve"), ("acme", ""), ("acme", "a\n"), ("Acme", "bob"), ("acme", "bob", "admin")]:
         with pytest.raises(ConfigurationError):
             tokens.add(*arguments)
-    with pytest.raises(ConfigurationError, match="no token named 'bob'"):
-        tokens.revoke("bob")
+    with pytest.raises(ConfigurationError, match="separate string"):
+        tokens.add("acme", "bob", ["read"])
+    with pytest.raises(ConfigurationError, match="not the token itself") as raised:
+        tokens.revoke(token)
+    assert token not in f"{raised.value} {raised.value.__cause__}"
     (tmp_path / "tokens.json.lock").touch(exist_ok=False)
     with pytest.raises(ConfigurationError, match="another program"):
         tokens.revoke("eve")

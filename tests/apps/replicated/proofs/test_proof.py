@@ -42,6 +42,8 @@ def test_requests_and_proofs_are_bounded_data():
     assert Proof.decode(proof.encode()) == proof == msgspec.json.decode(msgspec.json.encode(proof), type=Proof)
     for data in (b"", b"\x91" * 100_000, proof.encode()[:-1]):
         assert code_of(Proof.decode, data) == ErrorCode.PROOF_MALFORMED
+    with pytest.raises(TypeError, match="fromhex"):
+        Proof.decode(proof.encode().hex())
     for request in ({}, {"row": b"a", "lane": "a"}):
         with pytest.raises(ValueError, match="either a row or a lane"):
             ProofRequest(**request)

@@ -129,7 +129,8 @@ class Retry:
         """
         urls, pause_s, self._pause_s = self._route.urls, self._pause_s, 0.0
         if (remaining_s := self._deadline - now - pause_s) <= 0:
-            raise self._hedged(NotReady(f"no node has answered within {self._timeout_s:g} s; {self.reason}"))
+            hint = "if the nodes are running, the chain may lack a quorum (see /readyz)"
+            raise self._hedged(NotReady(f"no node has answered within {self._timeout_s:g} s; {self.reason}; {hint}"))
         part_s = self._timeout_s / min(len(urls), 3)
         return Attempt(urls[self._index], pause_s, min(remaining_s, part_s, LONGEST_ATTEMPT_S))
 

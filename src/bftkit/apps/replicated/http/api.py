@@ -25,7 +25,7 @@ from bftkit.apps.replicated.http.problems import PROBLEM_JSON, Problem, ProblemC
 from bftkit.apps.replicated.http.streams import Stream, Streams
 from bftkit.apps.replicated.http.tokens import READ, RELAY
 from bftkit.apps.replicated.http.users import User, Users
-from bftkit.apps.replicated.model.procedures import Procedure
+from bftkit.apps.replicated.model.procedures import BUILT_IN, Procedure
 from bftkit.apps.replicated.node.node import Node
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import CommandFailed, NotReady, Rejected, TransactionRejected
@@ -138,6 +138,8 @@ class Api:
 
     async def _route(self, request: Request, user: User) -> Response:
         name, slash, rest = request.scope["path"][1:].partition("/")
+        if name in ("events", "watch"):
+            raise Problem(ProblemCode.NOT_FOUND, "/events and /watch/NAME need a WebSocket")
         if name + slash not in self._routes:
             raise Problem(ProblemCode.NOT_FOUND, "no such route; /openapi.json lists the routes")
         methods, rights, route = self._routes[name + slash]
@@ -166,8 +168,10 @@ class Api:
             with anyio.move_on_after(self._config.timeout_s), suppress(NotReady):
                 await self._node.validator.barrier()
         if (procedure := self._node.procedures.get(name)) is None:
-            program = self._node.program
-            raise Problem(ProblemCode.NOT_FOUND, f"version {program.version} of {program.name} has no method {name!r}")
+            program, built_in = self._node.program, BUILT_IN + name.removeprefix("Governance.")
+            missing = f"version {program.version} of {program.name} has no method {name!r}"
+            hint = f"; the method of Governance is {built_in}" if built_in in self._node.procedures else ""
+            raise Problem(ProblemCode.NOT_FOUND, missing + hint)
         return procedure
 
     async def _from_url(self, user: User, procedure: Procedure, parameters: dict[str, str]) -> tuple[bytes, bool]:

@@ -97,6 +97,13 @@ def is_composite(annotation: Any) -> bool:
     return any(isinstance(getattr(each, "type", each), _COMPOSITE) for each in getattr(kind, "types", (kind,)))
 
 
+def _parse_body(body: bytes) -> Any:
+    try:
+        return parse_json(body)
+    except ValueError as error:
+        raise ValueError(f"the body must be a JSON object: {error}") from None
+
+
 class JsonCalls:
     """Encodes the calls of one procedure from arguments by name.
 
@@ -118,7 +125,7 @@ class JsonCalls:
 
     def from_body(self, body: bytes) -> bytes:
         """Encode a call from a JSON object, or raise a Problem."""
-        return self._encode(lambda: parse_json(body or b"{}"))
+        return self._encode(lambda: _parse_body(body or b"{}"))
 
     def from_url(self, parameters: Mapping[str, str]) -> bytes:
         """Encode a call from the parameters of a URL, or raise a Problem."""
@@ -169,12 +176,14 @@ class Version:
         try:
             if not is_json:
                 return msgspec.msgpack.decode(body, type=ProofRequest)
-            given = msgspec.convert(parse_json(body), dict[str, Any])
+            given = msgspec.convert(_parse_body(body), dict[str, Any])
             if "row" in given:
                 raise ValueError("name the row with `table` and `key`, or with `field`")
             if (is_table := "table" in given) or "field" in given:
                 field = self.program.fields.get(name := given.pop("table" if is_table else "field"))
-                if field is None or (field.schema.keys is not None) != is_table or ("key" in given) != is_table:
+                if field is None:
+                    raise ValueError(f"{self.program.name} has no table or field {name!r}")
+                if (field.schema.keys is not None) != is_table or ("key" in given) != is_table:
                     raise ValueError(f"{name!r} must be a `table` with a `key`, or a plain `field` without one")
                 given["row"] = field.row
                 if field.schema.keys is not None:

@@ -68,7 +68,11 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
     except RuntimeError:
         raise ConfigurationError("the HTTP API needs asyncio or uvloop; it does not run on trio") from None
     if config.tokens is not None and not node.account:
-        raise ConfigurationError("tokens are valid only at the nodes of their account; pass `account` to the Node")
+        key = node._call_key.public_key.hex()  # noqa: SLF001 - only this message needs the key
+        raise ConfigurationError(
+            f"tokens need an account, but this node signs with {key}, which no account of the genesis has; "
+            "pass `call_key` to the Node, or `account` if the key was added later"
+        )
     api, connections = _parts(node, config)
     with _listen(config) as listener, single_error():
         host, port = split_address(config.listen)[0], listener.getsockname()[1]

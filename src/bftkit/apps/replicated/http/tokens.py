@@ -91,6 +91,8 @@ class TokenFile:
         Raises:
             ConfigurationError: An argument or the file is invalid, the name is in use, or the file cannot be written.
         """
+        if not all(isinstance(each, str) for each in rights):
+            raise ConfigurationError('pass each right as a separate string: add(account, name, "read", "write")')
         text = f"{account}.{secrets.token_urlsafe(32)}"
         granted = tuple(sorted(set(rights))) or (READ, RELAY, WRITE)
         self._change(lambda tokens: [*tokens, Token(account, name, digest_of_token(text), granted)])
@@ -108,7 +110,8 @@ class TokenFile:
 
         def without(tokens: list[Token]) -> list[Token]:
             if all(each.name != name for each in tokens):
-                raise ValueError(f"it has no token named {name!r}")
+                # The argument may be a live token, so the message must not repeat it.
+                raise ValueError("no token has this name; pass a name that `rights()` lists, not the token itself")
             return [each for each in tokens if each.name != name]
 
         self._change(without)

@@ -127,6 +127,9 @@ class Users:
             if origin is not None and origin not in origins and "*" not in origins:
                 raise Problem(ProblemCode.FORBIDDEN, "the request's origin is not in the node's `origins`")
             return self._anonymous
+        if not shown and request.scope["path"] == "/transactions":
+            needed = f"this node is not public, so even a signed transaction needs a token with the right {RELAY}"
+            raise Problem(ProblemCode.UNAUTHORIZED, needed)
         scheme, _, text = shown[0].partition(" ") if len(shown) == 1 else ("", "", "")
         if scheme.lower() != "bearer":
             raise Problem(ProblemCode.UNAUTHORIZED, "send one token, as `Authorization: Bearer TOKEN`")

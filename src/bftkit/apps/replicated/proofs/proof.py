@@ -129,7 +129,10 @@ class Proof(WireStruct, frozen=True):
 
         Raises:
             Rejected: With the code `PROOF_MALFORMED`.
+            TypeError: `data` is not bytes.
         """
+        if not isinstance(data, bytes | bytearray | memoryview):
+            raise TypeError('a proof is bytes; for a JSON response, pass bytes.fromhex(answer["proof"])')
         nest(VERIFICATION_FRAMES)
         try:
             return msgspec.msgpack.decode(data, type=Proof)
