@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.docs.pages import BLOCK, Page, text_of
+from tests.docs.pages import BLOCK, Page, blocks_of, text_of
 from tests.ports import base_port
 
 
@@ -36,5 +36,12 @@ def test_the_database_holds_the_sum(page: Page) -> None:
 @pytest.mark.processes
 @pytest.mark.page("docs/library/serve-http.md")
 def test_the_http_guide_runs(page: Page) -> None:
-    page.replacements["8080"] = base_port()
+    first = int(base_port())
+    ports = 26656, 26657, 8080, 8081, 8082
+    page.replacements |= {f":{port}": f":{first + index}" for index, port in enumerate(ports, 2)}
+    page.run(before="kill $MEMBERS")
+    (outsider,) = (each for each in blocks_of(text_of("docs/library/proofs.md"), "python") if "# outsider.py" in each)
+    (page.directory / "outsider.py").write_text(outsider)
+    ask = """curl -s --oauth2-bearer $(cat acme/admin.token) $ACME/proofs -d '{"table": "accounts", "key": "eve"}'"""
+    assert "eve: None" in page.shell(f"{ask} | python outsider.py")
     page.run()
