@@ -1,20 +1,23 @@
 """Adding and dropping indexes in an upgrade, and extending the enums in keys."""
 
+from contextlib import aclosing
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import reduce
 from typing import Annotated, Any, cast
 
+import anyio
 import pytest
 
-from bftkit import CommandFailed, Index, Rejected, Replicated, Table, command, query
-from bftkit.apps.replicated import retired
+from bftkit import Cluster, CommandFailed, Index, Rejected, Replicated, Table, command, query
+from bftkit.apps.replicated import Change, Governance, retired
 from bftkit.apps.replicated.model import schema
 from bftkit.apps.replicated.model.indexes import backfill
 from bftkit.apps.replicated.model.indexes.entries import INDEX_ROWS
 from bftkit.apps.replicated.model.machine import interface_of
 from tests.apps.replicated.model.hosted import Hosted
 from tests.apps.replicated.model.test_schema import compared, running, successor
+from tests.apps.replicated.node.parts import PATIENCE_S
 from tests.apps.replicated.state.states import CountingDatabase, small_nodes
 
 
@@ -225,3 +228,31 @@ def test_blocks_without_commands_complete_an_index(monkeypatch):
     assert sandbox.call(Indexed.living_in, "Chur") == [0, 1, 2, 3, 9]
     sandbox.call(Indexed.leave, None)
     assert sandbox.call(Indexed.living_in, "Chur") == []
+
+
+@pytest.mark.full
+@pytest.mark.anyio
+async def test_an_idle_cluster_completes_an_index_and_a_watch_follows_it(short_steps):
+    async def is_complete():
+        try:  # a query causes no block
+            return cluster.nodes[0].program.version == 2 and await calls.call(Indexed.living_in, "Chur")
+        except Rejected:
+            return False
+
+    upgraded = successor(Indexed, Plain)
+    async with Cluster.in_memory(4, Plain) as cluster:
+        calls = cluster.within(PATIENCE_S)
+        for index in range(4):
+            await cluster.stop_node(index)
+            await cluster.start_node(index, upgraded)
+            await calls.call(Plain.move, index, "Chur")
+        await calls.call(Governance.approve, Change(version=2))
+        with anyio.fail_after(PATIENCE_S):
+            while not await is_complete():
+                await anyio.sleep(0.01)
+            async with aclosing(cluster.watch(Indexed.living_in, "Chur")) as answers:
+                assert await anext(answers) == [0, 1, 2, 3]
+                await calls.call(Indexed.move, 9, "Chur")
+                assert await anext(answers) == [0, 1, 2, 3, 9]
+                await calls.call(Indexed.leave, None)
+                assert await anext(answers) == []
