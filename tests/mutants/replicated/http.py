@@ -1,11 +1,14 @@
 """The rules by which the HTTP API admits a caller, broken on purpose."""
 
-from tests.apps.replicated.http import test_api as api, test_users as users
+from tests.apps.replicated.http import test_api as api, test_connections as connections, test_users as users
 from tests.mutants.runner import Mutant, fails, rewriting
 
 _RIGHTS = users.test_each_right_allows_only_its_own_routes_and_methods
 _PRIVATE = users.test_the_api_is_private_by_default
 _REVOCATION = users.test_revocation_refuses_the_next_request_and_ends_the_open_websockets
+_DEFAULTS = api.test_a_call_with_a_key_has_number_1_and_expires_in_a_minute_by_default
+_BODY = connections.test_a_body_is_bounded_whether_or_not_it_declares_its_size
+_EVICTION = connections.test_a_new_connection_displaces_the_oldest_idle_one_of_the_larger_group
 
 
 def _mutant(name, breaks, target, old, new, test) -> Mutant:
@@ -108,6 +111,86 @@ MUTANTS = [
         "Call(user.name,",
         'Call("",',
         api.test_an_idempotency_key_is_a_lane_of_its_token,
+    ),
+    _mutant(
+        "a key's default number is 2",
+        "`Bftkit-Number` is 1 by default.",
+        "api:Api._submit",
+        "number, 1)",
+        "number, 2)",
+        _DEFAULTS,
+    ),
+    _mutant(
+        "a key's call lives for ten minutes",
+        "`Bftkit-Expires` is a minute from now by default.",
+        "api:Api._submit",
+        "+ DEFAULT_EXPIRY_MS",
+        "+ 600_000",
+        _DEFAULTS,
+    ),
+    _mutant(
+        "a token has any number of requests",
+        "A token has at most `max_requests` requests and WebSockets.",
+        "users:User.request",
+        "self._requests >= limit",
+        "False",
+        users.test_a_token_at_its_limit_does_not_stop_the_others,
+    ),
+    _mutant(
+        "a token leaves any number of bytes unread",
+        "The unread responses of a token are bounded.",
+        "users:User._has_room",
+        "self._unsent_bytes <= MAX_UNSENT_BYTES",
+        "True",
+        users.test_a_user_with_too_many_unread_bytes_gets_only_small_responses,
+    ),
+    _mutant(
+        "only a declared size is too large",
+        "A chunked body is bounded too.",
+        "api:Api._body",
+        "max(size, declared)",
+        "declared",
+        _BODY,
+    ),
+    _mutant(
+        "only a received size is too large",
+        "A body that declares too many bytes is refused.",
+        "api:Api._body",
+        "max(size, declared)",
+        "size",
+        _BODY,
+    ),
+    _mutant(
+        "connections are not bounded",
+        "At most `max_connections` are open.",
+        "connections:Connections._add",
+        "len(self.open) >= self._limit",
+        "False",
+        _EVICTION,
+    ),
+    _mutant(
+        "a new connection is refused",
+        "Silent peers cannot lock out a new caller.",
+        "connections:Connections._add",
+        "next(iter(larger), connection)",
+        "connection",
+        _EVICTION,
+    ),
+    _mutant(
+        "strangers displace a user's connection",
+        "The larger group of idle connections loses one.",
+        "connections:Connections._add",
+        "max(self._idle",
+        "min(self._idle",
+        _EVICTION,
+    ),
+    _mutant(
+        "a held connection is displaced",
+        "Only an idle connection makes room for a new one.",
+        "connections:Connections.remove_idle",
+        ".pop(connection, None)",
+        ".get(connection)",
+        _EVICTION,
     ),
     Mutant(
         "http: one refused call refuses its transaction",

@@ -12,6 +12,7 @@ from tests.mutants.runner import Mutant, fails, rewriting
 
 _LANES, _GOVERNANCE, _STATE = "execution.lanes:", "model.governance:", "node.state:State."
 _APPLICATION = "node.application:ClassApplication."
+_SENDER = "node.sender:Sender."
 
 _SIGNED = app.test_a_block_has_only_signed_transactions
 _QUOTAS = app.test_a_block_has_at_most_the_quota_of_each_account_and_of_all_other_keys
@@ -28,6 +29,9 @@ _CONFIRMS = governance.test_only_a_coming_validator_confirms_and_only_the_pendin
 _EITHER = governance.test_either_the_application_or_the_accounts_govern
 _UPGRADE = governance.test_readers_see_an_upgrade_only_after_the_commit_of_the_last_confirmation
 _INVISIBLE = node.test_an_executed_block_is_invisible_until_its_commit_and_a_stop_forgets_it
+_LIMIT = reading.test_a_query_ends_at_its_first_row_after_the_limit
+_AT_ONCE = sender.test_a_call_is_signed_at_once_and_those_that_arrive_meanwhile_share_the_next_transaction
+_SKIP = app.test_a_skipped_call_or_hook_has_no_effect_in_its_block_and_runs_in_the_next
 
 # Each row has the rule, the function, its text, what replaces that, and the test with its arguments.
 # fmt: off
@@ -144,6 +148,27 @@ _RULES = [
     ("a removal outranks a pending change", _GOVERNANCE + "Governance._adopt", "if charter.pending and", "if False and",
      governance.test_a_pending_change_cannot_bring_back_an_account_that_was_removed_later),
     ("readers use the committed version", _STATE + "_show", "self._rows.generation += 1", "pass", _UPGRADE),
+    ("a query has a time limit", _STATE + "_within", "else limit_s", "else 1e9", _LIMIT, False, 5),
+    ("a waiting block shortens a query", _STATE + "_within", "if self._is_wanted", "if False", _LIMIT, True, 0.3),
+    ("a block shows that it waits", _STATE + "_before_queries",
+     "self._is_wanted = True\n        with self._rows.lock, _unwrapped():", "with self._rows.lock:",
+     reading.test_a_block_asks_for_the_lock_before_it_waits_for_it),
+    ("readers get half of the time", "node.readers:Readers._timed", "2 * ", "",
+     reading.test_each_read_is_followed_by_a_pause_of_its_length),
+    ("a watch passes the barrier", "node.node:Node.answers", "stale=stale", "stale=True",
+     node.test_a_watch_passes_the_barrier_unless_it_may_be_stale),
+    ("an idle node signs at once", _SENDER + "run", "if self._flights and ", "if ", _AT_ONCE),
+    ("a busy node collects calls", _SENDER + "run", "if self._flights and ", "if False and ", _AT_ONCE),
+    ("few transactions are in flight", _SENDER + "run", " or self._flights >= MAX_FLIGHTS", "",
+     sender.test_a_slow_block_holds_up_no_call_until_a_bounded_number_of_transactions_is_in_flight),
+    ("a batch has a bounded size", _SENDER + "_next_batch", "room < 0", "False",
+     sender.test_a_transaction_is_bounded, 3, 60_000, 2),
+    ("a batch has a bounded number of calls", _SENDER + "_next_batch", "len(waiters) == most", "False",
+     sender.test_a_transaction_has_at_most_the_quota_of_its_account),
+    ("a skipped call does not run", _STATE + "_run", "elif is_skipped:", "elif False:", _SKIP, "write", ["a"], 2),
+    ("a skip ends with its last block", _STATE + "_run", " <= each.last", "", _SKIP, "write", ["a"], 2),
+    ("a skipped hook does not run", "execution.user_code:CommandRunner._run_hook", "hook.name in self.skipped", "False",
+     _SKIP, "count", ["a", "a"], 1),
 ]
 # fmt: on
 

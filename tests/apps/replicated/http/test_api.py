@@ -2,16 +2,19 @@
 
 import json
 
+import anyio
 import msgspec
 import pytest
 
-from bftkit import SigningKey, query
+from bftkit import Genesis, Node, SigningKey, ValidatorConfig, query
 from bftkit.apps.replicated import Caller, Governance, Proof, ProofRequest, encode_call
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.model.schema import decode_schema
 from bftkit.apps.replicated.node.transaction import Transaction, sign
-from bftkit.chain import Block, Certificate
+from bftkit.chain import Block, Certificate, MemoryStorage
+from bftkit.chain.protocol import barrier
+from bftkit.errors import NoQuorum
 from tests.apps.replicated.http.parts import (
     PATIENCE_S,
     Market,
@@ -78,6 +81,19 @@ async def test_an_idempotency_key_is_a_lane_of_its_token():
         expired = {"Idempotency-Key": "old", "Bftkit-Expires": "1"}
         assert code_of(await site.call("deposit", None, expired, name="al", amount=1)) == (410, "expired")
         assert await site.node.call(Market.balance, "al") == 5
+
+
+async def test_a_call_with_a_key_has_number_1_and_expires_in_a_minute_by_default():
+    async def submit_call(call, timeout):
+        calls.append(call)
+        return await submit(call, timeout=timeout)
+
+    async with running() as site:
+        calls, submit, site.node.submit_call = [], site.node.submit_call, submit_call
+        before_ms = site.node.now_ms()
+        assert result_of(await site.call("who", None, {"Idempotency-Key": "k"}))
+        assert calls[0].number == 1
+        assert before_ms <= calls[0].expires_ms - 60_000 <= site.node.now_ms()
 
 
 async def test_malformed_requests_are_refused_and_change_nothing():
@@ -201,6 +217,32 @@ async def test_a_node_without_a_quorum_is_alive_but_serves_only_stale_reads():
         while (await site.get("/readyz", "")).status_code != 503:
             await site.get("/calls/balance?name=al")
         assert (await site.get("/livez", "")).status_code == 200
+
+
+async def test_a_full_node_that_no_quorum_admits_says_so_and_serves_only_stale_reads(monkeypatch):
+    def node(key, *seeds, account=None, **settings):
+        addresses = [each.validator.address for each in seeds]
+        settings |= {"listen": "127.0.0.1:0", "seeds": addresses, "leader_timeout_ms": 100}
+        return Node(ValidatorConfig(genesis, MemoryStorage(), workers=0, **settings), key, Market(), account=account)
+
+    monkeypatch.setattr(barrier, "DIALLING_MS", 0)
+    keys = [SigningKey.generate() for _ in range(3)]
+    genesis, request = Genesis("closed", {keys[0].public_key: 1}), encode_call(Market.balance, "al")
+    async with (
+        node(keys[0], allowed_peers=[keys[1].public_key]) as validator,
+        node(keys[1], validator, public=True) as sentry,
+        node(keys[2], sentry, account="acme") as full,
+        site_at(full) as site,
+    ):
+        await validator.within(PATIENCE_S).call(Market.deposit, "al", 1)
+        with anyio.fail_after(PATIENCE_S):
+            await full.validator.wait_for_height(validator.validator.status().height)
+        with pytest.raises(NoQuorum, match="0 of 1 validators"):
+            await full.query(request, timeout=PATIENCE_S)
+        assert await full.query(request, stale=True) == b"\x01"
+        refusal = await site.get("/calls/balance?name=al")
+        assert code_of(refusal) == (503, "not_ready") and "0 of 1 validators" in refusal.json()["detail"]
+        assert result_of(await site.get("/calls/balance?name=al&stale=true")) == 1
 
 
 class NextMarket(Market, name="Market", version=2, previous=Market):

@@ -3,6 +3,7 @@
 import logging
 from contextlib import AsyncExitStack
 from functools import partial
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -86,6 +87,23 @@ async def test_silent_connections_displace_neither_a_websocket_nor_a_new_caller(
         assert result_of(await site.call("deposit", name="al", amount=1)) == 1
         assert (await message_of(socket))["events"]
         assert "bftkit_http_connections 8.0" in (await site.get("/metrics")).text
+
+
+async def test_a_new_connection_displaces_the_oldest_idle_one_of_the_larger_group():
+    def connect():
+        server._add(SimpleNamespace(close=lambda: None), ("127.0.0.1", 0), SimpleNamespace(start_soon=lambda *_: None))
+        return list(server.open)[-1]
+
+    async def application(scope, receive, send): ...
+
+    server = connections.Connections(application, 4, None)
+    held, spare, oldest, other = (connect() for _ in range(4))
+    with spare.held("the token eve"):
+        pass
+    with held.held("the token eve"):
+        new = connect()
+        assert list(server.open) == [held, spare, other, new]
+        assert oldest.lifetime.cancel_called
 
 
 async def test_unread_responses_count_against_their_token_only(monkeypatch):

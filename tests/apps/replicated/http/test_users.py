@@ -7,6 +7,8 @@ import pytest
 
 from bftkit.apps.replicated import encode_call
 from bftkit.apps.replicated.http import TokenFile
+from bftkit.apps.replicated.http.problems import Problem
+from bftkit.apps.replicated.http.users import MAX_UNSENT_BYTES, SMALL_BYTES, User
 from bftkit.errors import ConfigurationError
 from tests.apps.replicated.http.parts import Market, code_of, message_of, rest_of, result_of, running
 from tests.apps.replicated.http.test_api import signed
@@ -151,6 +153,14 @@ async def test_a_token_at_its_limit_does_not_stop_the_others():
                 await site.logs(f"{title} has reached its limit")
             while (await site.get("/status", token)).status_code != 200:
                 await anyio.sleep(0.01)
+
+
+async def test_a_user_with_too_many_unread_bytes_gets_only_small_responses():
+    user = User(None)
+    with user.holding(MAX_UNSENT_BYTES + 1), user.holding(SMALL_BYTES), pytest.raises(Problem, match="unread"):
+        user.holding(SMALL_BYTES + 1).__enter__()
+    with user.holding(SMALL_BYTES + 1):
+        pass
 
 
 async def test_the_token_file_has_no_secret_and_refuses_what_is_ambiguous(tmp_path):

@@ -363,6 +363,15 @@ def test_a_poisonous_call_or_hook_is_named_and_can_be_skipped(method, name, capl
     )
 
 
+@pytest.mark.parametrize(("name", "entries", "blocks"), [("write", ["a"], 2), ("count", ["a", "a"], 1)])
+def test_a_skipped_call_or_hook_has_no_effect_in_its_block_and_runs_in_the_next(name, entries, blocks):
+    chain = Blocks(skip=[f"2/{name}"])
+    before = chain.call(Diary.seen)[0]
+    for _ in range(2):
+        chain.run(chain.signed())
+    assert (chain.entries, chain.call(Diary.seen)[0] - before) == (entries, blocks)
+
+
 @pytest.mark.parametrize("head", [b"\x92\xa5", b"\xdc\0\2\xd9\5", b"\xdd\0\0\0\2\xda\0\5", b"\x92\xdb\0\0\0\5"])
 def test_the_name_of_a_call_depends_neither_on_its_encoding_nor_on_its_arguments(head):
     assert name_in(head + b"write\xa1a") == name_in(head + b"write" + b"\x91" * 50_000) == "write"

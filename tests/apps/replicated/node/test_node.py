@@ -29,7 +29,7 @@ from bftkit import (
     genesis,
     query,
 )
-from bftkit.apps.replicated import ErrorCode, Limits, encode_call
+from bftkit.apps.replicated import Call, ErrorCode, Limits, encode_call
 from bftkit.apps.replicated.model.calls import value_in
 from bftkit.apps.replicated.model.procedures import procedure_of
 from bftkit.apps.replicated.node.state import DATABASE_FILE
@@ -212,6 +212,16 @@ async def test_a_watch_yields_each_change_and_ends_with_the_node():
             await anext(watch)
 
 
+async def test_a_watch_passes_the_barrier_unless_it_may_be_stale():
+    async def barrier():
+        await call(node, Diary.write, "a")  # a block that the node gets only while it waits at the barrier
+
+    async with Group(1).node() as node:
+        node.validator.barrier = barrier
+        async with aclosing(node.stale.watch(Diary.read)) as stale, aclosing(node.watch(Diary.read)) as fresh:
+            assert (await anext(stale), await anext(fresh)) == ([], ["a"])
+
+
 async def test_a_watch_ends_if_the_node_begins_to_stop_at_the_barrier(monkeypatch):
     async def stop(timeout, stale):
         node._sender = None
@@ -356,6 +366,25 @@ async def test_a_full_disk_stops_the_node_and_loses_nothing(monkeypatch):
             await call(node, Diary.write, "a")
     async with group.node() as node:
         assert await call(node, Diary.read) == ["a"]
+
+
+async def test_a_node_that_skips_a_poisonous_call_continues_its_chain():
+    class Poisoned(Diary):
+        @command
+        def crash(self) -> None:
+            raise MemoryError
+
+    group = Group(1)
+    with pytest.raises(ApplicationError) as stop:
+        async with group.node(0, Poisoned()) as node:
+            poison = Call("", "lane", 1, node.now_ms() + 600_000, encode_call(Poisoned.crash))
+            await node.submit_call(poison, timeout=PATIENCE_S)
+    assert 'skip=["2/crash"]' in stop.value.__notes__[0]
+    async with group.node(0, Poisoned(), skip=["2/crash"]) as node:
+        assert await call(node, Diary.write, "a") == 1
+        with pytest.raises(Rejected) as skipped:
+            await node.submit_call(poison, timeout=PATIENCE_S)
+        assert skipped.value.code == ErrorCode.SKIPPED
 
 
 async def test_a_fault_of_the_machine_stops_the_node_and_hides_the_half_of_the_block():

@@ -3,13 +3,15 @@
 import threading
 import time
 from contextlib import aclosing
+from functools import partial
+from types import SimpleNamespace
 
 import anyio
 import pytest
 
 from bftkit import NotReady, query
 from bftkit.apps.replicated import EventBlock, encode_call
-from bftkit.apps.replicated.node import events, state
+from bftkit.apps.replicated.node import events, readers as readers_module, state
 from bftkit.apps.replicated.node.events import EventFeed
 from bftkit.apps.replicated.node.readers import Readers
 from bftkit.errors import BlockPruned
@@ -29,6 +31,12 @@ class Slow(Diary):
                 self.entries.get(len(runs))
             except Exception:  # noqa: S112 - an interruption must pass this
                 continue
+
+    @query
+    def scan(self) -> None:
+        for key in range(100):
+            runs.append("scan")
+            self.entries.get(key)
 
     @query
     def counted(self) -> int:
@@ -141,6 +149,46 @@ def test_a_block_cuts_a_long_query_short(monkeypatch):
         time.sleep(0.001)
     assert chain.call(Diary.write, "a") == 1 and time.monotonic() - started < PATIENCE_S
     thread.join()
+
+
+@pytest.mark.parametrize(("is_wanted", "limit_s"), [(False, 5), (True, 0.3)])
+def test_a_query_ends_at_its_first_row_after_the_limit(is_wanted, limit_s):
+    chain, row_s = Blocks(Slow), 0.125
+    runs.clear()
+    chain.state._is_wanted = is_wanted
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(NotReady, match="interrupted"):
+        patch.setattr(state, "time", SimpleNamespace(monotonic=lambda: len(runs) * row_s))
+        chain.call(Slow.scan)
+    assert limit_s < len(runs) * row_s <= limit_s + row_s
+
+
+def test_a_block_asks_for_the_lock_before_it_waits_for_it():
+    class WatchedLock:
+        def __enter__(self):
+            wanted.append(chain.state._is_wanted)
+
+        def __exit__(self, *_):
+            pass
+
+    chain, wanted = Blocks(), []
+    block = chain.block(chain.signed())
+    chain.state._rows.lock = WatchedLock()
+    chain.application.execute(block)
+    assert wanted[0] and not chain.state._is_wanted
+
+
+@pytest.mark.anyio
+async def test_each_read_is_followed_by_a_pause_of_its_length():
+    async def sleep(seconds):
+        pauses.append(seconds)
+
+    readers, reads, pauses = Readers(threading.RLock()), [], []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(readers_module, "time", SimpleNamespace(monotonic=lambda: sum(reads) + sum(pauses)))
+        patch.setattr(readers_module, "anyio", SimpleNamespace(sleep=sleep, Lock=anyio.Lock, to_thread=anyio.to_thread))
+        for seconds in (1, 3, 2):
+            await readers.run("", partial(reads.append, seconds))
+    assert pauses == [1, 3]
 
 
 @pytest.mark.anyio

@@ -1,5 +1,6 @@
 """Each call is executed at most once and gets its own result, whatever becomes of the transactions that carry it."""
 
+import dataclasses
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
@@ -72,6 +73,7 @@ async def test_a_call_is_signed_at_once_and_those_that_arrive_meanwhile_share_th
     async with scripted() as script:
         for command in (b"a", b"b", b"c"):
             await script.order(command)
+        assert script.sent == [[b"a"]]
         await script.execute(0)
         assert script.outcomes == {b"a": b"A"}
         await script.execute(1)
@@ -82,7 +84,8 @@ async def test_a_slow_block_holds_up_no_call_until_a_bounded_number_of_transacti
     async with scripted(0) as script:
         for number in range(MAX_FLIGHTS + 2):
             await script.order(b"%d" % number)
-            await until(lambda: len(script.sent) == min(number + 1, MAX_FLIGHTS))  # noqa: B023
+            await until(lambda: len(script.sent) >= min(number + 1, MAX_FLIGHTS))  # noqa: B023
+        assert len(script.sent) == MAX_FLIGHTS
         await script.execute(3)
         await until(lambda: len(script.sent[-1]) == 2)
 
@@ -146,6 +149,14 @@ async def test_a_transaction_is_bounded(count, length, fitting):
         for index in range(2):
             await script.execute(index)
         assert list(map(len, script.sent)) == [1, fitting, count - fitting]
+
+
+async def test_a_transaction_has_at_most_the_quota_of_its_account():
+    async with scripted() as script:
+        script.sender._chain = dataclasses.replace(script.sender._chain, max_calls=lambda: 2)
+        await script.order(b"a", b"b", b"c", b"d")
+        await script.execute(0)
+        assert max(map(len, script.sent)) == 2
 
 
 @pytest.mark.parametrize("fault", [lambda data: 1 / 0, KEYS[1].sign])
