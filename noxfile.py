@@ -45,6 +45,8 @@ VARIANTS = {
 """Non-default engine options that change the protocol rules. Each runs with a tenth of the seeds."""
 LARGEST = 31
 """Size of the largest simulated group, which runs with only a few seeds."""
+CLASS = "tests.testing.simulator.classes.counters:Counters"
+"""The replicated class that each engine runs with a tenth of the seeds."""
 
 
 COMPILED_ONCE = {"PYTHONDONTWRITEBYTECODE": ""}
@@ -238,7 +240,7 @@ def coverage(session: nox.Session) -> None:
 
 
 def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
-    """Return the campaign's commands by name: the chain's schedules, large groups and Twins."""
+    """Return the campaign's commands by name: the chain's schedules, large groups, a replicated class and Twins."""
     first, end = map(int, seeds.split(":"))
     tenth = f"{first}:{first + max(1, (end - first) // 10)}"
     runs = {}
@@ -246,6 +248,7 @@ def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
         command = ["sim", "run", "--engine", engine, *options]
         runs[engine] = [*command, "--seeds", seeds, "--validators", sizes]
         runs[f"{engine} of {LARGEST}"] = [*command, "--seeds", f"{first}:{first + 10}", "--validators", str(LARGEST)]
+        runs[f"{engine} with a class"] = [*command, "--seeds", tenth, "--validators", sizes, "--application", CLASS]
     for name, (engine, option) in VARIANTS.items():
         command = ["sim", "run", "--engine", engine, *options]
         runs[name] = [*command, "--seeds", tenth, "--validators", SIZES[engine], "--option", option]
