@@ -4,12 +4,13 @@ import copy
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import Any, ClassVar, Concatenate, ParamSpec, Self, TypeVar, cast
 
 from bftkit.apps.replicated.client.client import Client
 from bftkit.apps.replicated.client.connections import Connections
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.model.calls import TypedCalls
+from bftkit.apps.replicated.proofs.proof import Proof
 from bftkit.core.statement import PrivateKey
 
 P = ParamSpec("P")
@@ -165,11 +166,11 @@ class BlockingClient:
         """
         return _iterate(self._client.events(kind, after=after))
 
-    submit = _blocking(Client.submit)
-    submit_call = _blocking(Client.submit_call)
-    query = _blocking(Client.query)
-    status = _blocking(Client.status)
-    prove_row = _blocking(Client.prove_row)
-    prove_field = _blocking(Client.prove_field)
-    prove_result = _blocking(Client.prove_result)
-    submit_with_proof = _blocking(Client.submit_with_proof)
+    submit: ClassVar[Callable[..., bytes]] = _blocking(Client.submit)
+    submit_call: ClassVar[Callable[..., bytes]] = _blocking(Client.submit_call)
+    query: ClassVar[Callable[..., bytes]] = _blocking(Client.query)
+    status: ClassVar[Callable[..., dict[str, Any]]] = _blocking(Client.status)
+    prove_row: ClassVar[Callable[..., Proof]] = _blocking(Client.prove_row)
+    prove_field: ClassVar[Callable[..., Proof]] = _blocking(Client.prove_field)
+    prove_result: ClassVar[Callable[..., Proof]] = _blocking(Client.prove_result)
+    submit_with_proof: ClassVar[Callable[..., tuple[Call, Proof]]] = _blocking(Client.submit_with_proof)

@@ -12,6 +12,7 @@ The rows are in the library's tree, under a prefix for their period::
     b ...        the same two for built-in calls, so that an account whose quota is used up can still govern
 """
 
+from collections.abc import Callable
 from enum import Enum, auto
 from hashlib import sha256
 from typing import Annotated, Final
@@ -84,7 +85,7 @@ class Fate(Enum):
 _UINT_8: Final = 0xCC
 """The first of msgpack's tags for unsigned integers of 1, 2, 4 and 8 bytes."""
 
-decode_row = msgspec.msgpack.Decoder(LaneRow).decode
+decode_row: Callable[[bytes], LaneRow] = msgspec.msgpack.Decoder(LaneRow).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 

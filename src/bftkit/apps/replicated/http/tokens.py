@@ -4,6 +4,7 @@ import os
 import re
 import secrets
 from collections.abc import Callable
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Annotated, Literal
@@ -107,14 +108,7 @@ class TokenFile:
         Raises:
             ConfigurationError: No token has this name, or the file is invalid or cannot be written.
         """
-
-        def without(tokens: list[Token]) -> list[Token]:
-            if all(each.name != name for each in tokens):
-                # The argument may be a live token, so the message must not repeat it.
-                raise ValueError("no token has this name; pass a name that `rights()` lists, not the token itself")
-            return [each for each in tokens if each.name != name]
-
-        self._change(without)
+        self._change(partial(_without, name))
 
     def rights(self) -> dict[str, tuple[str, ...]]:
         """List the tokens.
@@ -146,3 +140,10 @@ class TokenFile:
             raise ConfigurationError(f"another program is changing {path}; if none is, delete {new}") from None
         except (OSError, StorageError, ValueError) as error:
             raise ConfigurationError(f"cannot change the token file {path}: {error}") from error
+
+
+def _without(name: str, tokens: list[Token]) -> list[Token]:
+    if all(each.name != name for each in tokens):
+        # The argument may be a live token, so the message must not repeat it.
+        raise ValueError("no token has this name; pass a name that `rights()` lists, not the token itself")
+    return [each for each in tokens if each.name != name]

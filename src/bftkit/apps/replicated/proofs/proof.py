@@ -164,7 +164,13 @@ def _shown(cause: Exception) -> Exception | None:
 
 
 class VerifiedProof:
-    """A proof whose state is certified, as `Proof.verify` returns it. Each method verifies the path that it reads."""
+    """A proof whose state is certified, as `Proof.verify` returns it. Each method verifies the path that it reads.
+
+    Args:
+        proof: The proof.
+        trees: The roots that the block's app hash covers.
+        trusted: The block's header.
+    """
 
     def __init__(self, proof: Proof, trees: Trees, trusted: TrustedHeader) -> None:
         self._proof, self._trees = proof, trees

@@ -46,6 +46,9 @@ class ClassLedger(Ledger):
     state: State
     application: ClassApplication
 
+    results: list[Executed]
+    executed: Executed | None
+
     def __init__(
         self, node: "ClassNode", owner: type[Replicated], genesis: Genesis, first: FirstState, check: Callable[..., Any]
     ) -> None:

@@ -18,6 +18,7 @@ from bftkit.signatures import SigningKey
 from bftkit.testing.simulator.classes.history import History
 from bftkit.testing.simulator.classes.node import ClassLedger, ClassNode
 from bftkit.testing.simulator.clock import BEGINNING_MS
+from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.signing import SignatureRegistry, key_of
 from bftkit.testing.simulator.world import ChainWorld
 
@@ -62,7 +63,8 @@ class ClassWorld(ChainWorld):
         **options: As for `ChainWorld`.
     """
 
-    node_type, registry_type = ClassNode, _Registry
+    node_type: type[ChainNode] = ClassNode
+    registry_type: type[SignatureRegistry] = _Registry
     nodes: list[ClassNode]  # type: ignore[assignment]  # `node_type` makes them
 
     def __init__(
