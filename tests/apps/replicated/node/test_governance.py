@@ -117,7 +117,7 @@ def test_a_key_without_an_account_approves_nothing():
         (Change(limits={"max_calls_per_block": 0}), ErrorCode.INVALID_LIMIT),
         (Change(limits={"max_command_bytes": 1 << 19}), ErrorCode.INVALID_LIMIT),
         (Change(limits={"max_lane_bytes": 1 << 20}), ErrorCode.INVALID_LIMIT),
-        (Change(accounts={"dokc": []}), ErrorCode.NOTHING_TO_REMOVE),
+        (Change(accounts={"east": []}), ErrorCode.NOTHING_TO_REMOVE),
         (Change(validators={SECOND.public_key: 0, NEW.public_key: 1}), ErrorCode.NOTHING_TO_REMOVE),
         (Change(version=3), ErrorCode.INVALID_VERSION),
         (Change(version=0), ErrorCode.INVALID_VERSION),

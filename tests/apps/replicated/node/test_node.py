@@ -542,7 +542,7 @@ SMALL = ValidatorConfig(Genesis("small", {KEYS[0].public_key: 1}, max_payload_by
         ((CONFIG, KEYS[0], Diary()), {"account": "Acme Inc."}, "lowercase letters"),
         ((CONFIG, KEYS[0], Diary()), {"skip": ["17"]}, "HEIGHT/NAME"),
         ((Group(1, app_state={"accounts": {"a": ["xy"]}}).config(0), KEYS[0], Diary()), {}, "invalid app_state"),
-        ((Group(1, app_state={"acounts": {}}).config(0), KEYS[0], Diary()), {}, "unknown field `acounts`"),
+        ((Group(1, app_state={"members": {}}).config(0), KEYS[0], Diary()), {}, "unknown field `members`"),
         ((CONFIG, KEYS[0], Diary), {}, r"write Diary\(\)"),
         ((SMALL, KEYS[0], Diary()), {}, "no room for the longest command"),
         ((CONFIG, KEYS[0], Diary()), {"limits": Limits(max_row_bytes=0)}, "invalid limits"),
