@@ -104,7 +104,10 @@ async def forwarder(choose):
 
     async def forward(near):
         async with near:
-            far = await anyio.connect_tcp(*split_address((await choose()).address))
+            try:
+                far = await anyio.connect_tcp(*split_address((await choose()).address))
+            except OSError:  # that node has stopped, so the caller's connection is closed, as by a real proxy
+                return
             async with far, anyio.create_task_group() as pipes:
                 pipes.start_soon(pipe, near, far, pipes.cancel_scope)
                 pipes.start_soon(pipe, far, near, pipes.cancel_scope)
