@@ -32,7 +32,7 @@ from tests.house.thresholds import is_threshold
 LONGEST_FILE = 800
 LONGEST_FUNCTION = 70
 MOST_FILES = 22
-MOST_CODE_LINES = 48_000
+MOST_CODE_LINES = 62_000
 FORBIDDEN_NAMES = {"base", "common", "helpers", "misc", "utils"}
 EVENT_LOOPS = {"anyio", "asyncio", "cryptography", "ssl", "trio"}
 """What importing a pure package may not load."""

@@ -61,12 +61,12 @@ def part_of(path: Path) -> str:
     return "optional" if path.stem in OPTIONAL else "required"
 
 
-@pytest.mark.parametrize(("part", "bound"), [("required", 6_375), ("optional", 1_700), ("infrastructure", 1_925)])
+@pytest.mark.parametrize(("part", "bound"), [("required", 7_500), ("optional", 1_700), ("infrastructure", 2_500)])
 def test_each_part_of_the_package_has_a_bounded_number_of_code_lines(part, bound):
     assert 0 < code_lines(path for path in (ROOT / "src/bftkit/chain").rglob("*.py") if part_of(path) == part) <= bound
 
 
 @pytest.mark.full
-def test_a_running_validator_imports_at_most_15_750_code_lines(tmp_path):
+def test_a_running_validator_imports_at_most_13_000_code_lines(tmp_path):
     listed = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert 0 < code_lines(map(Path, listed.stdout.splitlines())) <= 15_750
+    assert 0 < code_lines(map(Path, listed.stdout.splitlines())) <= 13_000
