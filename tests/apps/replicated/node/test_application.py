@@ -161,10 +161,37 @@ def test_a_row_outlives_its_call_and_is_then_deleted(offset_ms):
     for step_ms in (1, PERIOD_MS - 2, 1, PERIOD_MS):
         chain.now_ms += step_ms
         chain.run(data)
-    assert chain.entries == ["a"] and [key for key, _ in chain.state._rows.library.items()] == [b"header", b"origin"]
+    assert chain.entries == ["a"]
+    assert [key for key, _ in chain.state._rows.library.items()] == [b"forgotten", b"header", b"origin"]
 
 
-_STEPS = st.tuples(st.sampled_from([0, 1, PERIOD_MS // 2, PERIOD_MS - 1, 2 * PERIOD_MS]), st.lists(st.integers(0, 11)))
+@pytest.mark.parametrize("periods", [1, 2, 10_000])
+def test_no_call_runs_again_after_the_time_is_set_back(periods):
+    chain = Blocks()
+    chain.now_ms = true_ms = chain.now_ms + PERIOD_MS - 1_000
+    chain.run(before := chain.signed(chain.new_call(lifetime_ms=60_000)))
+    chain.now_ms = wrong_ms = true_ms + (periods - 1) * PERIOD_MS + 2_000
+    chain.run(during := chain.signed(chain.new_call(lifetime_ms=60_000)))
+    for chain.now_ms in (true_ms + 1, true_ms + 2_000, wrong_ms + 1):
+        chain.run(before, during)
+    assert chain.entries == ["a", "a"]
+
+
+def test_new_calls_and_timers_run_after_the_time_is_set_back():
+    chain = Blocks()
+    chain.call(Diary.write, "before")
+    chain.now_ms += 10_000 * PERIOD_MS
+    chain.call(Diary.write, "during")
+    chain.now_ms -= 10_000 * PERIOD_MS - 5_000
+    chain.run()
+    chain.call(Diary.write_in, 1, "after")
+    chain.now_ms += 1_000
+    chain.run()
+    assert chain.entries == ["before", "during", "after"]
+
+
+_JUMPS = [0, 1, PERIOD_MS // 2, PERIOD_MS - 1, 2 * PERIOD_MS, -PERIOD_MS // 2, -2 * PERIOD_MS]
+_STEPS = st.tuples(st.sampled_from(_JUMPS), st.lists(st.integers(0, 11)))
 
 
 @given(st.lists(_STEPS, max_size=8))

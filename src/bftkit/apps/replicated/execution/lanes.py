@@ -10,6 +10,10 @@ The rows are in the library's tree, under a prefix for their period::
     s SHARE      the bytes of the rows of one account, or of all keys without an account
     c CALLER     the bytes of the rows of one caller
     b ...        the same two for built-in calls, so that an account whose quota is used up can still govern
+    e            the lowest and the highest expiry of the period's calls, in seconds
+
+A restart of the chain can set the time back (decision 0185), so that calls have not expired although their rows are
+deleted. The row `forgotten` therefore keeps the expiries of the last deleted periods, and no such call runs.
 """
 
 from collections.abc import Callable
@@ -29,6 +33,9 @@ from bftkit.core.ids import canonical
 
 PERIOD_MS: Final = 3_600_000
 """How far ahead of a block's time a call may expire, in milliseconds."""
+
+FORGOTTEN_PERIODS: Final = 24
+"""The number of deleted periods whose expiries are kept."""
 
 ROW_OVERHEAD_BYTES: Final = 128
 """What a row counts towards `Limits.max_lane_bytes`, besides its value."""
@@ -86,6 +93,10 @@ _UINT_8: Final = 0xCC
 """The first of msgpack's tags for unsigned integers of 1, 2, 4 and 8 bytes."""
 
 decode_row: Callable[[bytes], LaneRow] = msgspec.msgpack.Decoder(LaneRow).decode
+_FORGOTTEN: Final = b"forgotten"
+_decode_spans: Callable[[bytes], list[tuple[int, int]]] = msgspec.msgpack.Decoder(
+    Annotated[list[tuple[Number, Number]], Meta(max_length=FORGOTTEN_PERIODS)]
+).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -123,32 +134,41 @@ class Lanes:
         """What each share has used of this block."""
         self._long: dict[Caller, int] = {}
         """What each caller's long results count. Of its share's quota, one takes at most half of what is left."""
+        self._forgotten = self._spans(_FORGOTTEN)
+
+    def _spans(self, key: bytes) -> list[tuple[int, int]]:
+        return _decode_spans(data) if (data := self._rows.library.get(key)) else []
 
     def begin(self, time_ms: int) -> None:
         """Start a block, and delete the periods in which no call that may still run can have its row."""
         before, self._period = self._period, time_ms // PERIOD_MS
         for period in (before - 1, before):
             if period < self._period - 1:
+                if spans := self._spans(_prefix(period) + b"e"):
+                    self._forgotten = (self._forgotten + spans)[-FORGOTTEN_PERIODS:]
+                    self._rows.library.put(_FORGOTTEN, canonical(self._forgotten))
                 self._rows.library.delete_prefix(_prefix(period))
 
     def row(self, caller: Caller, call: Call) -> LaneRow | None:
         """Return the last call of a call's lane, if there is one."""
-        get, lane = self._rows.library.get, lane_id(caller, call.lane)
-        data = get(row_key(self._period, lane)) or get(row_key(self._period - 1, lane))
-        return decode_row(data) if data else None
+        rows = [decode_row(data) for data in self._read(self._rows.library.get, caller, call)]
+        return max(rows, key=lambda row: row.number, default=None)
+
+    def _read(self, get: Callable[[bytes], bytes | None], caller: Caller, call: Call) -> list[bytes]:
+        """Return a lane's rows. If the time has been set back, any may be the newest, even one of the next period."""
+        lane, last = lane_id(caller, call.lane), self._period + (call.expires_ms // PERIOD_MS > self._period)
+        return [data for period in range(self._period - 1, last + 1) if (data := get(row_key(period, lane)))]
 
     def _last_number(self, caller: Caller, call: Call) -> int:
         """Read only the number in a lane's row, or repeating a call with a long result would be expensive."""
-        get, lane = self._rows.library.first_piece, lane_id(caller, call.lane)
-        if not (data := get(row_key(self._period, lane)) or get(row_key(self._period - 1, lane))):
-            return 0
-        return data[1] if data[1] < _UINT_8 else int.from_bytes(data[2 : 2 + (1 << data[1] - _UINT_8)])
+        return max(map(_number_in, self._read(self._rows.library.first_piece, caller, call)), default=0)
 
     def fate(self, share: str, caller: Caller, call: Call, time_ms: int) -> Fate:
         """Return what a block with this time does with a call. All callers of one `share` have a common quota."""
         if self._last_number(caller, call) >= call.number:
             return Fate.USED
-        if call.expires_ms <= time_ms:
+        second = call.expires_ms // 1_000
+        if call.expires_ms <= time_ms or any(low <= second <= high for low, high in self._forgotten):
             return Fate.EXPIRED
         if call.expires_ms > time_ms + PERIOD_MS:
             return Fate.EARLY
@@ -168,6 +188,10 @@ class Lanes:
         library, key = self._rows.library, row_key(self._period, lane_id(caller, call.lane))
         old, new = library.get(key), canonical(LaneRow(call.number, sha256(call.command).digest(), result))
         library.put(key, new)
+        second, spans = call.expires_ms // 1_000, self._spans(expiries := _prefix(self._period) + b"e")
+        low, high = spans[0] if spans else (second, second)
+        if (widened := [(min(low, second), max(high, second))]) != spans:
+            library.put(expiries, canonical(widened))
         if further := len(new) // BYTES_PER_CALL + BUILT_IN_CALLS * is_built_in(call.command):
             self.count(share, min(further, max(0, self._limits.max_calls_per_block - self._calls.get(share, 0)) // 2))
             self._long[caller] = self._long.get(caller, 0) + further
@@ -178,6 +202,10 @@ class Lanes:
 
     def _bytes_of(self, usage: bytes) -> int:
         return int.from_bytes(self._rows.library.get(usage) or b"")
+
+
+def _number_in(row: bytes) -> int:
+    return row[1] if row[1] < _UINT_8 else int.from_bytes(row[2 : 2 + (1 << row[1] - _UINT_8)])
 
 
 def _usage_keys(period: int, share: str, caller: Caller, call: Call) -> tuple[bytes, bytes]:

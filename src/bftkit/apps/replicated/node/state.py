@@ -369,8 +369,9 @@ class State:
                 self._begin_chain(msgspec.msgpack.decode(block.payload, type=int))
             parent, effects = self.committed, Effects()
             header, time_ms = parent.header, parent.time_ms
-            if transactions or block.evidence or parent.is_due(block.time_ms):
-                time_ms, seen_ms = block.time_ms, max(block.time_ms, header.time_ms)
+            is_set_back = block.time_ms < time_ms  # by a restart; no timer would be due until the old time returned
+            if transactions or block.evidence or parent.is_due(block.time_ms) or is_set_back:
+                time_ms, seen_ms = block.time_ms, block.time_ms if is_set_back else max(block.time_ms, header.time_ms)
                 header = BlockHeader(header.height + 1, seen_ms, block.header.parent_hash, block.proposer.hex())
                 self._run(block, header, transactions, effects)
                 self._rows.put_library({_HEADER: canonical((header, time_ms))})
