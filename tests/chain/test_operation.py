@@ -14,6 +14,7 @@ from prometheus_client import CollectorRegistry
 from bftkit import ApplicationError, ConfigurationError, SigningKey, StorageError
 from bftkit.chain import (
     Genesis,
+    ScheduledSwap,
     Validator,
     ValidatorConfig,
     read_config,
@@ -450,6 +451,15 @@ async def test_a_restart_keeps_the_app_state(tmp_path):
     async with Validator(config, KEY, notary := Notary()) as validator:
         await add(validator, notary, b"one")
     assert restart_genesis(config, KEY.public_key).app_state == {"owner": "alice"}
+
+
+async def test_a_restart_keeps_only_the_swaps_that_are_still_to_come_also_if_it_sets_the_time_back(tmp_path):
+    swaps = [ScheduledSwap("raft", time_ms=5_000), ScheduledSwap("hotstuff", height=9)]
+    config = ValidatorConfig(replace(GENESIS, swaps=swaps), tmp_path, workers=0)
+    async with Validator(config, KEY, notary := Notary()) as validator:
+        await add(validator, notary, b"one")
+    genesis = restart_genesis(config, KEY.public_key, time_ms=1_000)
+    assert (genesis.engine, genesis.swaps, genesis.time_ms) == ("raft", (swaps[1],), 1_000)
 
 
 async def test_a_restart_refuses_what_cannot_work(tmp_path):

@@ -22,12 +22,12 @@ from .protocol.block import (
     SwapRequest as SwapRequest,
 )
 from .protocol.context import StateSync as StateSync
-from .protocol.genesis import Genesis as Genesis
+from .protocol.genesis import Genesis as Genesis, ScheduledSwap as ScheduledSwap
 from .protocol.light_client import TrustedHeader as TrustedHeader
 from .protocol.mempool.pool import Admission as Admission
 from .protocol.status import ValidatorStatus as ValidatorStatus
 from .protocol.validator_set import ValidatorSet as ValidatorSet
-from .restart import restart_genesis as restart_genesis
+from .restart import check_genesis as check_genesis, restart_genesis as restart_genesis
 from .storage.database import Database as Database, MemoryDatabase as MemoryDatabase
 from .storage.files import FileStorage as FileStorage
 from .storage.interface import Storage as Storage

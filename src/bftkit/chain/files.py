@@ -13,12 +13,12 @@ from typing import Any
 
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.protocol.context import StateSync
-from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.protocol.genesis import Genesis, ScheduledSwap
 from bftkit.chain.storage.plain_file import create_file
 from bftkit.errors import ConfigurationError
 
 _TEXTS = ("genesis", "data_dir", "listen", "advertise")
-_OF_A_RESTART = ("parent_hash", "restarts", "excluded")
+_OMITTED_IF_EMPTY = ("swaps", "parent_hash", "restarts", "excluded")
 
 
 def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None) -> ValidatorConfig:
@@ -80,6 +80,9 @@ def read_genesis(path: str | os.PathLike[str]) -> Genesis:
         if len(validators) != len(values["validators"]):
             raise ConfigurationError("a validator is listed twice")
         values |= {"validators": validators, "parent_hash": _from_hex(values.get("parent_hash", ""))}
+        if not isinstance(swaps := values.get("swaps", []), list) or not all(type(each) is dict for each in swaps):
+            raise ConfigurationError('swaps must be a list of tables, such as [{ engine = "raft", height = 100 }]')
+        values["swaps"] = [ScheduledSwap(**each) for each in swaps]
         return Genesis(**values | {"excluded": [_from_hex(key) for key in values.get("excluded", ())]})
 
 
@@ -99,7 +102,7 @@ def write_genesis(genesis: Genesis, path: str | os.PathLike[str]) -> None:
     ]
     for each in fields(genesis):
         value = getattr(genesis, each.name)
-        if each.default is not MISSING and value is not None and (value or each.name not in _OF_A_RESTART):
+        if each.default is not MISSING and value is not None and (value or each.name not in _OMITTED_IF_EMPTY):
             lines.append(f"{each.name} = {_toml(value)}")
     if options := json.loads(genesis.engine_choice.options):
         lines.append(f"engine_options = {_toml(options)}")
@@ -115,6 +118,9 @@ def write_genesis(genesis: Genesis, path: str | os.PathLike[str]) -> None:
 def _toml(value: Any) -> str:
     if value is None:
         raise ConfigurationError("TOML has no value for None; leave the option out")
+    if isinstance(value, ScheduledSwap):
+        table = vars(value) | {"engine_options": json.loads(value.engine_choice.options)}
+        return _toml({each.name: table[each.name] for each in fields(value) if table[each.name]})
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_toml, value))}]"
     if isinstance(value, dict):

@@ -1,6 +1,6 @@
-"""Continue a halted chain under a new genesis."""
+"""Check that a genesis can run, and continue a halted chain under a new one."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from json import loads
@@ -10,15 +10,33 @@ from msgspec.structs import asdict
 
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.protocol.block import EngineChoice
-from bftkit.chain.protocol.consensus.engines import check_usable
-from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.protocol.consensus.engines import check_usable, schedule_problem
+from bftkit.chain.protocol.genesis import Genesis, ScheduledSwap
+from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.errors import ConfigurationError, EngineError
 from bftkit.plugins import load_engine
 
 
-def restart_genesis(
+def check_genesis(genesis: Genesis) -> None:
+    """Check that the first engine, and each scheduled one, is installed here and can run with the first validators.
+
+    Args:
+        genesis: The genesis.
+
+    Raises:
+        ConfigurationError: An engine is not installed, or cannot run with its options and these validators.
+    """
+    try:
+        check_usable(load_engine(genesis.engine), genesis.engine_choice, genesis.validator_set, genesis)
+    except EngineError as error:
+        raise ConfigurationError(str(error)) from error
+    if problem := schedule_problem(load_engine, ChainState.at(genesis), genesis):
+        raise ConfigurationError(problem)
+
+
+def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optional keywords
     config: ValidatorConfig,
     public_key: bytes,
     *,
@@ -26,6 +44,9 @@ def restart_genesis(
     without: Collection[bytes] = (),
     engine: str | None = None,
     engine_options: Mapping[str, Any] | None = None,
+    validators: Mapping[bytes, int] | None = None,
+    time_ms: int | None = None,
+    swaps: Sequence[ScheduledSwap] | None = None,
 ) -> Genesis:
     """Make the genesis of a chain that continues after a stopped node's last certified block.
 
@@ -41,6 +62,12 @@ def restart_genesis(
             returns some.
         engine: The new chain's engine; by default, the one that was running.
         engine_options: The options of `engine`.
+        validators: The new chain's validators, if the application has returned a set that cannot run; by default,
+            those of the next block.
+        time_ms: The time after which the first block lies, in Unix milliseconds; by default, that of the last block.
+            Give the true time if wrong clocks have moved the chain's time into the future. The application then sees
+            the time go back.
+        swaps: The scheduled swaps; by default, those that no block has reached.
 
     Returns:
         The new genesis.
@@ -59,23 +86,22 @@ def restart_genesis(
     with closing(ChainStore(storage_at(config.data_dir), old, public_key, create=False)) as store:
         state = store.state
     choice = state.engine if engine is None else EngineChoice.of(engine, engine_options)
+    powers = state.validators.powers if validators is None else validators
     # If a restarted chain has halted before its first block, the application is still at the earlier chain's last one.
     parent_hash = old.parent_hash if state.height < old.initial_height else b""
     genesis = replace(
         old,
         chain_id=old.chain_id if chain_id is None else chain_id,
-        validators={key: power for key, power in state.validators.stakes if key not in without},
+        validators={key: power for key, power in powers.items() if key not in without},
         engine=choice.name,
         engine_options=loads(choice.options),
         **asdict(state.parameters),
         initial_height=state.height + 1,
-        time_ms=state.time_ms,
+        time_ms=state.time_ms if time_ms is None else time_ms,
+        swaps=state.scheduled(old) if swaps is None else swaps,
         parent_hash=parent_hash or state.certificate.block_hash,
         restarts=old.restarts + 1,
-        excluded=sorted({*old.excluded, *without}),
+        excluded=sorted({*old.excluded} - {*(validators or ())} | {*without}),
     )
-    try:
-        check_usable(load_engine(choice.name), choice, genesis.validator_set, genesis)
-    except EngineError as error:
-        raise ConfigurationError(str(error)) from error
+    check_genesis(genesis)
     return genesis

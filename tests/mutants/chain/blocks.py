@@ -1,7 +1,7 @@
 """The rules of a chain's blocks and results, broken on purpose."""
 
 from tests.chain import test_attacks as attacks, test_block_rules as blocks
-from tests.chain.protocol import test_execution as execution, test_swap as swap
+from tests.chain.protocol import test_execution as execution, test_schedule as schedule, test_swap as swap
 from tests.chain.protocol.consensus import test_ordering as ordering, test_proposals as proposals, test_votes as votes
 from tests.mutants.chain.rows import mutants_of
 from tests.mutants.runner import Mutant, fails
@@ -93,6 +93,13 @@ _REWRITTEN = mutants_of("validator", "bftkit.chain", {
          blocks.test_requests_from_before_the_last_swap_cannot_be_replayed),
         ("the application overrules the requests", "ChainState.changes", "executed.engine_choice or requested",
          "requested or executed.engine_choice", swap.test_the_application_overrules_the_requests),
+        ("a scheduled swap happens once", "ChainState.scheduled", "if not each.is_reached(last.height, last.time_ms)",
+         "", schedule.test_a_scheduled_swap_does_not_undo_a_later_one),
+        ("a scheduled swap waits for its block", "ChainState.result_of",
+         "if each.is_reached(block.height, block.time_ms)", "",
+         schedule.test_a_scheduled_swap_does_not_undo_a_later_one),
+        ("the schedule overrules the requests", "ChainState.result_of", "due[-1] if due else requested",
+         "requested or (due[-1] if due else None)", schedule.test_the_schedule_overrules_the_requests),
         ("a swap keeps to the listed majority engines", "ChainState.changes", "engine.name in genesis.majority_engines",
          "self.validators.majority", votes.test_a_block_that_leads_into_or_out_of_a_two_thirds_epoch_needs_two_thirds),
         ("the named validators certify the following block", "ChainState.after", "validators or self.validators",

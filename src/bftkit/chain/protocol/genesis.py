@@ -1,13 +1,13 @@
 """The genesis: what all nodes of a chain must agree on before its first block."""
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from typing import Any
 
 from bftkit.chain.protocol.block import MAX_INTERVAL_MS, BlockParameters, EngineChoice
-from bftkit.chain.protocol.encoding import hash_of
+from bftkit.chain.protocol.encoding import hash_of, optional
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.bounds import MAX_NAME
 from bftkit.core.ids import DIGEST_BYTES
@@ -18,6 +18,9 @@ MAX_DEPTH = 16
 
 MAX_APP_STATE_BYTES = 1 << 20
 """Maximum length of `Genesis.app_state` as JSON."""
+
+MAX_SWAPS = 64
+"""Maximum length of `Genesis.swaps`."""
 
 _MAX_NESTING = 16
 _LARGEST = 10**15
@@ -54,6 +57,58 @@ def _plain(value: Any, levels: int) -> Any:
 
 
 @dataclass(frozen=True)
+class ScheduledSwap:
+    """A hot swap that the genesis fixes, by height or by block time.
+
+    The first block that reaches the height or the time is the old engine's last. An engine that the application returns
+    for that block takes precedence.
+
+    Raises:
+        ConfigurationError: A value is invalid, or there is not exactly one of `height` and `time_ms`.
+    """
+
+    engine: str
+    """The name of the engine's plugin."""
+    engine_options: Mapping[str, Any] = field(default_factory=dict)
+    """The options that differ from the engine's defaults."""
+    _: KW_ONLY
+    height: int | None = None
+    """The height of the old engine's last block."""
+    time_ms: int | None = None
+    """The time of the swap in Unix milliseconds. An idle chain makes a block then."""
+
+    def __post_init__(self) -> None:
+        if (self.height is None) == (self.time_ms is None):
+            raise ConfigurationError("a scheduled swap needs either a height or a time_ms")
+        check_ranges(self, {"time_ms" if self.height is None else "height": (1, _LARGEST)})
+        try:
+            self.engine_choice  # noqa: B018  # validates the options, and keeps them from later changes by the caller
+        except ValueError as error:
+            raise ConfigurationError(f"invalid scheduled swap: {error}") from None
+
+    def __str__(self) -> str:
+        when = f"time_ms {self.time_ms}" if self.height is None else f"height {self.height}"
+        return f"the swap to {self.engine_choice} at {when}"
+
+    @cached_property
+    def engine_choice(self) -> EngineChoice:
+        """The engine with its options."""
+        return EngineChoice.of(self.engine, self.engine_options)
+
+    def is_reached(self, height: int, time_ms: int) -> bool:
+        """Compare a block with the swap's height or time.
+
+        Args:
+            height: The block's height.
+            time_ms: The block's time in Unix milliseconds.
+
+        Returns:
+            Whether the swap belongs to this block or to an earlier one.
+        """
+        return time_ms >= (self.time_ms or 0) and height >= (self.height or 0)
+
+
+@dataclass(frozen=True)
 class Genesis:
     """The start of a chain, and its rules. Every node must have the same genesis, and it never changes.
 
@@ -70,6 +125,8 @@ class Genesis:
     """The first engine. To swap it, change `ValidatorConfig.engine`, not the genesis."""
     engine_options: Mapping[str, Any] = field(default_factory=dict)
     """The first engine's options."""
+    swaps: Sequence[ScheduledSwap] = ()
+    """At most 64 scheduled swaps, with ascending heights and times. If one block reaches several, the last wins."""
     majority_engines: Collection[str] = ()
     """The crash-tolerant engines under which more than half of the power certifies a block, such as `["raft"]`.
 
@@ -113,6 +170,7 @@ class Genesis:
             raise ConfigurationError(f'majority_engines must be a list of names, such as ["raft"], not {names!r}')
         object.__setattr__(self, "majority_engines", tuple(sorted(set(names))))
         check_ranges(self, _RANGES)
+        self._check_swaps()
         if type(self.parent_hash) is not bytes or len(self.parent_hash) not in (0, DIGEST_BYTES):
             raise ConfigurationError(f"parent_hash must be empty or {DIGEST_BYTES} bytes, not {self.parent_hash!r}")
         if any(type(key) is not bytes or key in self.validators for key in self.excluded):
@@ -125,6 +183,17 @@ class Genesis:
             self.hash  # noqa: B018  # validates the mappings, and keeps them from later changes by the caller
         except ValueError as error:
             raise ConfigurationError(f"invalid genesis: {error}") from None
+
+    def _check_swaps(self) -> None:
+        swaps: object = self.swaps
+        if not isinstance(swaps, list | tuple) or len(swaps) > MAX_SWAPS or {*map(type, swaps)} - {ScheduledSwap}:
+            raise ConfigurationError(f"swaps must be a list of at most {MAX_SWAPS} ScheduledSwap, not {swaps!r:.200}")
+        object.__setattr__(self, "swaps", tuple(swaps))
+        height, time_ms = self.initial_height - 1, self.time_ms
+        for swap in self.swaps:
+            if swap.is_reached(height, time_ms):
+                raise ConfigurationError(f"{swap} is not later than the chain's start and the swaps before it")
+            height, time_ms = swap.height or height, swap.time_ms or time_ms
 
     @cached_property
     def validator_set(self) -> ValidatorSet:
@@ -150,4 +219,6 @@ class Genesis:
         if len(state) > MAX_APP_STATE_BYTES:
             raise ValueError(f"app_state has {len(state):,} bytes as JSON, but the limit is {MAX_APP_STATE_BYTES:,}")
         restart = self.parent_hash, self.restarts, tuple(self.excluded)
-        return hash_of("genesis", *start, *rules, *restart, *([state] if self.app_state else []))
+        swaps = tuple((optional(each.height), optional(each.time_ms), each.engine_choice) for each in self.swaps)
+        extras = (state, swaps) if swaps else (state,) if self.app_state else ()
+        return hash_of("genesis", *start, *rules, *restart, *extras)

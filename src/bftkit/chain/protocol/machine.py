@@ -31,7 +31,7 @@ from bftkit.chain.protocol.application import DeferredResult, Executed
 from bftkit.chain.protocol.barrier import Barriers
 from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, is_detached, split_hashes
 from bftkit.chain.protocol.catch_up import CatchUp
-from bftkit.chain.protocol.consensus.engines import check_usable
+from bftkit.chain.protocol.consensus.engines import check_usable, schedule_problem
 from bftkit.chain.protocol.consensus.ordering import Ordering
 from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.consensus.proposer import Proposer
@@ -108,7 +108,7 @@ class Machine:
 
     Raises:
         ApplicationError: The tip is invalid, or is outside the block store.
-        EngineError: This node is a validator, and the engine in the genesis cannot run.
+        EngineError: This node is a validator, the chain is new, and an engine in the genesis cannot run.
         StorageError: The write-ahead log is ahead of the block store.
     """
 
@@ -167,6 +167,10 @@ class Machine:
         self.proposals: Proposals | None = None
         """The open blocks with the engine, or None on a full node."""
         self._enter_epoch()
+        self.schedule_problem: str | None = schedule_problem(context.find_engine, state, context.genesis)
+        """Why a scheduled swap would stop this node as a validator. That may change with the validators."""
+        if self.schedule_problem and self.ordering and state.height < context.genesis.initial_height:
+            raise EngineError(self.schedule_problem)
 
     @property
     def ordering(self) -> Ordering | None:
@@ -366,6 +370,8 @@ class Machine:
             context.outputs.append(events.Prune(self.first_block, is_overdue=True))
         if self.engine_error is not None:
             context.outputs.append(Report("engine-failed", f"this validator cannot vote: {self.engine_error}"))
+        if self.schedule_problem and context.key in state.validators:
+            context.outputs.append(Report("unusable-engine", self.schedule_problem))
         if self.votes.next.is_split:
             text = f"the validators have different results for block {state.height + 1}, so it cannot become final"
             context.outputs.append(Report("split-votes", f"{text}; repair the applications, and use restart_genesis"))
@@ -581,6 +587,8 @@ class Machine:
         before, self.state = self.state, state
         self.evidence.advance(state)
         self.votes.advance(state)
+        if state.validators != before.validators or self.schedule_problem:
+            self.schedule_problem = schedule_problem(self.context.find_engine, state, self.context.genesis)
         if state.epoch != before.epoch:
             self._enter_epoch()
         elif self.proposals is not None:
@@ -739,7 +747,8 @@ class Machine:
                 spec = self.context.find_engine(choice.name)
                 check_usable(spec, choice, validators or self.state.validators, self.context.genesis)
             except EngineError as error:
-                raise ApplicationError(f"the result for height {result.height} is unusable: {error}") from error
+                text = f"the result for height {result.height} is unusable: {error}"
+                raise ApplicationError("; ".join(filter(None, (text, self.schedule_problem)))) from error
 
     def _on_committed(self, unapplied: Iterable[bytes]) -> None:
         execution = self.execution

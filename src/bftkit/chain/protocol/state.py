@@ -22,7 +22,7 @@ from bftkit.chain.protocol.block import (
     vote_bytes,
 )
 from bftkit.chain.protocol.encoding import hash_of
-from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.protocol.genesis import Genesis, ScheduledSwap
 from bftkit.chain.protocol.handoff import Handoff
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.ids import ZERO_DIGEST
@@ -137,7 +137,7 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return serial, validators.indices[block.proposer], _from_zero(priorities)
 
     def changes(self, executed: Executed, genesis: Genesis, requested: EngineChoice | None = None) -> Changes:
-        """Return what an application's result changes. Its engine takes precedence over a requested one.
+        """Return what an application's result changes. Its engine takes precedence over a scheduled or requested one.
 
         Nothing here may depend on the installed engines, because every validator must sign the same result.
         """
@@ -154,9 +154,16 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True, dict=True):
             None if parameters == self.parameters else parameters,
         )
 
+    def scheduled(self, genesis: Genesis, ancestors: Sequence[Block] = ()) -> list[ScheduledSwap]:
+        """List the scheduled swaps that no block has reached. Heights and times only rise, so each is reached once."""
+        last = ancestors[-1] if ancestors else self
+        return [each for each in genesis.swaps if not each.is_reached(last.height, last.time_ms)]
+
     def result_of(self, block: Block, executed: Executed, genesis: Genesis) -> BlockResult:
         """Return what a validator signs after its application has executed the next block."""
-        changes = self.changes(executed, genesis, block.swap_requests[0].engine if block.swap_requests else None)
+        requested = block.swap_requests[0].engine if block.swap_requests else None
+        due = [each.engine_choice for each in self.scheduled(genesis) if each.is_reached(block.height, block.time_ms)]
+        changes = self.changes(executed, genesis, due[-1] if due else requested)
         subject = genesis.hash, block.height, block.hash, self.validators.hash, self.hash
         return BlockResult(*subject, executed.app_hash, changes[0], changes[1], changes[2])
 

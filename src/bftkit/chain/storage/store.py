@@ -113,7 +113,9 @@ def storage_at(place: str | os.PathLike[str] | Storage) -> Storage:
 def directory_of(genesis: Genesis) -> str:
     """Return a chain's own directory within a data directory. A chain that is restarted gets a new one."""
     name = re.sub(r"[^a-z0-9]+", "-", genesis.chain_id.lower())[:32]
-    return f"{name}.{hash_of('directory', genesis.chain_id, genesis.restarts).hex()[:8]}"
+    # An operator may try several geneses for one restart, and each keeps its record of signatures.
+    digest = genesis.hash if genesis.restarts else hash_of("directory", genesis.chain_id, 0)
+    return f"{name}.{digest.hex()[:8]}"
 
 
 class ChainStore:

@@ -1,5 +1,6 @@
 """Set up an engine plugin from a handoff, and check that it can run with the epoch's validators."""
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -58,3 +59,13 @@ def check_usable(spec: EngineSpec, choice: EngineChoice, validators: ValidatorSe
         spec.build(context, INITIAL_CHECKPOINT, ())
     except Exception as error:
         raise EngineError(f"{choice} cannot run with these {len(validators.keys)} validators: {error}") from error
+
+
+def schedule_problem(find_engine: Callable[[str], EngineSpec], state: ChainState, genesis: Genesis) -> str | None:
+    """Return why a scheduled swap that is still to come could not happen with the current validators, or None."""
+    for choice, swap in {each.engine_choice: each for each in state.scheduled(genesis)}.items():
+        try:
+            check_usable(find_engine(choice.name), choice, state.validators, genesis)
+        except EngineError as error:
+            return f"{swap}, which the genesis schedules, would halt the chain: {error}"
+    return None

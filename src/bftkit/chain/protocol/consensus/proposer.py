@@ -151,6 +151,10 @@ class Proposer:
         idle_ms = state.parameters.empty_block_interval_ms
         if idle_ms is not None and self._context.has_come(max(self._committed_at, self._built_at) + idle_ms):
             return True
+        for swap in state.scheduled(self._context.genesis, ancestors):
+            # This is the time that the block would get, so one clock that runs ahead causes no stream of blocks.
+            if swap.time_ms is not None and self._context.wall_ms >= swap.time_ms <= self._peers.time_ms():
+                return True
         return bool(self._evidence.for_block(ancestors) or self._swaps.granted(state, ancestors))
 
     def is_unheard(self, proposals: Proposals) -> bool:
