@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
-from bftkit.chain.storage.plain_file import create_private_file
+from bftkit.plain_file import create_private_file
 
 PIN = "secret-pin-4711"
 _MODULES = (Path(prefix, "softhsm/libsofthsm2.so") for prefix in ("/usr/lib", "/usr/lib64", "/usr/local/lib"))

@@ -11,8 +11,8 @@ from bftkit.chain import Genesis, Validator, ValidatorConfig
 from bftkit.chain.keys import hsm
 from bftkit.chain.keys.files import read_private_key
 from bftkit.chain.keys.hsm import PIN_VARIABLE, TokenKey
-from bftkit.chain.storage.plain_file import create_private_file
 from bftkit.errors import KeyUnavailable
+from bftkit.plain_file import create_private_file
 from bftkit.signatures import verify
 from tests.chain.test_validator import Notary
 from tests.outside.softhsm import MODULE, PIN, new_token

@@ -7,8 +7,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from bftkit import platform
-from bftkit.chain.storage import files, plain_file, sqlite
+from bftkit import plain_file, platform
+from bftkit.chain.storage import files, sqlite
 
 
 def patch_sync(monkeypatch: pytest.MonkeyPatch, replacement: Callable[[int], None]) -> None:

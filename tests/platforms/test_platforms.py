@@ -82,7 +82,7 @@ anyio.run(main)
 
 FILES = r"""
 from pathlib import Path
-from bftkit.chain.storage.plain_file import create_file, read_private_file, replace_file
+from bftkit.plain_file import create_file, read_private_file, replace_file
 
 create_file(key := Path("key"), b"old", 0o666)
 replace_file(key, b"\n\x1a\r\n")

@@ -25,8 +25,8 @@ from bftkit.bench.report.comparison import environment_differences
 from bftkit.bench.report.settings import labels_of
 from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import LeftOut, Run, Runs, read_result
-from bftkit.chain.storage.plain_file import replace_file
 from bftkit.errors import ConfigurationError, NotReady
+from bftkit.plain_file import replace_file
 from bftkit.plugins import load_engine
 from bftkit.testing.violation import Violation
 

@@ -14,8 +14,8 @@ from typing import Any
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.protocol.context import StateSync
 from bftkit.chain.protocol.genesis import Genesis, ScheduledSwap
-from bftkit.chain.storage.plain_file import create_file
 from bftkit.errors import ConfigurationError
+from bftkit.plain_file import create_file
 
 _TEXTS = ("genesis", "data_dir", "listen", "advertise")
 _OMITTED_IF_EMPTY = ("swaps", "parent_hash", "restarts", "excluded")

@@ -5,8 +5,8 @@ import sys
 import pytest
 
 from bftkit.chain.keys.files import read_private_key
-from bftkit.chain.storage.plain_file import create_private_file
 from bftkit.errors import ConfigurationError, KeyUnavailable
+from bftkit.plain_file import create_private_file
 
 URI = "pkcs11:object=n0?module-path=/missing.so"
 

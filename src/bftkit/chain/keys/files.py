@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Final
 
 from bftkit.chain.keys.hsm import TokenKey
-from bftkit.chain.storage.plain_file import create_private_file, read_private_file
 from bftkit.errors import ConfigurationError
+from bftkit.plain_file import create_private_file, read_private_file
 from bftkit.signatures import SigningKey
 
 _TOKEN_LINES: Final = re.compile(r"(pkcs11:.*)(?:\npublic:([0-9a-f]{64}))?\n?")

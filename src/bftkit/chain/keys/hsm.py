@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
-from bftkit.chain.storage.plain_file import read_private_file
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.errors import ConfigurationError, KeyUnavailable
 from bftkit.extras import needs
+from bftkit.plain_file import read_private_file
 from bftkit.signatures import verify
 
 PIN_VARIABLE: Final = "BFTKIT_PKCS11_PIN"

@@ -9,5 +9,4 @@ same code on a simulated disk.
 * `database.py`, `sqlite.py`, `payload_files.py`: the final blocks, and the files of large payloads.
 * `snapshot_files.py`: the snapshots that a node serves or downloads.
 * `files.py`, `memory.py`: a `Storage` in a directory, and one in memory.
-* `plain_file.py`: files outside the data directory, such as keys and the genesis.
 """

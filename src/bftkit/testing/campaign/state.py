@@ -5,10 +5,10 @@ from typing import Any
 
 import msgspec
 
-from bftkit.chain.storage.plain_file import replace_file
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
+from bftkit.plain_file import replace_file
 from bftkit.testing.engine_specs import Settings
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulator.replay import as_python, replay_line

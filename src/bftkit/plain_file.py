@@ -1,7 +1,7 @@
 """Read and atomically write the files that users manage, such as keys and the genesis.
 
 Each file is written under a temporary name, synced and renamed, so a full disk or a power failure leaves either the old
-or the new content. Files in the data directory use `Storage` instead; see `atomic_write.py`.
+or the new content. Files in the data directory use `Storage` instead.
 """
 
 import errno

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from bftkit.chain.storage.plain_file import create_file, replace_file
 from bftkit.errors import ConfigurationError
+from bftkit.plain_file import create_file, replace_file
 from bftkit.platform import private_file_problem
 from tests.platforms.support import patch_sync
 
