@@ -18,7 +18,7 @@ from tests.house.sources import check
 
 ROOT = Path(__file__).parent.parent
 PUBLIC = ("bftkit", "bftkit.chain", "bftkit.apps.replicated", "bftkit.apps.replicated.batteries", "bftkit.testing")
-PUBLIC += ("bftkit.apps.replicated.http",)
+PUBLIC += ("bftkit.apps.replicated.http", "bftkit.ops")
 ALSO = re.compile(r"bftkit\.(errors$|apps\.abci$|core\.)")
 """The exceptions, the ABCI application, and the vocabulary for authors of engines."""
 IMPORT = re.compile(r"^[\s\"]*(?:from (bftkit(?:\.\w+)*) import|import (bftkit\.[\w.]+))", re.MULTILINE)

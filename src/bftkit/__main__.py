@@ -12,7 +12,7 @@ from bftkit.extras import missing_extra
 
 def main() -> None:
     """Run the command line, or exit with code 2 if the `cli` extra is not installed."""
-    if problem := missing_extra("the command line", "click", "psutil", "rich", "rich_click"):
+    if problem := missing_extra("the command line", "click", "psutil", "rich", "rich_click", "tomlkit"):
         sys.stderr.write(f"bftkit: {problem}\n")
         if "--json" in sys.argv:
             sys.stdout.write(json.dumps({"error": problem, "kind": "ConfigurationError"}) + "\n")

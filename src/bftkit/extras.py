@@ -16,6 +16,7 @@ EXTRAS = {
     "rich_click": "cli",
     "starlette": "http",
     "time_machine": "cli",
+    "tomlkit": "cli",
     "urllib3": "client",
     "uvicorn": "http",
     "uvloop": "fast",

@@ -4,11 +4,13 @@ The library only emits records to the `bftkit` logger hierarchy. A command that 
 print all records, including the application's.
 """
 
+import json
 import logging
 import re
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from typing import Any
 
 MAX_REPEATS, REPEATS_S = 10, 60.0
@@ -28,12 +30,26 @@ def log_event(logger: logging.Logger, level: int, node: str, event: str, detail:
     logger.log(level, "%s: %s", node, detail, extra={"event": event, "node": node, "detail": detail})
 
 
+class _JsonFormatter(logging.Formatter):
+    """Formats a record as one line of JSON, for a log collector."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
+        line = {"time": time, "level": record.levelname.lower(), "logger": record.name, "message": record.getMessage()}
+        line |= {name: vars(record)[name] for name in ("event", "node") if name in vars(record)}
+        if record.exc_info:
+            line["exception"] = self.formatException(record.exc_info)
+        return json.dumps(line, default=str)
+
+
 class _StderrHandler(logging.StreamHandler[Any]):
     """Writes records to standard error, and rate-limits repeated messages above the debug level."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, as_json: bool = False) -> None:
         super().__init__()
-        self.setFormatter(logging.Formatter("%(asctime)s  %(levelname)-7s  %(message)s"))
+        self.setFormatter(
+            _JsonFormatter() if as_json else logging.Formatter("%(asctime)s  %(levelname)-7s  %(message)s")
+        )
         self._since = 0.0
         self._counts: Counter[tuple[str, int, str]] = Counter()
 
@@ -70,15 +86,15 @@ class _StderrHandler(logging.StreamHandler[Any]):
 
 
 @contextmanager
-def log_to_stderr() -> Iterator[None]:
+def log_to_stderr(*, as_json: bool = False, level: str = "INFO") -> Iterator[None]:
     """Write the records of all loggers to standard error while the context is open."""
-    root, handler = logging.getLogger(), _StderrHandler()
-    level = root.level
+    root, handler = logging.getLogger(), _StderrHandler(as_json=as_json)
+    before = root.level
     root.addHandler(handler)
-    root.setLevel(logging.INFO)
+    root.setLevel(level)
     try:
         yield
     finally:
-        root.setLevel(level)
+        root.setLevel(before)
         root.removeHandler(handler)
         handler.report_repeats()

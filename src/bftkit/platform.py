@@ -122,6 +122,20 @@ def try_lock(descriptor: int) -> None:
     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+def is_locked(path: Path) -> bool:
+    """Return whether a process holds the lock of `try_lock` on a file. The test takes a shared lock for a moment."""
+    if _WINDOWS:
+        return False
+    try:
+        with path.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except BlockingIOError:
+        return True
+    return False
+
+
 def rename_over(source: Path, target: Path) -> None:
     """Replace `target` with `source`.
 

@@ -26,6 +26,7 @@ FILES = ("missing/file", "directory", "empty", "garbage", "list.json", "broken",
 NUMBERS = ("-1", "nan", "inf", HUGE)
 TEXTS = ("", "-1", "0", HUGE, f"0:{HUGE}", f"{HUGE}:{HUGE[:-1]}1", "a=b", "é\n\"'", "\udcff")
 APPLICATIONS = ("os", ":", ".x:y", "os:nothing", "os:sep", "os:getcwd", "raises:A", "exits:A", "syntax:A", "odd:Exits")
+IMPORTED = ("application", "class_name", "factory")
 MODULES = {
     "raises": "raise RuntimeError('no')",
     "exits": "raise SystemExit(7)",
@@ -37,6 +38,9 @@ VALID = {"directory": "new", "name": "raft", "application": "bftkit.apps.replica
 VALID_FOR = {
     **{f"abci {verb}": {"home": "net/node0"} for verb in ("start", "rollback", "unsafe-reset-all")},
     "abci init": {"home": "new"},
+    "init": {"class_name": VALID["application"]},
+    "testnet new": {"class_name": VALID["application"], "validators": "1"},
+    **{verb: {"path": "homes/n0"} for verb in ("up", "down", "node run")},
     "engine new": {"name": "fresh"},
 }
 
@@ -65,6 +69,7 @@ def files(tmp_path_factory):
     directory = tmp_path_factory.mktemp("hostile")
     garbage = bytes(range(255, 0, -1))
     assert run(["abci", "testnet", str(directory / "net")]) == FINE
+    assert run(["testnet", "new", str(directory / "homes"), "--validators=1", "--class", VALID["application"]]) == FINE
     for file in shutil.copytree(directory / "net" / "node0", directory / "broken").rglob("*.*"):
         file.write_bytes(garbage)
     (directory / "directory").mkdir()
@@ -97,6 +102,7 @@ def nothing_starts(files, tmp_path, monkeypatch):
 
 STARTS = (
     "apps.abci.node.connected",
+    "cli.home.node.run_until_signal",
     "bench.experiment.runner.Runner.warm_up",
     "bench.real.testnet.Testnet.__init__",
     "testing.campaign.dask_executor.dask_executor",
@@ -112,7 +118,7 @@ def hostile_values(parameter: click.Parameter) -> tuple[str, ...]:
         return (*NUMBERS, "0")
     if isinstance(parameter.type, click.Path):
         return FILES
-    return (*TEXTS, *APPLICATIONS) if parameter.name == "application" else (*TEXTS, "garbage", "directory")
+    return (*TEXTS, *APPLICATIONS) if parameter.name in IMPORTED else (*TEXTS, "garbage", "directory")
 
 
 def command_line(verb: str, changed: click.Parameter, value: str) -> list[str]:

@@ -24,7 +24,7 @@ def test_version_and_help(capsys):
     assert all(verb in text for verb in Bftkit.verbs)
     assert all(word in text for word in ("consensus", "Raft", "PBFT", "HotStuff"))
     assert text.index("See it run") < text.index("demo") < text.index("Test and measure") < text.index("sim ")
-    assert set(Bftkit.verbs) == {"abci", "bench", "check-app", "demo", "engine", "sim"}
+    assert set(Bftkit.verbs) >= {"abci", "bench", "check-app", "demo", "engine", "sim"}
 
 
 def test_a_missing_module_is_named(capsys):

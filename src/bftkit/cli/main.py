@@ -23,6 +23,8 @@ CHECK_FAILED = 1
 """The exit code for a failed check."""
 USAGE = 2
 """The exit code for an invalid command line or configuration file."""
+UNREACHABLE = 3
+"""The exit code for a node that does not answer, or a call whose outcome is unknown."""
 UNSAFE = 4
 """The exit code for a safety violation, such as a lost or duplicated transaction, or diverged states."""
 SIGNALLED = 128
@@ -177,7 +179,21 @@ class LazyGroup(CommandGroup):
 
 TASKS: Mapping[str, Mapping[str, str]] = {
     "See it run": {"demo": "demo:demo"},
-    "Run and check an application": {"abci": "abci:abci", "check-app": "check_app:check_app"},
+    "Create a chain": {
+        "testnet": "home.create:testnet",
+        "init": "home.create:init",
+    },
+    "Run nodes": {
+        "up": "home.up:up",
+        "down": "home.up:down",
+        "node": "home.node:node",
+    },
+    "Watch and diagnose": {},
+    "Keep keys and data safe": {},
+    "Use and check an application": {
+        "abci": "abci:abci",
+        "check-app": "check_app:check_app",
+    },
     "Test and measure engines": {"engine": "engine:engine", "sim": "sim:sim", "bench": "bench:bench"},
 }
 """Top-level commands and their import paths, grouped by heading in `--help`."""
@@ -190,7 +206,8 @@ class Bftkit(LazyGroup):
 
     def help_settings(self) -> dict[str, Any]:
         """List the commands by task."""
-        return {"command_groups": {"bftkit": [{"name": task, "commands": list(TASKS[task])} for task in TASKS]}}
+        groups = [{"name": task, "commands": list(verbs)} for task, verbs in TASKS.items() if verbs]
+        return {"command_groups": {"bftkit": groups}}
 
 
 def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:

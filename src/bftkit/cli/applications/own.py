@@ -1,0 +1,53 @@
+"""The kind `factory`: a function of the operator's own node software opens the validator."""
+
+import inspect
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Any
+
+from bftkit.chain import Validator
+from bftkit.cli.applications.modules import load, located
+from bftkit.errors import ConfigurationError
+from bftkit.ops import Home, Kind
+from bftkit.ops.addresses import Ports
+
+_CONTRACT = "the factory must take a Home and return a Validator, or an async context manager that yields a running one"
+
+
+class FactoryKind(Kind):
+    """Calls `factory` with the `Home`. The keys of `[application]` other than `python_path` belong to that function."""
+
+    def create(self, home: Home, settings: Mapping[str, Any], ports: Ports) -> dict[str, Any]:
+        """Record where the factory is, and check that it can be imported."""
+        _factory(home, table := located(home, settings, "factory"))
+        return table
+
+    def check(self, home: Home) -> list[str]:
+        """Import the factory without calling it."""
+        try:
+            _factory(home, home.application())
+        except ConfigurationError as error:
+            return [str(error)]
+        return []
+
+    @asynccontextmanager
+    async def open(self, home: Home) -> AsyncIterator[Validator]:
+        """Call the factory in the event loop, and enter its result."""
+        opened = _factory(home, home.application())(home)
+        if not isinstance(opened, AbstractAsyncContextManager):
+            raise ConfigurationError(f"{_CONTRACT}, but it has returned {opened!r:.80}")
+        async with opened as validator:
+            if not isinstance(validator, Validator):
+                raise ConfigurationError(f"{_CONTRACT}, but it has yielded {validator!r:.80}")
+            yield validator
+
+
+def _factory(home: Home, settings: Mapping[str, Any]) -> Any:
+    factory = load(home, settings, "factory")
+    if inspect.iscoroutinefunction(factory) or inspect.isasyncgenfunction(factory):
+        raise ConfigurationError(f"{_CONTRACT}; use a plain `def`, or `yield` under @asynccontextmanager")
+    try:
+        inspect.signature(factory).bind(home)
+    except (TypeError, ValueError) as error:
+        raise ConfigurationError(f"{_CONTRACT}: {error}") from None
+    return factory

@@ -1,0 +1,90 @@
+"""`bftkit init` and `bftkit testnet new`: create the home of one node, or the homes of a local network."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import rich_click as click
+
+from bftkit.cli.home.options import DIRECTORY, application_options, application_table, genesis_options, genesis_values
+from bftkit.cli.main import CommandGroup
+from bftkit.cli.options import Integer, emit, json_option
+
+if TYPE_CHECKING:
+    from bftkit.ops import Home
+
+
+def described(homes: Sequence["Home"]) -> tuple[list[dict[str, Any]], list[str]]:
+    """Return each node's name, directory and addresses, as documents and as lines."""
+    from bftkit.cli.applications import kind_of
+
+    nodes, lines = [], []
+    for home in homes:
+        addresses = {"peers": home.settings().get("listen"), "monitor": home.monitor_url()}
+        addresses |= kind_of(home).addresses(home)
+        nodes.append({"name": home.name, "home": str(home.path), **addresses})
+        lines.append(f"{home.name}: " + ", ".join(f"{name} {value}" for name, value in addresses.items() if value))
+    return nodes, lines
+
+
+@click.command()
+@click.argument("directory", metavar="HOME", type=DIRECTORY)
+@click.option("--name", help="The node's name among the organizations. By default, it is the directory's name.")
+@click.option(
+    "--address",
+    default="127.0.0.1:26656",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Where the other nodes reach this one. The node's local servers take the next three ports.",
+)
+@click.option("--listen", metavar="HOST:PORT", help="Where to accept peers, if not on the port of --address.")
+@application_options
+@json_option
+def init(directory: Path, name: str | None, address: str, listen: str | None, as_json: bool, **options: Any) -> None:
+    """Create a node's home: its keys, node.toml, and public.toml for the other organizations.
+
+    A node.key that is already in HOME, such as a reference to a key in an HSM, is used instead of a new key.
+    """
+    from bftkit.cli.applications import kind_for
+    from bftkit.ops.founding import create_home
+    from bftkit.ops.home import Home
+
+    home, application = Home(directory), application_table(options)
+    identity = create_home(home, kind_for(application), application, name or home.path.name, address, listen)
+    nodes, lines = described([home])
+    lines += [f"public key: {identity.key}", f"next: send {directory / 'public.toml'} to the other organizations"]
+    emit(nodes[0] | {"key": identity.key, "public_file": home.public_file}, "\n".join(lines), as_json=as_json)
+
+
+@click.group(cls=CommandGroup)
+def testnet() -> None:
+    """Create a chain whose nodes all run on this machine."""
+
+
+@testnet.command()
+@click.argument("directory", metavar="DIR", type=DIRECTORY)
+@application_options
+@click.option("--validators", type=Integer(min=1, max=256), default=4, show_default=True, help="Number of validators.")
+@click.option("--full-nodes", type=Integer(min=0, max=256), default=0, help="Number of further nodes without power.")
+@click.option(
+    "--base-port",
+    type=Integer(min=1, max=65_535),
+    default=26_656,
+    show_default=True,
+    help="Each node takes four ports from here on: for peers, its API, its application and its monitor.",
+)
+@genesis_options
+@json_option
+def new(directory: Path, validators: int, full_nodes: int, base_port: int, as_json: bool, **options: Any) -> None:
+    """Create the homes DIR/n0, DIR/n1 and so on, with their keys and their genesis.
+
+    Each node of a class serves HTTP, and keeps a token with all rights in its file tokens.secret.
+    """
+    from bftkit.cli.applications import kind_for
+    from bftkit.ops import create_testnet
+
+    application = application_table(options)
+    sizes = {"validators": validators, "full_nodes": full_nodes, "first_port": base_port}
+    homes = create_testnet(directory, kind_for(application), application, **sizes, **genesis_values(options))
+    nodes, lines = described(homes)
+    emit({"nodes": nodes}, "\n".join([*lines, f"next: bftkit up {directory}"]), as_json=as_json)

@@ -1,0 +1,146 @@
+"""`bftkit node run`: run one node in the foreground, as systemd or a container does."""
+
+import errno
+import logging
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import rich_click as click
+
+from bftkit.cli.home.options import home_argument, one_home
+from bftkit.cli.main import CHECK_FAILED, UNSAFE, USAGE, CommandGroup
+from bftkit.cli.options import Integer
+from bftkit.cli.signals import run_until_signal, until_signal
+from bftkit.errors import (
+    ApplicationError,
+    BftkitError,
+    ConfigurationError,
+    CorruptLog,
+    EngineError,
+    KeyUnavailable,
+    StateDamaged,
+    StateDiverged,
+    UnsupportedFormat,
+)
+from bftkit.log_lines import log_to_stderr
+from bftkit.platform import raise_open_file_limit
+
+if TYPE_CHECKING:
+    from bftkit.ops import Home, Kind
+
+OPEN_FILES = 65_536
+"""Number of file descriptors that a node asks for, because its callers and peers may take thousands."""
+
+APPLICATION_STOP_S = 10.0
+"""How long an application's process may take to stop before it is killed, in seconds."""
+
+_EXIT_CODES: tuple[tuple[type[Exception] | tuple[type[Exception], ...], int], ...] = (
+    ((StateDiverged, StateDamaged, CorruptLog), UNSAFE),
+    (KeyUnavailable, CHECK_FAILED),  # an HSM or a signer may return
+    ((ConfigurationError, EngineError, UnsupportedFormat), USAGE),
+)
+_logger = logging.getLogger("bftkit.node")
+
+
+@click.group(cls=CommandGroup)
+def node() -> None:
+    """Run one node."""
+
+
+@node.command("run")
+@home_argument
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    show_default=True,
+    envvar="BFTKIT_LOG_FORMAT",
+    help="The form of the lines on standard error.",
+)
+@click.option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+    default="info",
+    show_default=True,
+    help="The lowest level that is logged.",
+)
+@click.option("--with-application", is_flag=True, help="Also run the application's `command`, if node.toml has one.")
+@click.option("--parent", type=Integer(min=1), hidden=True, help="Stop when this parent process has ended.")
+def run_node(path: Path, log_format: str, log_level: str, with_application: bool, parent: int | None) -> int:
+    """Run a node until Ctrl-C or SIGTERM.
+
+    The exit code is 0 after a signal, and 1 after a failure that a restart may cure. A restart does not help after 2,
+    which means an invalid setting or file, or after 4, which means that the node's data is damaged or has diverged.
+    """
+    from bftkit.cli.applications import kind_of
+
+    with log_to_stderr(as_json=log_format == "json", level=log_level.upper()), until_signal():
+        try:
+            home = one_home(path)
+            kind = kind_of(home)
+            raise_open_file_limit(OPEN_FILES)
+            if parent is not None:
+                threading.Thread(target=_stop_after, args=(parent,), name="parent watcher", daemon=True).start()
+            with home.claim() as report_start, _beside(home, kind.command(home) if with_application else None):
+                serve = partial(_serve, home, kind, report_start)
+                run_until_signal(serve, use_uvloop=find_spec("uvloop") is not None)
+        except Exception as error:
+            text = "; ".join([str(error) or repr(error), *getattr(error, "__notes__", ())])
+            # An application's exception is the cause of ours, and its author needs the traceback.
+            traced = error.__cause__ if isinstance(error, ApplicationError) else error
+            is_plain = traced is None or isinstance(traced, BftkitError | OSError)
+            _logger.critical("%s", text, exc_info=None if is_plain else traced, extra={"event": "failed"})
+            return exit_code_of(error)
+    return 0
+
+
+def exit_code_of(error: Exception) -> int:
+    """Return the exit code of a node that has failed, which tells a service manager whether to restart it."""
+    if isinstance(error.__cause__, OSError) and error.__cause__.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
+        return CHECK_FAILED  # the port's last user may be about to end, or the interface about to appear
+    return next((code for kinds, code in _EXIT_CODES if isinstance(error, kinds)), CHECK_FAILED)
+
+
+async def _serve(home: "Home", kind: "Kind", report_start: Callable[[], object]) -> None:
+    import anyio
+
+    from bftkit.ops import operate
+
+    async with kind.open(home) as validator, operate(validator, home):
+        report_start()
+        await anyio.sleep_forever()
+
+
+def _stop_after(parent: int) -> None:
+    while os.getppid() == parent:
+        time.sleep(0.2)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+@contextmanager
+def _beside(home: "Home", command: list[str] | None) -> Iterator[None]:
+    """Run an application's process for the duration of the block, with its output in this process's."""
+    if command is None:
+        yield
+        return
+    try:
+        process = subprocess.Popen(command, cwd=home.path, stdin=subprocess.DEVNULL)
+    except OSError as error:
+        raise ConfigurationError(f"cannot start the application {command[0]}: {error.strerror}") from error
+    try:
+        yield
+    finally:
+        process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(APPLICATION_STOP_S)
+        process.kill()
+        process.wait()

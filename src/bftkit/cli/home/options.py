@@ -1,0 +1,131 @@
+"""The arguments and options that several commands for homes share."""
+
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import rich_click as click
+
+from bftkit.cli.options import Decorator, F, Integer, add_options, named_values
+from bftkit.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from bftkit.ops import Home
+
+DIRECTORY = click.Path(path_type=Path, file_okay=False)
+"""The type of an argument that names a home or a directory of homes."""
+
+path_argument: Decorator = click.argument("path", type=DIRECTORY, default=".", envvar="BFTKIT_HOME")
+"""The optional argument PATH: a home, or a directory of homes. Pass it to `homes_at`."""
+
+home_argument: Decorator = click.argument("path", metavar="[HOME]", type=DIRECTORY, default=".", envvar="BFTKIT_HOME")
+"""The optional argument HOME, as the parameter `path`. Pass it to `one_home`."""
+
+
+def one_home(path: Path) -> "Home":
+    """Return the home at a path, or raise ConfigurationError if the path has none or is a local network."""
+    from bftkit.ops import Home, homes_at
+
+    if (first := homes_at(path)[0]).path != Home(path).path:
+        raise ConfigurationError(f"{path} is a directory of homes; name one, such as {path / first.path.name}")
+    return first
+
+
+def toml_values(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
+    """Parse NAME=VALUE pairs into nested tables. A name may have dots, and a value is TOML or else a string."""
+    values: dict[str, Any] = {}
+    for name, text in named_values(context, parameter, texts):
+        *tables, last = name.split(".")
+        table = values
+        for each in tables:
+            if not isinstance(table := table.setdefault(each, {}), dict):
+                raise click.BadParameter(f"{each} is given both as a value and as a table")
+        try:
+            table[last] = tomllib.loads(f"value = {text}")["value"]
+        except (ValueError, RecursionError):
+            table[last] = text
+    return values
+
+
+def _by_name(convert: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, tuple[str, ...]], Any]:
+    def parse(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
+        try:
+            values = {name: convert(value) for name, value in named_values(context, parameter, texts)}
+        except ValueError:
+            raise click.BadParameter("the value must be an integer") from None
+        if len(values) < len(texts):
+            raise click.BadParameter("a name is given twice")
+        return values
+
+    return parse
+
+
+def application_options(function: F) -> F:
+    """Add the options from which `application_table` makes `[application]`."""
+    options = [
+        click.option("--class", "class_name", metavar="MODULE:CLASS", help="Run a replicated class."),
+        click.option(
+            "--factory",
+            metavar="MODULE:FUNCTION",
+            help="Run your own node software: a function that takes the Home and returns a Validator.",
+        ),
+        click.option(
+            "--set",
+            "settings",
+            multiple=True,
+            metavar="KEY=VALUE",
+            callback=toml_values,
+            help="A further key of the application's settings, such as http.listen=0.0.0.0:8080 or "
+            "genesis_arguments.supply=100. VALUE is TOML or a plain string. May be repeated.",
+        ),
+    ]
+    return add_options(function, options)
+
+
+def application_table(options: dict[str, Any]) -> dict[str, Any]:
+    """Remove the values of `application_options` from a command's options, and return them as `[application]`."""
+    kinds = {"class": options.pop("class_name"), "factory": options.pop("factory")}
+    if len(given := {key: value for key, value in kinds.items() if value is not None}) != 1:
+        raise click.UsageError(f"Give exactly one of {', '.join(f'--{key}' for key in kinds)}.")
+    return given | dict(options.pop("settings"))
+
+
+def genesis_options(function: F) -> F:
+    """Add the options that `genesis_values` turns into arguments of `make_genesis`."""
+
+    def pairs(flag: str, name: str, metavar: str, callback: Any, text: str) -> Decorator:
+        return click.option(
+            flag, name, multiple=True, metavar=metavar, callback=callback, help=f"{text} May be repeated."
+        )
+
+    def number(flag: str, text: str) -> Decorator:
+        return click.option(flag, type=Integer(min=0), metavar="N", help=text)
+
+    options = [
+        click.option("--chain-id", help="The chain's name. By default, it is derived from the founders' keys."),
+        click.option("--engine", help="The first consensus engine. The default is pbft."),
+        pairs("--engine-option", "engine_options", "NAME=VALUE", toml_values, "An option of the first engine."),
+        click.option(
+            "--majority-engine",
+            "majority_engines",
+            multiple=True,
+            metavar="ENGINE",
+            help="Let more than half of the power certify blocks under this crash-tolerant engine, such as raft. One "
+            "Byzantine validator can then fork the chain. May be repeated.",
+        ),
+        pairs("--power", "powers", "NODE=N", _by_name(int), "A voting power other than 1. A full node has 0."),
+        pairs("--account", "accounts", "NODE=NAME", _by_name(str), "A node's organization, if it has several nodes."),
+        number("--block-interval-ms", "The pause between a block's commit and the next proposal."),
+        number("--empty-block-interval-ms", "The time without a block after which an empty one is proposed."),
+        number("--term-ms", "How long each leader proposes. 0 rotates with each block."),
+        number("--depth", "How many blocks may be open at once."),
+        number("--max-payload-bytes", "The maximum length of a block's payload."),
+        pairs("--app-state", "app_state", "KEY=VALUE", toml_values, "Data for the application, such as threshold=3."),
+    ]
+    return add_options(function, options)
+
+
+def genesis_values(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the values of `genesis_options` that the operator has given."""
+    return {name: value for name, value in options.items() if value not in (None, (), {})}

@@ -1,0 +1,91 @@
+"""`bftkit up` and `bftkit down`: start and stop the nodes in a directory."""
+
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+import rich_click as click
+
+from bftkit.cli.home.create import described
+from bftkit.cli.home.options import path_argument
+from bftkit.cli.main import CHECK_FAILED, FINE
+from bftkit.cli.options import Number, emit, json_option, print_progress
+from bftkit.cli.signals import ends_on_signals, until_signal
+
+if TYPE_CHECKING:
+    from bftkit.ops import Home, LocalNetwork
+
+FOLLOW_S = 0.1
+"""The time between two reads of the logs, in seconds."""
+
+
+@click.command()
+@path_argument
+@click.option("--detach", "-d", is_flag=True, help="Return once the nodes have started, and leave them running.")
+@click.option(
+    "--timeout",
+    type=Number(min=0, min_open=True),
+    default=120,
+    show_default=True,
+    help="How long the nodes may take to start, in seconds.",
+)
+@json_option
+def up(path: Path, detach: bool, timeout: float, as_json: bool) -> int:
+    """Start the node in PATH, or all nodes in its subdirectories, and show their logs until Ctrl-C.
+
+    Nodes that already run are left alone. If a node cannot start, its error is shown and the others are stopped again.
+    A node that ends later is not restarted, and the others continue. Each node's output is in its node.log.
+    """
+    from bftkit.ops import LocalNetwork, homes_at
+
+    homes = homes_at(path)
+    nodes, lines = described(homes)
+    network = LocalNetwork(homes, detach=detach)
+    with ends_on_signals() if detach else until_signal(), ExitStack() as stack:
+        logs = {} if detach else {home: stack.enter_context(home.log_file.open("a+b")) for home in homes}
+        if not detach:
+            stack.enter_context(network)
+        started = network.start(timeout=timeout)
+        for home, node in zip(homes, nodes, strict=True):
+            node |= {"pid": network.pid(home), "started": home in started}
+        lines = [line + ("" if home in started else " (was running)") for home, line in zip(homes, lines, strict=True)]
+        lines.append(f"stop with: bftkit down {path}" if detach or not started else "stop with Ctrl-C")
+        emit({"nodes": nodes}, "\n".join(lines), as_json=as_json)
+        if not detach:
+            return _follow(network, {home: logs[home] for home in started})
+    return FINE
+
+
+def _follow(network: "LocalNetwork", logs: Mapping["Home", BinaryIO]) -> int:
+    """Copy the nodes' logs to standard error until all nodes have ended, and return the exit code."""
+    names, result = {home: home.name for home in logs}, FINE
+    while names:
+        time.sleep(FOLLOW_S)
+        for home, name in list(names.items()):
+            code = network.exit_code(home)
+            for line in logs[home].readlines():
+                print_progress(f"{name} | {line.decode(errors='replace').rstrip()}")
+            if code is not None:
+                print_progress(f"{name} has exited with code {code}")
+                result = CHECK_FAILED if code else result
+                del names[home]
+    return result
+
+
+@click.command()
+@path_argument
+@click.option("--kill", is_flag=True, help="End the nodes at once with SIGKILL, as a crash would.")
+@json_option
+def down(path: Path, kill: bool, as_json: bool) -> None:
+    """Stop the node in PATH, or all nodes in its subdirectories. Their data stays.
+
+    A node that has not stopped 30 seconds after SIGTERM is killed.
+    """
+    from bftkit.ops import LocalNetwork, homes_at
+
+    network = LocalNetwork(homes_at(path))
+    names = [home.name for home in (network.kill() if kill else network.stop())]
+    text = f"{'killed' if kill else 'stopped'} {', '.join(names)}" if names else "no node was running"
+    emit({"stopped": names}, text, as_json=as_json)

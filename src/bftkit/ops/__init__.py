@@ -1,0 +1,14 @@
+"""The operators' tools, which serve every validator, whatever its application.
+
+Start with `home.py`: a tool sees a node only through its home directory, its events and its status. `__init__.pyi`
+lists the public names.
+
+* `home.py`, `kind.py`: a node's directory; what the tools need from a kind of application.
+* `identity.py`, `founding.py`: the file that organizations exchange; new homes, a genesis and a testnet.
+* `local_network.py`: the processes of the nodes on one machine.
+* `operation.py`: the tools that run inside a node's process.
+"""
+
+import lazy_loader
+
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

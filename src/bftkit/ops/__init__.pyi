@@ -1,0 +1,5 @@
+from .founding import create_testnet as create_testnet
+from .home import Home as Home, homes_at as homes_at
+from .kind import Kind as Kind
+from .local_network import LocalNetwork as LocalNetwork
+from .operation import operate as operate

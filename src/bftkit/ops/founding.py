@@ -1,0 +1,230 @@
+"""Create a home, make a genesis from the founders' public files, and join a chain."""
+
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from bftkit.chain import (
+    Genesis,
+    MemoryStorage,
+    Validator,
+    ValidatorConfig,
+    read_genesis,
+    read_private_key,
+    write_genesis,
+    write_private_key,
+)
+from bftkit.core.quorum import FaultModel
+from bftkit.errors import ConfigurationError, EngineError
+from bftkit.ops.addresses import Address, Ports
+from bftkit.ops.home import Home
+from bftkit.ops.identity import Identity, check_address, check_name
+from bftkit.ops.kind import Kind
+from bftkit.plain_file import create_file
+from bftkit.platform import sync_directory
+from bftkit.plugins import load_engine
+from bftkit.signatures import SigningKey
+
+FIRST_PORT = 26_656
+"""The default port for peers. A node's other ports follow it."""
+
+
+def create_home(
+    home: Home, kind: Kind, application: Mapping[str, Any], name: str, address: str, listen: str | None = None
+) -> Identity:
+    """Create a node's keys, node.toml and public.toml. A key file that exists, such as a reference to an HSM, is used.
+
+    Args:
+        home: A directory without node.toml.
+        kind: The kind of application.
+        application: The given keys of `[application]`.
+        name: The node's name.
+        address: The "host:port" at which peers reach the node.
+        listen: The "host:port" to bind. By default, it is `address` on the loopback interface, and else its port on
+            all interfaces, because a public address often belongs to a router.
+
+    Raises:
+        ConfigurationError: An argument is invalid, or the home exists. No new file remains.
+    """
+    import tomlkit
+
+    check_name(name)
+    public = check_address(address)
+    everywhere = public._replace(host="[::]" if ":" in public.host else "0.0.0.0")
+    bound = Address.parse(listen) if listen else public if public.is_loopback else everywhere
+    ports = Ports.starting_at(bound.port)
+    for file in (home.config_file, home.public_file):
+        if file.exists():
+            raise ConfigurationError(f"{file} already exists; choose another directory")
+    with _all_or_nothing(home.path):
+        table = kind.create(home, application, ports)
+        if not home.key_file.exists():
+            write_private_key(home.key_file, SigningKey.generate())
+        call_key = read_private_key(home.call_key_file) if home.call_key_file.exists() else None
+        identity = Identity.signed(name, str(public), home.key(), call_key)
+        settings: dict[str, Any] = {"listen": str(bound)} | ({} if bound == public else {"advertise": str(public)})
+        settings |= {"seeds": [], "allowed_peers": []}
+        if hasattr(ValidatorConfig, "monitor"):
+            settings["monitor"] = f"127.0.0.1:{ports.monitor}"
+        heading = "# The settings of one node. After an edit, run `bftkit config check`.\n"
+        create_file(home.public_file, identity.text().encode(), 0o644)
+        create_file(home.config_file, (heading + tomlkit.dumps(settings | {"application": table})).encode(), 0o644)
+    return identity
+
+
+@contextmanager
+def _all_or_nothing(directory: Path) -> Iterator[None]:
+    """Create a directory durably, and remove what the block has added to it if the block fails."""
+    missing = [each for each in (directory, *directory.parents) if not each.exists()]
+    directory.mkdir(parents=True, exist_ok=True)
+    before = set(directory.iterdir())
+    try:
+        yield
+    except BaseException:
+        for path in set(directory.iterdir()) - before:
+            (shutil.rmtree if path.is_dir() else os.unlink)(path)
+        for each in missing:
+            each.rmdir()
+        raise
+    for each in missing:
+        sync_directory(str(each.parent))
+
+
+def make_genesis(
+    home: Home,
+    kind: Kind,
+    founders: Sequence[Identity],
+    *,
+    chain_id: str | None = None,
+    powers: Mapping[str, int] | None = None,
+    accounts: Mapping[str, str] | None = None,
+    **values: Any,
+) -> Genesis:
+    """Return the genesis of some verified founders. It does not depend on their order.
+
+    Args:
+        home: The directory of one founder.
+        kind: The kind of application.
+        founders: The first nodes.
+        chain_id: The chain's name. By default, it is derived from the founders' keys.
+        powers: The voting powers that are not 1, by the node's name. A node with 0 is a full node.
+        accounts: The organization of each node that is not one of its own, by the node's name.
+        **values: Further arguments of `Genesis`.
+
+    Raises:
+        ConfigurationError: Two founders have the same name, key or address, or a value is invalid.
+    """
+    _require_distinct(founders)
+    powers, accounts, names = powers or {}, accounts or {}, sorted(each.name for each in founders)
+    if unknown := (powers.keys() | accounts.keys()) - set(names):
+        raise ConfigurationError(f"no founder has the name {min(unknown)!r}; the names are {', '.join(names)}")
+    organizations: dict[str, list[Identity]] = {}
+    for founder in sorted(founders, key=lambda each: each.name):
+        check_name(account := accounts.get(founder.name, founder.name))
+        organizations.setdefault(account, []).append(founder)
+    if chain_id is None:
+        chain_id = "chain-" + hashlib.sha256("".join(sorted(each.key for each in founders)).encode()).hexdigest()[:8]
+    validators = {each.public_key: power for each in founders if (power := powers.get(each.name, 1))}
+    genesis = Genesis(chain_id, validators, **kind.genesis(home, organizations, values))
+    check_engines(genesis)
+    return genesis
+
+
+def _require_distinct(founders: Sequence[Identity]) -> None:
+    owners: dict[str, Identity] = {}
+    for each in founders:
+        keys = [f"key {key}" for key in dict.fromkeys((each.key, each.call_key)) if key]
+        for claim in (f"name {each.name}", *keys, f"address {Address.parse(each.address)}"):
+            if (first := owners.get(claim)) is not None:
+                twice = f"the file of {each.name} is given twice"
+                raise ConfigurationError(
+                    twice if first == each else f"{first.name} and {each.name} both have the {claim}"
+                )
+            owners[claim] = each
+
+
+def check_engines(genesis: Genesis) -> None:
+    """Raise ConfigurationError unless the engines of a genesis are installed, and the first one can run."""
+    for name in genesis.majority_engines:
+        try:
+            fault_model = load_engine(name).fault_model
+        except EngineError as error:
+            raise ConfigurationError(f"majority_engines: {error}") from error
+        if fault_model is not FaultModel.CRASH:
+            raise ConfigurationError(f"majority_engines is for crash-tolerant engines, such as raft, but not {name}")
+    unused: Any = SimpleNamespace(**dict.fromkeys(("tip", "propose", "validate", "execute", "commit")))
+    validator = Validator(ValidatorConfig(genesis, MemoryStorage()), SigningKey.generate(), unused)
+    validator.check_engine(genesis.engine, genesis.engine_options, genesis.validators)
+
+
+def adopt_genesis(home: Home, genesis: Genesis, peers: Sequence[Identity]) -> None:
+    """Write a home's genesis, dial the peers, and admit those without power. A repetition changes nothing.
+
+    Raises:
+        ConfigurationError: The home has another genesis.
+    """
+    own, settings = home.public_key(), home.settings()
+    if not home.genesis_file.exists():
+        write_genesis(genesis, home.genesis_file)
+    elif (present := read_genesis(home.genesis_file)).hash != genesis.hash:
+        raise ConfigurationError(
+            f"{home.genesis_file} is another genesis, with the hash {present.hash.hex()}; if the node has never run, "
+            "delete that file and repeat the command"
+        )
+    others = sorted((each for each in peers if each.public_key != own), key=lambda each: each.name)
+    seeds = [*settings.get("seeds", ()), *(each.address for each in others)]
+    allowed = [*settings.get("allowed_peers", ()), *(e.key for e in others if e.public_key not in genesis.validators)]
+    home.edit(seeds=[*dict.fromkeys(seeds)], allowed_peers=[*dict.fromkeys(allowed)])
+
+
+def create_testnet(
+    directory: str | os.PathLike[str],
+    kind: Kind,
+    application: Mapping[str, Any],
+    *,
+    validators: int = 4,
+    full_nodes: int = 0,
+    first_port: int = FIRST_PORT,
+    **genesis: Any,
+) -> list[Home]:
+    """Create the homes of a chain that runs on this machine. They are named n0, n1 and so on, with the full nodes last.
+
+    Args:
+        directory: An empty or missing directory.
+        kind: The kind of application.
+        application: The given keys of `[application]`.
+        validators: The number of validators.
+        full_nodes: The number of nodes without power. They belong to the organizations of the validators in turn.
+        first_port: Each node takes four ports from here on.
+        **genesis: `chain_id`, `powers` and `accounts` by the node's name, and the keyword arguments of `Genesis`.
+
+    Returns:
+        The homes.
+
+    Raises:
+        ConfigurationError: An argument is invalid, or the directory is not empty. No new file remains.
+    """
+    root = Home(directory).path
+    if root.exists() and any(root.iterdir()):
+        raise ConfigurationError(f"{directory} is not empty")
+    if validators < 1:
+        raise ConfigurationError("a chain needs at least one validator")
+    homes = [Home(root / f"n{index}") for index in range(validators + full_nodes)]
+    owners = {f"n{validators + index}": f"n{index % validators}" for index in range(full_nodes)}
+    genesis["powers"] = dict.fromkeys(owners, 0) | dict(genesis.get("powers") or {})
+    genesis["accounts"] = owners | dict(genesis.get("accounts") or {})
+    with _all_or_nothing(root):
+        founders = [
+            create_home(home, kind, application, home.path.name, f"127.0.0.1:{first_port + len(Ports._fields) * index}")
+            for index, home in enumerate(homes)
+        ]
+        made = make_genesis(homes[0], kind, founders, **genesis)
+        for home in homes:
+            adopt_genesis(home, made, founders)
+            kind.finish_testnet(home)
+    return homes

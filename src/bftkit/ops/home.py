@@ -1,0 +1,276 @@
+"""A node's home directory, which has the same layout for every kind of application."""
+
+import os
+import re
+import time
+import tomllib
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from bftkit.chain import ValidatorConfig, read_config, read_private_key
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import ConfigurationError, StorageLocked
+from bftkit.extras import missing_extra
+from bftkit.ops.addresses import Address
+from bftkit.ops.identity import Identity
+from bftkit.plain_file import replace_file
+from bftkit.platform import is_locked, require_posix, try_lock
+
+_LOCK_ATTEMPTS, _LOCK_PAUSE_S = 50, 0.02
+_STARTED = "started"
+
+
+class Home:
+    """The directory with a node's settings, genesis, keys and data.
+
+    A directory with only node.toml and genesis.toml is enough for every tool that does not start the node.
+
+    Args:
+        path: The directory, which need not exist yet.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.path: Path = Path(os.path.abspath(path))  # noqa: PTH100 - unlike `resolve`, it keeps symbolic links
+        """The directory, as an absolute path."""
+        self.config_file: Path = self.path / "node.toml"
+        """The keys of `ValidatorConfig`, and the table `[application]`."""
+        self.key_file: Path = self.path / "node.key"
+        """The key with which the node votes."""
+        self.call_key_file: Path = self.path / "call.key"
+        """The key that signs the node's calls, if the application is a class."""
+        self.public_file: Path = self.path / "public.toml"
+        """The node's name, address and public keys, for the other organizations."""
+        self.audit_dir: Path = self.path / "audit"
+        """The audit log."""
+        self.run_dir: Path = self.path / "run"
+        """The files that matter only while the node runs."""
+        self.log_file: Path = self.path / "node.log"
+        """The output of a node that `bftkit up` has started."""
+        self._pid_file = self.run_dir / "pid"
+
+    def __repr__(self) -> str:
+        return f"Home({str(self.path)!r})"
+
+    def __fspath__(self) -> str:
+        return str(self.path)
+
+    @property
+    def name(self) -> str:
+        """The name in public.toml, or else the directory's name."""
+        with suppress(ConfigurationError):
+            return Identity.read(self.public_file).name
+        return self.path.name
+
+    @property
+    def genesis_file(self) -> Path:
+        """The genesis: genesis.toml, unless node.toml names another file."""
+        return self._path_setting("genesis", "genesis.toml")
+
+    @property
+    def data_dir(self) -> Path:
+        """The votes, blocks and state: data, unless node.toml names another directory."""
+        return self._path_setting("data_dir", "data")
+
+    def _path_setting(self, name: str, default: str) -> Path:
+        with suppress(ConfigurationError):
+            if isinstance(value := self.settings().get(name), str):
+                return self.path / value
+        return self.path / default
+
+    # --- Settings and keys -------------------------------------------------------------------------------------------
+
+    def settings(self) -> dict[str, Any]:
+        """Read node.toml without checking its values.
+
+        Returns:
+            The file's keys and values.
+
+        Raises:
+            ConfigurationError: The file is unreadable, or is not TOML.
+        """
+        try:
+            return tomllib.loads(self.config_file.read_text(encoding="utf-8"))
+        except OSError as error:
+            raise ConfigurationError(f"cannot read {self.config_file}: {error.strerror}") from error
+        except (ValueError, RecursionError) as error:
+            raise ConfigurationError(f"{self.config_file}: {error}") from error
+
+    def config(self) -> ValidatorConfig:
+        """Read the node's configuration and its genesis.
+
+        Returns:
+            The configuration, as from `read_config`.
+
+        Raises:
+            ConfigurationError: A file is missing or invalid.
+        """
+        if self.config_file.exists() and not self.genesis_file.exists():
+            raise ConfigurationError(f"{self.genesis_file} is missing; run `bftkit genesis new` or `genesis join`")
+        return read_config(self.config_file)
+
+    def application(self) -> dict[str, Any]:
+        """Read the table `[application]` of node.toml.
+
+        Returns:
+            The table, which is empty if the file has none.
+
+        Raises:
+            ConfigurationError: The file is missing or invalid.
+        """
+        if not isinstance(table := self.settings().get("application", {}), dict):
+            raise ConfigurationError(f"{self.config_file}: application must be a table")
+        return table
+
+    def key(self) -> PrivateKey:
+        """Read the key with which the node votes.
+
+        Returns:
+            The key, for `Validator`.
+
+        Raises:
+            ConfigurationError: The file is missing or invalid, or other users can read it.
+        """
+        return read_private_key(self.key_file)
+
+    def public_key(self) -> bytes:
+        """Read the node's public key from public.toml, or from node.key if there is no such file.
+
+        Returns:
+            The 32-byte key.
+
+        Raises:
+            ConfigurationError: The file is missing or invalid.
+        """
+        return Identity.read(self.public_file).public_key if self.public_file.exists() else self.key().public_key
+
+    def monitor_url(self) -> str | None:
+        """Find the node's status, probes and metrics.
+
+        Returns:
+            A URL such as "http://127.0.0.1:26659", or None if node.toml has no `monitor`.
+
+        Raises:
+            ConfigurationError: The file or the address is invalid.
+        """
+        address = self.settings().get("monitor")
+        return None if address is None else f"http://{Address.parse(str(address)).local()}"
+
+    def edit(self, **settings: Any) -> None:
+        """Change top-level keys of node.toml atomically, and keep its comments. This needs the extra `cli`.
+
+        Args:
+            **settings: The new values. None removes a key. A mapping replaces a whole table, in which the unchanged
+                keys keep their comments.
+
+        Raises:
+            ConfigurationError: The file is invalid or cannot be written.
+        """
+        if missing := missing_extra("editing node.toml", "tomlkit"):
+            raise ConfigurationError(missing)
+        import tomlkit
+
+        self.settings()  # names the file in an error
+        document = tomlkit.parse(self.config_file.read_text(encoding="utf-8"))
+        _update(document, settings)
+        replace_file(self.config_file, tomlkit.dumps(document).encode())
+
+    # --- The process -------------------------------------------------------------------------------------------------
+
+    def is_running(self) -> bool:
+        """Check the locks that a node holds, which the kernel releases when the node ends in any way.
+
+        Returns:
+            Whether a process runs this node or uses its data.
+        """
+        return any(map(is_locked, [self._pid_file, *self.data_dir.glob("*/lock")]))
+
+    def pid(self) -> int | None:
+        """Find the process of `bftkit node run`. This needs the extra `cli`.
+
+        Returns:
+            The process ID, or None unless that process has the pid file open. The number in the file is not enough,
+            because another process may have received it since, or the node may run in another container.
+        """
+        import psutil
+
+        with suppress(OSError, ValueError, OverflowError, psutil.Error):
+            pid = int(self._pid_file.read_text(encoding="ascii").partition("\n")[0])
+            if is_locked(self._pid_file):
+                opened = {each.path for each in psutil.Process(pid).open_files()}
+                return pid if str(self._pid_file.resolve()) in opened else None
+        return None
+
+    def has_started(self, pid: int) -> bool:
+        """Check how far a process of `bftkit node run` has come.
+
+        Args:
+            pid: The process ID.
+
+        Returns:
+            Whether the process has started its validator and its servers.
+        """
+        with suppress(OSError):
+            return self._pid_file.read_bytes() == f"{pid}\n{_STARTED}\n".encode()
+        return False
+
+    @contextmanager
+    def claim(self) -> Iterator[Callable[[], object]]:
+        """Mark this process as the one that runs the node, for the duration of a ``with`` block.
+
+        Yields:
+            A function to call once the node has started.
+
+        Raises:
+            StorageLocked: Another process has claimed the home.
+        """
+        require_posix("running a node")
+        self.run_dir.mkdir(mode=0o700, exist_ok=True)
+        # The file is never deleted: two processes could then lock different inodes under the same path.
+        with self._pid_file.open("ab", buffering=0) as file:
+            for _ in range(_LOCK_ATTEMPTS):  # `is_running` takes the lock for a moment
+                with suppress(BlockingIOError):
+                    try_lock(file.fileno())
+                    break
+                time.sleep(_LOCK_PAUSE_S)
+            else:
+                raise StorageLocked(f"the node in {self.path} is already running", str(self._pid_file))
+            file.truncate(0)
+            file.write(f"{os.getpid()}\n".encode())
+            yield lambda: file.write(f"{_STARTED}\n".encode())
+
+
+def _update(table: Any, values: Mapping[str, Any]) -> None:
+    """Set or remove keys of a tomlkit table, and leave equal values untouched."""
+    for name, value in values.items():
+        if value is None:
+            table.pop(name, None)
+        elif isinstance(value, Mapping) and isinstance(table.get(name), Mapping):
+            _update(table[name], dict.fromkeys(table[name]) | dict(value))
+        elif name not in table or repr(table.unwrap()[name]) != repr(value):  # 1 == True
+            table[name] = value
+
+
+def homes_at(path: str | os.PathLike[str]) -> list[Home]:
+    """Find the home at a path, or the homes of the local network there.
+
+    Args:
+        path: A directory with node.toml, or a directory of such directories.
+
+    Returns:
+        The homes, ordered by their directories' names, with n2 before n10.
+
+    Raises:
+        ConfigurationError: There is no home.
+    """
+    home = Home(path)
+    if home.config_file.exists():
+        return [home]
+    found = [file.parent for file in home.path.glob("*/node.toml")] if home.path.is_dir() else []
+    if not found:
+        raise ConfigurationError(
+            f"there is no node.toml in {path} or in its subdirectories; `bftkit init` or `testnet new` creates one"
+        )
+    found.sort(key=lambda each: re.sub(r"\d+", lambda number: number[0].zfill(20), each.name))
+    return [Home(each) for each in found]

@@ -1,0 +1,94 @@
+"""What the tools need from a kind of application, such as a replicated class."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+from bftkit.chain import Validator
+from bftkit.ops.addresses import Ports
+from bftkit.ops.home import Home
+from bftkit.ops.identity import Identity
+
+
+class Kind(ABC):
+    """Creates, checks and starts the homes of one kind of application. Only `open` has no default."""
+
+    @abstractmethod
+    def open(self, home: Home) -> AbstractAsyncContextManager[Validator]:
+        """Prepare to run a node.
+
+        Args:
+            home: The node's directory.
+
+        Returns:
+            A context manager that runs the node with its servers, and yields the validator.
+        """
+
+    def create(self, home: Home, settings: Mapping[str, Any], ports: Ports) -> dict[str, Any]:
+        """Create the application's files in a new home, which has only its directory so far.
+
+        Args:
+            home: The node's directory.
+            settings: The keys of `[application]` that the operator has given.
+            ports: The node's ports.
+
+        Returns:
+            The complete table `[application]`.
+        """
+        return dict(settings)
+
+    def genesis(
+        self, home: Home, accounts: Mapping[str, Sequence[Identity]], values: Mapping[str, Any]
+    ) -> dict[str, Any]:
+        """Complete a new genesis. The result must be the same at each organization.
+
+        Args:
+            home: The directory of one founder.
+            accounts: The founders' nodes, by the name of their organization.
+            values: The keyword arguments for `Genesis` that the operator has given.
+
+        Returns:
+            All keyword arguments for `Genesis`, except `chain_id` and `validators`.
+        """
+        return dict(values)
+
+    def finish_testnet(self, home: Home) -> None:  # noqa: B027 - optional
+        """Add the conveniences of a testnet to a complete home, such as a token.
+
+        Args:
+            home: The node's directory.
+        """
+
+    def check(self, home: Home) -> list[str]:
+        """Check `[application]` and the files that it names. The genesis and the other settings may be invalid.
+
+        Args:
+            home: The node's directory.
+
+        Returns:
+            A sentence for each error.
+        """
+        return []
+
+    def addresses(self, home: Home) -> dict[str, str]:
+        """List the servers that the application adds to a node.
+
+        Args:
+            home: The node's directory.
+
+        Returns:
+            The URL of each server, by its setting, such as `{"http": "http://127.0.0.1:26657"}`.
+        """
+        return {}
+
+    def command(self, home: Home) -> list[str] | None:
+        """Find the program that `bftkit up` starts beside the node, with the home as its working directory.
+
+        Args:
+            home: The node's directory.
+
+        Returns:
+            The program and its arguments, or None if there is none.
+        """
+        return None

@@ -1,0 +1,190 @@
+"""Start, stop and kill the processes of the nodes on this machine."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Self
+
+from bftkit.errors import BftkitError
+from bftkit.ops.home import Home
+from bftkit.platform import require_posix
+
+POLL_S = 0.05
+"""The time between two looks at the processes, in seconds."""
+
+START_TIMEOUT_S, STOP_TIMEOUT_S = 120.0, 30.0
+_SHOWN_BYTES = 2_000
+
+
+class NodeFailed(BftkitError):
+    """A node's process did not start or stop."""
+
+
+class LocalNetwork:
+    """Runs `bftkit node run` for each of some homes, with the output in its node.log. This needs the extra `cli`.
+
+    The end of a ``with`` block stops the nodes that this object has started. `stop` and `kill` also reach the nodes
+    that another process has started.
+
+    Args:
+        homes: The nodes, as from `homes_at`.
+        detach: Whether the nodes outlive this process. Otherwise they stop when it ends, even if it is killed.
+    """
+
+    def __init__(self, homes: Iterable[Home], *, detach: bool = False) -> None:
+        require_posix("a local network")
+        self.homes: list[Home] = list(homes)
+        """The nodes."""
+        self._detach = detach
+        self._children: dict[str, subprocess.Popen[bytes]] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if own := [home for home in self.homes if self._child(home)]:
+            self.stop(*own)
+
+    def start(self, *homes: Home, timeout: float = START_TIMEOUT_S) -> list[Home]:
+        """Start the nodes that are not running, and wait until each has opened its data and its ports.
+
+        Args:
+            *homes: The nodes. By default, all.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The nodes that this call has started.
+
+        Raises:
+            NodeFailed: A node has exited or is late. The message has the end of its output. The other nodes of this
+                call are stopped again.
+        """
+        wanted = [home for home in homes or self.homes if not self._child(home) and not home.is_running()]
+        offsets, deadline = list[int](), time.monotonic() + timeout
+        try:
+            offsets.extend(map(self._spawn, wanted))
+            while waiting := [home for home in wanted if not home.has_started(self._children[str(home.path)].pid)]:
+                for home, offset in zip(wanted, offsets, strict=True):
+                    if (code := self.exit_code(home)) is not None:
+                        raise NodeFailed(f"{home.name} has exited with code {code}:\n{_output(home, offset)}")
+                    if home in waiting and time.monotonic() > deadline:
+                        raise NodeFailed(f"{home.name} has not started in {timeout:g} s:\n{_output(home, offset)}")
+                time.sleep(POLL_S)
+        except BaseException:
+            if own := [home for home in wanted if self._child(home)]:
+                self.stop(*own)
+            raise
+        return wanted
+
+    def _spawn(self, home: Home) -> int:
+        """Start a node's process, and return the offset of its output in the log."""
+        # With -P, a module is found only where node.toml says, whatever the working directory.
+        command = [sys.executable, "-P", "-m", "bftkit", "node", "run", "--with-application", str(home.path)]
+        command += [] if self._detach else [f"--parent={os.getpid()}"]
+        with home.log_file.open("ab") as log:
+            offset = log.tell()
+            # In its own session, a node gets no Ctrl-C from the terminal, and `kill` reaches its application too.
+            self._children[str(home.path)] = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            )
+        return offset
+
+    def _child(self, home: Home) -> subprocess.Popen[bytes] | None:
+        child = self._children.get(str(home.path))
+        return child if child is not None and child.poll() is None else None
+
+    def exit_code(self, home: Home) -> int | None:
+        """Check whether a node that this object has started has ended.
+
+        Args:
+            home: The node.
+
+        Returns:
+            Its exit code, which is negative after a signal, or None if it runs or was not started here.
+        """
+        child = self._children.get(str(home.path))
+        return None if child is None else child.poll()
+
+    def pid(self, home: Home) -> int | None:
+        """Find a node's process, for example to send it a signal.
+
+        Args:
+            home: The node.
+
+        Returns:
+            The process ID, or None if the node does not run under `bftkit node run` on this machine.
+        """
+        child = self._child(home)
+        return child.pid if child else home.pid()
+
+    def stop(self, *homes: Home, timeout: float = STOP_TIMEOUT_S) -> list[Home]:
+        """Ask nodes to stop, and wait until they have ended.
+
+        Args:
+            *homes: The nodes. By default, all.
+            timeout: The time after which a node is killed, in seconds.
+
+        Returns:
+            The nodes that were running.
+
+        Raises:
+            NodeFailed: A node still runs, because it is not a process of `bftkit node run` that this user may signal.
+        """
+        return self._end(homes or self.homes, timeout)
+
+    def kill(self, *homes: Home) -> list[Home]:
+        """End nodes at once with SIGKILL, as a crash would.
+
+        Args:
+            *homes: The nodes. By default, all.
+
+        Returns:
+            The nodes that were running.
+
+        Raises:
+            NodeFailed: As for `stop`.
+        """
+        return self._end(homes or self.homes, 0)
+
+    def _end(self, homes: Sequence[Home], timeout: float) -> list[Home]:
+        def is_alive(home: Home) -> bool:
+            return self._child(home) is not None or home.is_running()
+
+        running = [home for home in homes if is_alive(home)]
+        reachable = [home for home in running if self.pid(home)]
+        if timeout:
+            for home in reachable:
+                self._signal(home, signal.SIGTERM)
+                self._signal(home, signal.SIGCONT)  # a suspended process handles no signal
+            _wait(lambda: not any(map(is_alive, reachable)), timeout)
+        for home in reachable:
+            self._signal(home, signal.SIGKILL)
+        _wait(lambda: not any(map(is_alive, reachable)), STOP_TIMEOUT_S)
+        if left := [home.name for home in running if is_alive(home)]:
+            raise NodeFailed(
+                f"cannot stop {', '.join(left)}: another program, user or container runs the node; stop it there"
+            )
+        return running
+
+    def _signal(self, home: Home, number: signal.Signals) -> None:
+        if pid := self.pid(home):
+            with suppress(ProcessLookupError, PermissionError):
+                is_leader = number == signal.SIGKILL and os.getsid(pid) == pid
+                (os.killpg if is_leader else os.kill)(pid, number)
+
+
+def _wait(condition: Callable[[], bool], timeout: float) -> None:
+    deadline = time.monotonic() + timeout
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+
+
+def _output(home: Home, offset: int) -> str:
+    """Return the end of what a node has written to its log after an offset."""
+    with home.log_file.open("rb") as log:
+        log.seek(max(offset, log.seek(0, os.SEEK_END) - _SHOWN_BYTES))
+        return log.read().decode(errors="replace").rstrip() or f"{home.log_file} has no new output"

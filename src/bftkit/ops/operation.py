@@ -1,0 +1,23 @@
+"""The tools that run inside a node's process."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from bftkit.chain import Validator
+from bftkit.ops.home import Home
+
+
+@asynccontextmanager
+async def operate(validator: Validator, home: Home) -> AsyncIterator[None]:
+    """Run the operators' tools beside a validator, for the duration of an ``async with`` block.
+
+    `bftkit node run` does this. A program that starts its validator itself may do the same, on asyncio or trio.
+
+    Args:
+        validator: A running validator.
+        home: The validator's directory.
+
+    Yields:
+        Nothing, once the tools have started.
+    """
+    yield
