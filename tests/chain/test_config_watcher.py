@@ -15,7 +15,7 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture
 def file(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("bftkit.chain.validator.WATCH_INTERVAL_S", 0.005)
+    monkeypatch.setattr("bftkit.chain.monitoring.reporter.WATCH_INTERVAL_S", 0.005)
     monkeypatch.setattr(config_watcher, "SETTLE_S", 0.005)
     caplog.set_level(logging.INFO, "bftkit.chain")
     write_genesis(GENESIS, tmp_path / "genesis.toml")

@@ -20,10 +20,10 @@ from bftkit.chain import (
     read_config,
     read_genesis,
     restart_genesis,
-    validator as driver,
     verify_headers,
     write_genesis,
 )
+from bftkit.chain.monitoring import reporter
 from bftkit.chain.protocol.block import MAX_PAYLOAD_BYTES
 from bftkit.chain.protocol.messages import CODEC, EngineMessage
 from bftkit.chain.storage.store import ChainStore
@@ -322,8 +322,8 @@ async def test_a_new_validator_takes_the_place_of_a_stopped_one_in_a_registry():
 
 
 async def test_metrics_and_the_log_name_an_absent_validator(monkeypatch, caplog):
-    monkeypatch.setattr(driver, "WATCH_INTERVAL_S", 0.01)
-    monkeypatch.setattr(driver, "REPORT_INTERVAL_S", 0.05)
+    monkeypatch.setattr(reporter, "WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(reporter, "REPORT_INTERVAL_S", 0.05)
     registry = CollectorRegistry()
 
     async def value(name, **labels):

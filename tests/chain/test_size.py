@@ -42,8 +42,10 @@ class Empty:
 async def main():
     key = SigningKey.generate()
     genesis = Genesis("size", {key.public_key: 1}, engine="hotstuff", empty_block_interval_ms=0)
-    async with Validator(ValidatorConfig(genesis, "data", listen="127.0.0.1:0"), key, Empty()) as validator:
+    config = ValidatorConfig(genesis, "data", listen="127.0.0.1:0", monitor="127.0.0.1:0")
+    async with Validator(config, key, Empty()) as validator:
         await validator.wait_for_height(2)
+        validator.status_document()
 
 anyio.run(main)
 print(*(module.__file__ for name, module in sys.modules.items() if name.startswith("bftkit")), sep="\\n")

@@ -7,6 +7,7 @@ state machine. `validator.py` drives it with a transport and a store. `__init__.
 * `runtime/`: the event loop, threads and worker processes that run the state machine.
 * `network/`, `storage/`, `keys/`: the default transport; the log and the block store; key files and HSMs.
 * `config.py`, `files.py`, `config_watcher.py`: a node's settings; the configuration and genesis files; their edits.
+* `monitoring/`: the log lines, the events, and the HTTP port for the status and the probes.
 * `deferred.py`: the adapter for applications that apply only final blocks.
 * `mempool.py`, `metrics.py`, `verification.py`, `restart.py`: the mempool, metrics, the light client, hard restarts.
 * `event_loop.py`, `forks.py`: callbacks in the event loop; descriptors that forked children must close.

@@ -3,6 +3,8 @@ from .deferred import DeferredExecution as DeferredExecution, FinalizingApplicat
 from .files import read_config as read_config, read_genesis as read_genesis, write_genesis as write_genesis
 from .keys.files import read_private_key as read_private_key, write_private_key as write_private_key
 from .mempool import Mempool as Mempool, Receipt as Receipt
+from .monitoring.document import StatusDocument as StatusDocument
+from .monitoring.event_log import ValidatorEvent as ValidatorEvent
 from .network.memory import MemoryNetwork as MemoryNetwork
 from .network.transport import Transport as Transport
 from .protocol.application import (
@@ -23,6 +25,12 @@ from .protocol.block import (
 )
 from .protocol.context import StateSync as StateSync
 from .protocol.genesis import Genesis as Genesis, ScheduledSwap as ScheduledSwap
+from .protocol.health.trouble import (
+    BlockSummary as BlockSummary,
+    PeerStatus as PeerStatus,
+    Trouble as Trouble,
+    TroubleCode as TroubleCode,
+)
 from .protocol.light_client import TrustedHeader as TrustedHeader
 from .protocol.mempool.pool import Admission as Admission
 from .protocol.status import ValidatorStatus as ValidatorStatus

@@ -65,6 +65,11 @@ class ValidatorConfig:
     """
     public: bool = False
     """Whether the default transport admits every key. Set it on a full node, never on a validator."""
+    monitor: str | None = None
+    """The "host:port" on which the node serves `/status`, `/events`, `/livez`, `/readyz` and `/metrics` over HTTP.
+
+    The port is read-only and has no authentication, so use a private address, such as "127.0.0.1:26660".
+    """
     workers: int | Literal["auto"] = "auto"
     """The number of processes for signatures and stateless checks. "auto" starts none below four cores."""
     state_sync: StateSync | None = None
@@ -84,7 +89,7 @@ class ValidatorConfig:
             raise ConfigurationError(f"seeds must be a list of addresses, such as [{self.seeds!r}]")
         if not isinstance(seeds := given["seeds"], Collection) or not all(isinstance(seed, str) for seed in seeds):
             raise ConfigurationError(f'seeds must be a list of strings, such as ["192.0.2.1:26656"], not {seeds!r}')
-        for name in ("listen", "advertise"):
+        for name in ("listen", "advertise", "monitor"):
             if not isinstance(given[name], str | None):
                 raise ConfigurationError(f'{name} must be a string, such as "192.0.2.1:26656", not {given[name]!r}')
         keys = given["allowed_peers"]

@@ -17,7 +17,7 @@ from bftkit.chain.protocol.genesis import Genesis, ScheduledSwap
 from bftkit.errors import ConfigurationError
 from bftkit.plain_file import create_file
 
-_TEXTS = ("genesis", "data_dir", "listen", "advertise")
+_TEXTS = ("genesis", "data_dir", "listen", "advertise", "monitor")
 _OMITTED_IF_EMPTY = ("swaps", "parent_hash", "restarts", "excluded")
 
 

@@ -2,10 +2,8 @@
 
 import inspect
 import logging
-import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping
-from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -13,12 +11,15 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import anyio
+import msgspec
 from anyio.abc import TaskGroup
 
 from bftkit.chain.config import LIVE_SETTINGS, ValidatorConfig
 from bftkit.chain.config_watcher import ConfigWatcher
 from bftkit.chain.event_loop import Signal, callback_context, finish_in_thread, thread_safe_caller
 from bftkit.chain.mempool import Mempool, MempoolLink
+from bftkit.chain.monitoring.event_log import Level, ValidatorEvent
+from bftkit.chain.monitoring.reporter import LEVELS, Reporter
 from bftkit.chain.network.outboxes import Outboxes
 from bftkit.chain.network.transport import Transport
 from bftkit.chain.protocol import events
@@ -26,12 +27,14 @@ from bftkit.chain.protocol.application import Application
 from bftkit.chain.protocol.block import Block, Certificate, EngineChoice, FinalBlock, Header
 from bftkit.chain.protocol.consensus.engines import check_usable, options_of
 from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.events import Work
+from bftkit.chain.protocol.health.trouble import Trouble
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import MAX_BLOCKS
 from bftkit.chain.protocol.state_sync import lacks_state
-from bftkit.chain.protocol.status import ValidatorStatus, status_of, tolerated_crashes
-from bftkit.chain.protocol.validator_set import ValidatorSet, short
+from bftkit.chain.protocol.status import ValidatorStatus
+from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.chain.runtime.driver import Caller, Driver, Notice, WorkerThread, clocks
 from bftkit.chain.runtime.work import work
 from bftkit.chain.runtime.workers import Workers, workers_for
@@ -41,7 +44,6 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import BlockPruned, ConfigurationError, EngineError, KeyUnavailable, NoQuorum, NotReady, single_error
-from bftkit.log_lines import log_event
 from bftkit.platform import cores
 from bftkit.plugins import load_engine
 from bftkit.signatures import SignatureVerifier, SigningKey, check_signature_rules, verify
@@ -49,16 +51,11 @@ from bftkit.signatures import SignatureVerifier, SigningKey, check_signature_rul
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
+    from bftkit.chain.monitoring.document import StatusDocument
     from bftkit.chain.network.tls import TlsTransport
 
-REPORT_INTERVAL_S = 10
-"""Minimum time between two log lines about the same kind of fault, and the wait after which a stall is logged."""
-
-WATCH_INTERVAL_S = 0.5
-"""Interval at which the configuration file is read again."""
-
-SCRAPE_TIMEOUT_S = 2.0
-"""How long a scrape waits for the event loop."""
+MAX_DETAILS_BYTES = 4_096
+"""Maximum length of the kind and the details of an application's event, as JSON."""
 
 _YEAR_10000_S = 253_402_300_800
 _ATTRIBUTES = {
@@ -68,7 +65,6 @@ _ATTRIBUTES = {
 }
 _T = TypeVar("_T")
 _R = TypeVar("_R")
-_logger = logging.getLogger("bftkit.chain")
 
 
 @asynccontextmanager
@@ -172,6 +168,9 @@ class Validator(anyio.AsyncContextManagerMixin):
         _check_arguments(config, key, application, transport, mempool)
         _check_clock(clock)
         self._clocks = partial(clocks, clock)
+        self._reporter = Reporter(config, key.public_key, clock, self._surroundings)
+        self._log, self._report = self._reporter.log, self._reporter.report
+        self._monitor_address: str | None = None
         self._mempool = mempool
         self._link: MempoolLink | None = None
         self._find_engine: Callable[[str], EngineSpec] = cache(load_engine)
@@ -189,10 +188,9 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._barriers = 0
         self._fresh, self._has_passed = events.Fresh(0, 0), Signal()
         self._unanswered = events.Unanswered(0, "")
-        self._is_woken = self._was_syncing = False
+        self._is_woken = False
         self._expected: tuple[bytes, ...] = ()
-        self._announced: tuple[ValidatorSet, EngineChoice, tuple[bytes, ...]] | None = None
-        self._reported: dict[str, float] = {}
+        self._announced: tuple[ValidatorSet, tuple[bytes, ...]] | None = None
 
     def __repr__(self) -> str:
         return f"<Validator {self.public_key.hex()[:12]} of {self._config.genesis.chain_id}>"
@@ -233,6 +231,11 @@ class Validator(anyio.AsyncContextManagerMixin):
     def address(self) -> str | None:
         """The "host:port" at which peers reach the default transport, or None if it does not listen."""
         return self._tls.address if self._tls else None
+
+    @property
+    def monitor_address(self) -> str | None:
+        """The "host:port" at which the setting `monitor` is served, or None. It tells the port if that was 0."""
+        return self._monitor_address
 
     def _check_engine(self, config: ValidatorConfig) -> None:
         if (choice := config.engine_choice) is not None:
@@ -368,7 +371,49 @@ class Validator(anyio.AsyncContextManagerMixin):
         """
         if self._machine is None:
             raise NotReady("the validator has not started; use `async with`")
-        return status_of(self._machine)
+        return self._reporter.status(self._machine)
+
+    def status_document(self) -> "StatusDocument":
+        """Report the status in the form that `/status` serves.
+
+        Returns:
+            The current status, which `msgspec.json.encode` turns into JSON.
+
+        Raises:
+            NotReady: The validator has not started.
+        """
+        return self._reporter.document(self.status())
+
+    def events(self, after: int = 0) -> AsyncIterator[ValidatorEvent]:
+        """Follow what this validator logs. It keeps 1,024 events, and drops those of the most frequent kind first.
+
+        Args:
+            after: The number of the last event that the caller already has.
+
+        Returns:
+            An iterator over the kept events and then each new one, which ends when the validator has stopped.
+        """
+        return self._reporter.follow(after)
+
+    def record(self, kind: str, text: str, /, *, level: Level = "info", **details: object) -> None:
+        """Log an event of the application, and add it to `events`. Any thread may call this method.
+
+        The `monitor` port serves events without authentication, so they must not contain secrets.
+
+        Args:
+            kind: What has happened, such as "upgrade".
+            text: A sentence for people.
+            level: "info", "warning" or "error".
+            **details: Further JSON values, with at most 4 KiB in all.
+
+        Raises:
+            ValueError: The level is unknown, or the details are too long.
+            TypeError: A detail has no form in JSON.
+        """
+        levels, encoded = {name: number for number, name in LEVELS.items()}, msgspec.json.encode(details)
+        if level not in levels or len(kind.encode()) + len(encoded) > MAX_DETAILS_BYTES:
+            raise ValueError(f"an event needs a level of {list(levels)}, and at most {MAX_DETAILS_BYTES:,} bytes")
+        self._log(levels[level], kind, text, details=msgspec.json.decode(encoded))
 
     def export_metrics(self, registry: "CollectorRegistry | None" = None) -> None:
         """Add this node's metrics, which are read at each scrape, to a Prometheus registry.
@@ -393,14 +438,9 @@ class Validator(anyio.AsyncContextManagerMixin):
         return not self._is_running and (self._has_stopped or key == self.public_key)
 
     def _status_for_any_thread(self) -> ValidatorStatus | None:
-        if not self._is_running or threading.get_ident() == self._loop_thread:
-            return self.status() if self._is_running else None
-        future = Future[ValidatorStatus]()
-        try:
-            self._call_soon(lambda: future.set_result(self.status()))
-            return future.result(SCRAPE_TIMEOUT_S)
-        except (RuntimeError, TimeoutError):  # the event loop has ended or is blocked
-            return None
+        with suppress(TimeoutError):  # the event loop is blocked
+            return self._reporter.status_from_thread()
+        return None
 
     async def block(self, height: int) -> tuple[Block, Certificate]:
         """Read a block that the application has committed, or wait until it has.
@@ -496,9 +536,10 @@ class Validator(anyio.AsyncContextManagerMixin):
             raise NotReady("a validator can be started only once; create a new one to restart it")
         check_signature_rules()
         self._call_soon = partial(thread_safe_caller(), callback_context().run)
-        self._loop_thread, config = threading.get_ident(), self._config
+        self._reporter.open()
+        config = self._config
         storage = await finish_in_thread(storage_at, config.data_dir)
-        disk, opened, has_failed = WorkerThread(), ExitStack(), False
+        disk, opened, failure = WorkerThread(), ExitStack(), None
         caller = Caller(self._application, partial(self._log, logging.WARNING))
 
         def open_store() -> None:
@@ -511,7 +552,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             # forever.
             with single_error():
                 await finish_in_thread(open_store)
-                async with anyio.create_task_group() as threads:
+                async with self._monitored(), anyio.create_task_group() as threads:
                     with ExitStack() as stopping:
                         for thread in (disk, caller):
                             threads.start_soon(thread.run)
@@ -523,15 +564,16 @@ class Validator(anyio.AsyncContextManagerMixin):
                                 yield self
                             finally:
                                 caller.stop()
-        except Exception:
-            has_failed = True
+        except Exception as error:
+            failure = error
             raise
         finally:
             self._stop()  # only now, because the last call may use `map`, `block` or the mempool
+            self._reporter.stop(failure)
             try:
                 await finish_in_thread(opened.close)
             except anyio.get_cancelled_exc_class():
-                if not has_failed:  # or `asyncio.Task.cancel` would hide the failure
+                if failure is None:  # or `asyncio.Task.cancel` would hide the failure
                     raise
 
     async def _recover(self, caller: Caller) -> tuple[Machine, SignatureVerifier]:
@@ -559,6 +601,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         store, config = self._store, self._config
         self._outboxes = outboxes = Outboxes(self._transport, store, tasks, self._report)
         self._announce(machine)
+        self._reporter.start(machine)
         count = workers_for(cores()) if config.workers == "auto" else config.workers
         self._workers = Workers(count, partial(self._report, "worker-failed"))
         ingress = Ingress(machine, count, verifier.add)
@@ -571,12 +614,12 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._driver.submit(events.Configured(self._config.engine_choice))
         tasks.start_soon(self._driver.turns.run)
         tasks.start_soon(self._driver.receive, self._transport)
-        tasks.start_soon(self._watch, machine)
+        tasks.start_soon(self._reporter.watch, machine, self._watcher.check if self._watcher else None)
         tasks.start_soon(self._workers.run)
 
     def _perform(self, output: Notice) -> None:
         if isinstance(output, events.Report):
-            self._report(output.code, output.text)
+            self._report(output.code, output.text, output.peer)
         elif isinstance(output, events.Fresh):
             self._fresh = output
             self._has_passed.notify()
@@ -589,7 +632,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         elif self._link is not None:
             self._link.on_outcome(output)
 
-    def _on_worked(self, job: events.Work, results: list[tuple[Any, float]]) -> None:
+    def _on_worked(self, job: Work, results: list[tuple[Any, float]]) -> None:
         self._driver.submit(events.Worked(job.shard, [each[0] for each in results], [each[1] for each in results]))
 
     def _stop(self) -> None:
@@ -600,9 +643,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             self._link.close()
 
     def _after_turn(self, machine: Machine) -> None:
-        if self._was_syncing and machine.syncing is None:
-            self._log(logging.INFO, "state-sync", f"restored the snapshot at height {machine.first_block - 1}")
-        self._was_syncing = machine.syncing is not None
+        self._reporter.after_turn(machine)
         if machine.execution.height != self._height:
             self._height = machine.execution.height
             self._has_committed.notify()
@@ -637,54 +678,26 @@ class Validator(anyio.AsyncContextManagerMixin):
         context.can_restore = hasattr(self._application, "restore")
         return context
 
+    def _announce(self, machine: Machine) -> None:
+        """Tell the transport about new validators."""
+        validators, coming = machine.state.validators, machine.coming_validators
+        others = self._expected + (coming.keys if coming else ())
+        before, self._announced = self._announced, (validators, others)
+        if before != self._announced and (set_validators := getattr(self._transport, "set_validators", None)):
+            set_validators({**dict.fromkeys(validators.keys + others, 0), **validators.powers})
+
     # --- Operators ---------------------------------------------------------------------------------------------------
 
-    def _log(self, level: int, event: str, text: str) -> None:
-        log_event(_logger, level, short(self.public_key), event, text)
-
-    def _report(self, code: str, text: str) -> None:
-        now = time.monotonic()
-        if now >= self._reported.get(code, now):
-            self._reported[code] = now + REPORT_INTERVAL_S
-            self._log(logging.WARNING, code, text)
-
-    def _announce(self, machine: Machine) -> None:
-        """Tell the transport and the log about new validators and engines."""
-        validators, engine, coming = machine.state.validators, machine.state.engine, machine.coming_validators
-        others = self._expected + (coming.keys if coming else ())
-        before, self._announced = self._announced, (validators, engine, others)
-        if before == self._announced:
+    @asynccontextmanager
+    async def _monitored(self) -> AsyncIterator[None]:
+        """Serve the setting `monitor`, also while the application starts, which may take long."""
+        if self._config.monitor is None:
+            yield
             return
-        if set_validators := getattr(self._transport, "set_validators", None):
-            set_validators({**dict.fromkeys(validators.keys + others, 0), **validators.powers})
-        if before is None or (before[0].keys, before[1]) != (validators.keys, engine):
-            count, power = len(validators.keys), validators.powers.get(self.public_key, 0)
-            height = machine.state.height + 1
-            text = f"{count} validators run {engine} from height {height}; this node has power {power}"
-            trust = "; a majority certifies, so the chain trusts its validators: one that lies can fork it"
-            self._log(logging.INFO, "epoch", text + trust * validators.majority)
-            if power and self._config.public:
-                text = "this validator is public, so any stranger can load it; make a full node public instead"
-                self._log(logging.WARNING, "public-validator", text)
-            if count > 1 and not tolerated_crashes(validators):
-                text = f"these {count} validators tolerate no crash: the chain halts while the heaviest one is down"
-                hint = "; use more validators, or Raft with majority_engines in the genesis" * (not validators.majority)
-                self._log(logging.WARNING, "no-fault-tolerance", text + hint)
+        from bftkit.chain.monitoring.server import monitor_port
 
-    async def _watch(self, machine: Machine) -> None:
-        """Follow the configuration file, and log what the chain has been waiting for."""
-        height, downloaded, since = -1, 0, time.monotonic()
-        while True:
-            await anyio.sleep(WATCH_INTERVAL_S)
-            if self._watcher is not None:
-                await self._watcher.check()
-            status = status_of(machine)
-            if (progress := status.snapshot_progress) and progress[0] > downloaded + progress[1] // 10:
-                downloaded, since = progress[0], time.monotonic()
-                self._log(logging.INFO, "state-sync", f"has {progress[0]:,} of the snapshot's {progress[1]:,} bytes")
-            downloaded = min(downloaded, progress[0] if progress else 0)
-            if status.height != height or not status.waiting_for:
-                height, since = status.height, time.monotonic()
-            elif time.monotonic() - since >= REPORT_INTERVAL_S:
-                peers = f" (peers: {', '.join(map(short, status.waiting_on))})" if status.waiting_on else ""
-                self._report("stalled", f"height {height + 1} is waiting for {status.waiting_for}{peers}")
+        async with monitor_port(self._config.monitor, self._reporter, self.export_metrics) as self._monitor_address:
+            yield
+
+    def _surroundings(self) -> list[Trouble]:
+        return []

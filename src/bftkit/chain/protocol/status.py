@@ -1,10 +1,13 @@
 """A validator's report about itself, its chain, and what it is waiting for."""
 
+from bisect import bisect_left
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from bftkit.chain.protocol.block import BlockParameters, BlockResult, EngineChoice, SwapRequest
 from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.events import Call
+from bftkit.chain.protocol.health.trouble import BlockSummary, PeerStatus, Trouble
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.quorum import FaultModel
@@ -70,18 +73,39 @@ class ValidatorStatus:
     """What this node is waiting for, or an empty string if the chain is idle."""
     waiting_on: tuple[bytes, ...]
     """The public keys of the peers that it is waiting for."""
+    is_ready: bool
+    """Whether this node follows the chain: it is in contact with it, and is not behind. `troubles` says why not."""
+    troubles: tuple[Trouble, ...]
+    """What is wrong with this node, its peers or the chain. Trouble counts once it has lasted for a leader timeout."""
+    blocks_behind: int
+    """The final blocks that the application lacks, as far as peers are credible. A busy node often lacks a few."""
+    heard_power: int
+    """The power of the validators that this node hears, with its own."""
+    voting_power: int
+    """The part of that power whose validators keep up and can vote."""
+    crash_margin: int | None
+    """How many more validators may crash, whichever they are, or -1 if the rest are too few already.
+
+    It is None on a full node, which need not hear the validators.
+    """
+    power_margin: int | None
+    """How much more power may fail. It is negative if that much is lacking, and None on a full node."""
+    nodes: dict[bytes, PeerStatus]
+    """All validators, and then the full nodes other than strangers, by public key. This node is among them."""
+    recent_blocks: tuple[BlockSummary, ...]
+    """The last 16 final blocks, oldest first."""
 
 
-def tolerated_crashes(validators: ValidatorSet) -> int:
-    """Return how many of the heaviest validators can be down while the rest still make certificates."""
-    keys = sorted(validators.keys, key=validators.powers.__getitem__, reverse=True)
-    return next(down - 1 for down in range(len(keys) + 1) if not validators.is_quorum(keys[down:]))
+def tolerated_crashes(validators: ValidatorSet, running: Iterable[bytes]) -> int:
+    """Return how many of the heaviest running validators can be down while the rest make certificates, or -1."""
+    keys = sorted(running, key=validators.powers.__getitem__, reverse=True)
+    return bisect_left(range(len(keys)), True, key=lambda down: not validators.is_quorum(keys[down:])) - 1
 
 
 def status_of(machine: Machine) -> ValidatorStatus:
     """Report the node's progress, the swap requests and the fault tolerance."""
     validators, engine = machine.state.validators, machine.state.engine
-    crashes = tolerated_crashes(validators)
+    crashes = tolerated_crashes(validators, validators.keys)
     waiting_for, waiting_on = _what_is_missing(machine)
     download, execution = machine.download, machine.execution
     snapshot = download.current if download else None
@@ -90,7 +114,19 @@ def status_of(machine: Machine) -> ValidatorStatus:
     is_behind = machine.state.height > within or not validators.is_quorum(
         key for key in validators.keys if key not in ahead
     )
+    heard, powers = {machine.context.key, *machine.peers.heard()}, validators.powers
+    voting = [key for key in powers if key in heard]
+    power, has_power = sum(powers[key] for key in voting), machine.context.key in powers
     return ValidatorStatus(
+        is_ready=download is None and not is_behind and (validators.is_quorum(heard) if has_power else len(heard) > 1),
+        troubles=(),
+        blocks_behind=machine.state.height - execution.height,
+        heard_power=power,
+        voting_power=power,
+        crash_margin=tolerated_crashes(validators, voting) if has_power else None,
+        power_margin=power - sum(powers.values()) + validators.quorum.faults if has_power else None,
+        nodes={key: PeerStatus(key in heard, key in heard, None, None, None) for key in powers},
+        recent_blocks=(),
         height=execution.height,
         app_hash=execution.state.app_hash if execution.state.height == execution.height else b"",
         time_ms=machine.state.time_ms,

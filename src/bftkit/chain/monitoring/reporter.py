@@ -1,0 +1,254 @@
+"""Turn what a validator does and sees into log lines, events and its status."""
+
+import logging
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import anyio
+
+from bftkit.chain.config import ValidatorConfig
+from bftkit.chain.event_loop import Signal, callback_context, thread_safe_caller
+from bftkit.chain.monitoring.event_log import EventLog, Level, ValidatorEvent
+from bftkit.chain.protocol.block import EngineChoice, SwapRequest
+from bftkit.chain.protocol.health.trouble import Trouble, TroubleCode
+from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.protocol.status import ValidatorStatus, status_of
+from bftkit.chain.protocol.validator_set import ValidatorSet, short
+from bftkit.log_lines import log_event
+
+if TYPE_CHECKING:
+    from bftkit.chain.monitoring.document import StatusDocument
+
+REPORT_INTERVAL_S = 10
+"""Minimum time between two log lines about the same kind of fault, and the wait after which a stall is logged."""
+
+WATCH_INTERVAL_S = 0.5
+"""Interval at which the configuration file is read again, and the status is searched for news."""
+
+SCRAPE_TIMEOUT_S = 2.0
+"""How long another thread waits for the event loop."""
+
+LEVELS: dict[int, Level] = {logging.INFO: "info", logging.WARNING: "warning", logging.ERROR: "error"}
+"""The name of each level of the log."""
+
+_logger = logging.getLogger("bftkit.chain")
+
+
+class Reporter:
+    """The part of a validator that faces its operator. Any thread may log.
+
+    Args:
+        config: The validator's settings, of which only those are used that cannot change.
+        key: Its public key.
+        clock: Returns the Unix time in seconds.
+        surroundings: Lists the trouble with the disk and the sockets, which the state machine cannot see.
+    """
+
+    def __init__(
+        self,
+        config: ValidatorConfig,
+        key: bytes,
+        clock: Callable[[], float],
+        surroundings: Callable[[], Iterable[Trouble]],
+    ) -> None:
+        self._config, self._key, self._clock, self._surroundings = config, key, clock, surroundings
+        self.events: EventLog = EventLog()
+        self.reading_s: float = 0.0
+        """The CPU time that the event loop has spent on statuses for other threads."""
+        self._machine: Machine | None = None
+        self._call_soon: Callable[..., object] | None = None
+        self._loop_thread = self._started_ms = 0
+        self._has_stopped, self._has_logged = False, Signal()
+        self._reading: tuple[Future[ValidatorStatus | None], float] | None = None
+        """The last request of another thread for the status, and its deadline."""
+        self._reported: dict[tuple[str, bytes | None], float] = {}
+        self._epoch: tuple[ValidatorSet, EngineChoice] | None = None
+        self._was_syncing = False
+        self._troubles: dict[tuple[TroubleCode, bytes | None], Trouble] = {}
+        """The trouble whose beginning has been logged, and whose end has not."""
+        self._requests: dict[bytes, SwapRequest] = {}
+        self._stall: tuple[int, Trouble] | None = None
+        """The height at which this node has stalled."""
+
+    # --- Lifetime ----------------------------------------------------------------------------------------------------
+
+    def open(self) -> None:
+        """Note the running event loop."""
+        self._call_soon = partial(thread_safe_caller(), callback_context().run)
+        self._loop_thread, self._started_ms = threading.get_ident(), int(self._clock() * 1_000)
+
+    def start(self, machine: Machine) -> None:
+        """Begin to report on a state machine."""
+        self._machine, genesis = machine, self._config.genesis
+        text = f"started on {genesis.chain_id} at height {machine.state.height}"
+        self.log(logging.INFO, "start", text, details={"genesis_hash": genesis.hash.hex()})
+        self.after_turn(machine)
+
+    def stop(self, error: Exception | None) -> None:
+        """Log the last event. The error is raised to the program, which logs it if it wants to."""
+        if self._machine is not None:
+            details = {"error": type(error).__name__} if error else {}
+            self.log(logging.INFO, "stop", f"stopped after {details['error']}" if error else "stopped", details=details)
+        self._has_stopped = True
+        self._has_logged.notify()
+
+    # --- Events ------------------------------------------------------------------------------------------------------
+
+    def log(
+        self, level: int, kind: str, text: str, peer: bytes | None = None, details: dict[str, Any] | None = None
+    ) -> None:
+        """Log an event, and keep it for `follow`."""
+        log_event(_logger, level, short(self._key), kind, text)
+        height, now_ms = self._machine.state.height if self._machine else 0, int(self._clock() * 1_000)
+        text = text.encode(errors="backslashreplace").decode()  # JSON has no form for a lone surrogate
+        key = peer.hex() if peer else None
+        self.events.add(ValidatorEvent(0, now_ms, LEVELS[level], kind, text, height, key, details or {}))
+        if self._call_soon is not None:
+            with suppress(RuntimeError):  # the event loop has ended
+                self._call_soon(self._has_logged.notify)
+
+    def report(self, code: str, text: str, peer: bytes | None = None, level: int = logging.WARNING) -> None:
+        """Log a fault unless one of its kind was logged recently. Each validator's faults count separately."""
+        is_validator = peer is not None and self._machine is not None and peer in self._machine.state.validators
+        now, topic = time.monotonic(), (code, peer if is_validator else None)
+        if now >= self._reported.get(topic, now):
+            recent = {each: until for each, until in self._reported.items() if until > now}
+            self._reported = recent | {topic: now + REPORT_INTERVAL_S}
+            self.log(level, code, text, peer)
+
+    async def follow(self, after: int) -> AsyncIterator[ValidatorEvent]:
+        """Yield the kept events with a higher number, and then each new one, until the validator has stopped."""
+        while after < self.events.last or not self._has_stopped:
+            if after >= self.events.last:
+                await self._has_logged.wait()
+                continue
+            last = self.events.last
+            for event in self.events.after(after):
+                after = event.number
+                yield event
+            after = max(after, last)
+
+    # --- The status --------------------------------------------------------------------------------------------------
+
+    def status(self, machine: Machine) -> ValidatorStatus:
+        """Return the machine's status, with the trouble that only the runtime can see."""
+        status = status_of(machine)
+        stall = [self._stall[1]] if self._stall and self._stall[0] == status.height and status.waiting_for else []
+        if not (others := (*self._surroundings(), *stall)):
+            return status
+        is_ready = status.is_ready and not any(each.prevents_readiness for each in others)
+        return replace(status, troubles=status.troubles + others, is_ready=is_ready)
+
+    def status_from_thread(self) -> ValidatorStatus | None:
+        """Return the status to any thread, or None unless the validator runs.
+
+        Raises:
+            TimeoutError: The event loop is blocked.
+        """
+        if self._call_soon is None or self._has_stopped:
+            return None
+        if threading.get_ident() == self._loop_thread:
+            return None if self._machine is None else self.status(self._machine)
+        if (reading := self._reading) is None or reading[0].done():
+            reading = self._reading = Future(), time.monotonic() + SCRAPE_TIMEOUT_S
+            try:
+                self._call_soon(self._read, reading[0])
+            except RuntimeError:  # the event loop has ended
+                reading[0].set_result(None)
+        return reading[0].result(max(0, reading[1] - time.monotonic()))
+
+    def _read(self, future: Future[ValidatorStatus | None]) -> None:
+        began = time.thread_time()
+        try:
+            future.set_result(self.status_from_thread())
+        except Exception as error:
+            future.set_exception(error)
+        self.reading_s += time.thread_time() - began
+
+    def document(self, status: ValidatorStatus) -> "StatusDocument":
+        """Return a status in its public form."""
+        from bftkit.chain.monitoring.document import document_of
+
+        run = {"now_ms": int(self._clock() * 1_000), "started_ms": self._started_ms, "last_event": self.events.last}
+        return document_of(status, self._config, self._key, **run)
+
+    # --- News --------------------------------------------------------------------------------------------------------
+
+    def after_turn(self, machine: Machine) -> None:
+        """Log a restored snapshot, and new validators and engines."""
+        if self._was_syncing and machine.syncing is None:
+            self.log(logging.INFO, "state-sync", f"restored the snapshot at height {machine.first_block - 1}")
+        self._was_syncing = machine.syncing is not None
+        validators, engine = machine.state.validators, machine.state.engine
+        before, self._epoch = self._epoch, (validators, engine)
+        if before == self._epoch:
+            return
+        count, power = len(validators.keys), validators.powers.get(self._key, 0)
+        height = machine.state.height + 1 if before is None else machine.state.epoch + 1
+        text = f"{count} validators run {engine} from height {height}; this node has power {power}"
+        trust = "; a majority certifies, so the chain trusts its validators: one that lies can fork it"
+        details: dict[str, Any] = {"engine": engine.name, "engine_options": engine.options, "first_height": height}
+        details["validators"] = {key.hex(): each for key, each in validators.stakes}
+        if before is not None:
+            details |= {"previous_engine": before[1].name, "is_swap": before[1] != engine}
+        self.log(logging.INFO, "epoch", text + trust * validators.majority, details=details)
+        if before is not None and (before[0].keys, before[1]) == (validators.keys, engine):
+            return
+        if power and self._config.public:
+            text = "this validator is public, so any stranger can load it; make a full node public instead"
+            self.log(logging.WARNING, "public-validator", text)
+        if count > 1 and not status_of(machine).tolerated_crashes:
+            text = f"these {count} validators tolerate no crash: the chain halts while the heaviest one is down"
+            hint = "; use more validators, or Raft with majority_engines in the genesis" * (not validators.majority)
+            self.log(logging.WARNING, "no-fault-tolerance", text + hint)
+
+    async def watch(self, machine: Machine, check_file: Callable[[], Awaitable[None]] | None) -> None:
+        """Follow the configuration file, and log trouble, swap requests and what the chain has been waiting for."""
+        height, downloaded, since = -1, 0, time.monotonic()
+        while True:
+            await anyio.sleep(WATCH_INTERVAL_S)
+            if check_file is not None:
+                await check_file()
+            status = self.status(machine)
+            self._log_troubles(status)
+            self._log_requests(status)
+            if (progress := status.snapshot_progress) and progress[0] > downloaded + progress[1] // 10:
+                downloaded, since = progress[0], time.monotonic()
+                self.log(logging.INFO, "state-sync", f"has {progress[0]:,} of the snapshot's {progress[1]:,} bytes")
+            downloaded = min(downloaded, progress[0] if progress else 0)
+            if status.height != height or not status.waiting_for:
+                if self._stall is not None:
+                    self.log(logging.INFO, "stall-ended", f"height {height + 1} is no longer waiting")
+                height, since, self._stall = status.height, time.monotonic(), None
+            elif time.monotonic() - since >= REPORT_INTERVAL_S:
+                keys = f"; it is waiting on {', '.join(map(short, status.waiting_on))}" if status.waiting_on else ""
+                text = f"height {height + 1} is waiting for {status.waiting_for}{keys}"
+                self._stall = height, Trouble(TroubleCode.STALLED, text)
+                self.report("stalled", text)
+
+    def _log_troubles(self, status: ValidatorStatus) -> None:
+        """Log the beginning and the end of each trouble. Every start has `JOINING`, and a stall has its own events."""
+        unlogged = TroubleCode.JOINING, TroubleCode.STALLED
+        before = self._troubles
+        self._troubles = {(each.code, each.peer): each for each in status.troubles if each.code not in unlogged}
+        for topic, each in self._troubles.items():
+            if topic not in before:
+                details = {"code": each.code.value, "costs_votes": each.costs_votes}
+                self.log(logging.WARNING, "trouble", each.text, each.peer, details)
+        for topic, each in before.items():
+            if topic not in self._troubles:
+                text = f"no longer true: {each.text}"
+                self.log(logging.INFO, "trouble-ended", text, each.peer, {"code": each.code.value})
+
+    def _log_requests(self, status: ValidatorStatus) -> None:
+        before, self._requests = self._requests, status.swap_requests
+        for key, request in self._requests.items():
+            if key not in before or before[key].engine != request.engine:
+                details = {"engine": request.engine.name, "engine_options": request.engine.options}
+                self.log(logging.INFO, "swap-request", f"{short(key)} asks for {str(request.engine)!r}", key, details)

@@ -1,0 +1,197 @@
+"""The read-only HTTP port of the setting `monitor`.
+
+One thread serves all sockets, so the port answers while the event loop is blocked, and a slow client holds nothing but
+its socket. Each connection carries one request.
+"""
+
+import logging
+import re
+import selectors
+import socket
+import threading
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from bftkit.chain.event_loop import finish_in_thread
+from bftkit.chain.forks import close_in_children, forget
+from bftkit.chain.monitoring.reporter import Reporter
+from bftkit.chain.network.address_book import split_address
+from bftkit.chain.network.sockets import join_address, open_listener
+from bftkit.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
+
+MAX_CONNECTIONS = 64
+"""Number of open connections. A further one replaces the oldest of the host that has the most."""
+
+MAX_REQUEST_BYTES = 8_192
+"""Maximum length of a request with its headers."""
+
+CONNECTION_TIMEOUT_S = 10.0
+"""How long a client may take for its request and the response."""
+
+EVENTS_PER_RESPONSE = 256
+"""Maximum number of events in one response."""
+
+SHARE = 0.1
+"""The fraction of the time that the port may use, in its thread and in the event loop."""
+
+_REQUEST = re.compile(rb"([A-Z]+) (/[^ ?]*)(?:\?(\S*))? HTTP/1\.[01]\r?\n")
+_TEXT, _JSON, _METRICS = "text/plain; charset=utf-8", "application/json", "text/plain; version=0.0.4; charset=utf-8"
+_Response = tuple[int, str, bytes]
+_Export = Callable[["CollectorRegistry"], None]
+
+
+@dataclass
+class _Client:
+    host: str
+    deadline: float
+    request: bytes = b""
+    unsent: memoryview | None = None
+
+
+@asynccontextmanager
+async def monitor_port(address: str, reporter: Reporter, export_metrics: _Export) -> AsyncIterator[str]:
+    """Serve a validator's status, events, probes and metrics, and yield the "host:port".
+
+    Raises:
+        ConfigurationError: The address is invalid or in use.
+    """
+    try:
+        listener = await open_listener(*split_address(address))
+    except (OSError, UnicodeError) as error:
+        raise ConfigurationError(f"cannot listen on {address}, the setting monitor: {error}") from error
+    with listener, ExitStack() as stack:
+        stack.callback(forget, close_in_children(listener.fileno()))
+        stop, stopped = map(stack.enter_context, socket.socketpair())
+        server = _Server(reporter, export_metrics, stack.enter_context(selectors.DefaultSelector()))
+        thread = threading.Thread(target=server.run, args=(listener, stopped), name="bftkit monitor", daemon=True)
+        thread.start()
+        try:
+            yield join_address(*listener.getsockname()[:2])
+        finally:
+            stop.send(b"\0")
+            await finish_in_thread(thread.join)
+
+
+class _Server:
+    def __init__(self, reporter: Reporter, export_metrics: _Export, selector: selectors.BaseSelector) -> None:
+        self._reporter, self._export_metrics, self._selector = reporter, export_metrics, selector
+        self._registry: CollectorRegistry | None = None
+        self._clients: dict[socket.socket, _Client] = {}
+        self._answers: dict[tuple[bytes, bytes], _Response] = {}
+        """The responses of this round, so that many equal requests cost as much as one."""
+
+    def run(self, listener: socket.socket, stopped: socket.socket) -> None:
+        for each in (listener, stopped):
+            self._selector.register(each, selectors.EVENT_READ)
+        while stopped not in (ready := [key.fileobj for key, _ in self._selector.select(1 if self._clients else None)]):
+            began = time.thread_time() + self._reporter.reading_s
+            for client in [each for each in self._clients if each in ready]:
+                self._serve(client)
+            if listener in ready:
+                self._accept(listener)
+            for client in [each for each, state in self._clients.items() if state.deadline < time.monotonic()]:
+                self._close(client)
+            self._answers.clear()
+            time.sleep(min(1, (time.thread_time() + self._reporter.reading_s - began) * (1 / SHARE - 1)))
+        for client in list(self._clients):
+            self._close(client)
+
+    def _accept(self, listener: socket.socket) -> None:
+        for _ in range(MAX_CONNECTIONS // 2):
+            try:
+                client, address = listener.accept()
+            except BlockingIOError:
+                break
+            except OSError:  # the process may be out of descriptors, and the listener then stays readable
+                time.sleep(0.05)
+                break
+            client.setblocking(False)
+            if len(self._clients) >= MAX_CONNECTIONS:
+                hosts = [each.host for each in self._clients.values()]
+                self._close(list(self._clients)[hosts.index(max(hosts, key=hosts.count))])
+            self._clients[client] = _Client(address[0], time.monotonic() + CONNECTION_TIMEOUT_S)
+            self._selector.register(client, selectors.EVENT_READ)
+            self._serve(client)
+
+    def _close(self, client: socket.socket) -> None:
+        self._selector.unregister(client)
+        del self._clients[client]
+        with client, suppress(OSError):
+            client.shutdown(socket.SHUT_WR)  # a forked child may hold a copy of the socket
+
+    def _serve(self, client: socket.socket) -> None:
+        state = self._clients[client]
+        try:
+            if state.unsent is None:
+                state.request += (data := client.recv(MAX_REQUEST_BYTES))
+                if not data or len(state.request) > MAX_REQUEST_BYTES:
+                    return self._close(client)
+                if b"\n\r\n" not in state.request and b"\n\n" not in state.request:
+                    return None
+                state.unsent = memoryview(self._respond(state.request))
+                self._selector.modify(client, selectors.EVENT_WRITE)
+            state.unsent = state.unsent[client.send(state.unsent) :]
+        except BlockingIOError:
+            return None
+        except OSError:
+            state.unsent = None
+        return None if state.unsent else self._close(client)
+
+    def _respond(self, request: bytes) -> bytes:
+        method, path, query = found.groups(b"") if (found := _REQUEST.match(request)) else (b"", b"", b"")
+        if method not in (b"GET", b"HEAD"):
+            code, kind, body = 405 if method else 400, _TEXT, b"only GET and HEAD are allowed\n"
+        else:
+            target = path, query if path == b"/events" else b""
+            try:
+                code, kind, body = self._answers[target] = self._answers.get(target) or self._answer(*target)
+            except Exception as error:  # such as that of an application's collector of metrics
+                self._reporter.report("monitor-failed", f"cannot serve {path.decode()}: {error!r}", level=logging.ERROR)
+                code, kind, body = 500, _TEXT, b"internal error; see the log\n"
+        head = (
+            f"HTTP/1.1 {code} {HTTPStatus(code).phrase}\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n"
+            "Allow: GET, HEAD\r\nCache-Control: no-store\r\n"
+            "X-Content-Type-Options: nosniff\r\nConnection: close\r\n\r\n"
+        )
+        return head.encode() + body * (method != b"HEAD")
+
+    def _metrics(self) -> bytes:
+        from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+
+        if self._registry is None:
+            self._export_metrics(registry := CollectorRegistry())
+            ProcessCollector(registry=registry)
+            self._registry = registry
+        return generate_latest(self._registry)
+
+    def _answer(self, path: bytes, query: bytes) -> _Response:
+        reporter = self._reporter
+        if path == b"/metrics":
+            return 200, _METRICS, self._metrics()
+        if path == b"/events":
+            if not (found := re.fullmatch(rb"(?:after=(\d{1,18}))?", query)):
+                return 400, _TEXT, b"the query must be after=NUMBER\n"
+            return 200, _JSON, msgspec.json.encode(reporter.events.after(int(found[1] or 0), EVENTS_PER_RESPONSE))
+        if path not in (b"/status", b"/livez", b"/readyz"):
+            return 404, _TEXT, b"the paths are /status, /events, /livez, /readyz and /metrics\n"
+        try:
+            status = reporter.status_from_thread()
+        except TimeoutError:
+            return 503, _TEXT, b"the event loop is blocked\n"
+        if path == b"/livez":
+            return 200, _TEXT, b"ok\n"
+        if status is None:
+            return 503, _TEXT, b"the validator is starting or stopping\n"
+        if path == b"/status":
+            return 200, _JSON, msgspec.json.encode(reporter.document(status))
+        reasons = "".join(f"{each.code}: {each.text}\n" for each in status.troubles if each.prevents_readiness)
+        return (200, _TEXT, b"ok\n") if status.is_ready else (503, _TEXT, reasons.encode())

@@ -1,0 +1,4 @@
+"""What a node can see of itself, its peers and their links. Nothing here affects consensus.
+
+`trouble.py` has the vocabulary.
+"""
