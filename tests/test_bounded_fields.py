@@ -35,6 +35,7 @@ EXEMPT = {
         "spec.options_type",
     ): "the options have a bounded length, and the kit checks their ranges",
     ("chain.protocol.light_client", "kind"): "it checks a header or certificate that the caller has already decoded",
+    ("ops.status", "kind"): "a response of a bounded length, to which a newer node may add",
     ("chain.validator", "Any"): "the details of an event, which it has just encoded",
     ("chain.protocol.state_sync", "ChainState"): "it is within a bounded field, and must then match a certified hash",
     ("apps.abci.snapshots", "Manifest"): "it is within a bounded frame, and must then match a certified header",

@@ -7,6 +7,7 @@ lists the public names.
 * `identity.py`, `founding.py`: the file that organizations exchange; new homes, a genesis and a testnet.
 * `local_network.py`: the processes of the nodes on one machine.
 * `operation.py`: the tools that run inside a node's process.
+* `status.py`: the status and the events of a running node.
 """
 
 import lazy_loader

@@ -3,3 +3,4 @@ from .home import Home as Home, homes_at as homes_at
 from .kind import Kind as Kind
 from .local_network import LocalNetwork as LocalNetwork
 from .operation import operate as operate
+from .status import fetch_events as fetch_events, fetch_status as fetch_status
