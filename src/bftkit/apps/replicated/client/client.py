@@ -19,14 +19,12 @@ from msgspec import Meta
 from bftkit.apps.replicated.client.connections import CLOSED, Connections, Request
 from bftkit.apps.replicated.client.retry import Attempt, Failure, Retry, Route
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
-from bftkit.apps.replicated.execution.events import with_shapes
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import CommandFailure, Result, value_of
-from bftkit.apps.replicated.model.events import events_of, require_event_class
 from bftkit.apps.replicated.model.governance import ACCOUNT_NAME, BUILT_IN_PROCEDURES
 from bftkit.apps.replicated.model.procedures import Procedure, name_in
 from bftkit.apps.replicated.model.schema import decode_schema, method_conflicts
-from bftkit.apps.replicated.node.events import EventBlock
+from bftkit.apps.replicated.node.events import EventBlock, TypedEvents
 from bftkit.apps.replicated.node.transaction import MAX_TRANSACTION_BYTES, LanePool, Transaction, sign
 from bftkit.apps.replicated.proofs.proof import Proof
 from bftkit.apps.replicated.proofs.requests import ProofRequest, TypedProofs
@@ -60,7 +58,7 @@ _decode_result: Callable[[bytes], Result] = msgspec.msgpack.Decoder(Result).deco
 _decode_results = msgspec.msgpack.Decoder(tuple[Result]).decode
 
 
-class Client(TypedProofs):
+class Client(TypedProofs, TypedEvents):
     """Calls a replicated class over HTTP, inside ``async with``. It needs the extra `client`, and asyncio or uvloop.
 
     The client trusts its nodes. It uses the first one until that node fails, and then repeats the request at the next.
@@ -296,22 +294,6 @@ class Client(TypedProofs):
                 after = block.height
                 if block.events:  # the first message of each node has only the height
                     yield block
-
-    async def events(self, kind: type[T], *, after: int | None = None) -> AsyncGenerator[tuple[int, list[T]], None]:
-        """Follow the events of one class, with the errors of `event_blocks`.
-
-        Args:
-            kind: An event class, or `bytes`.
-            after: The height after which to start, as for `event_blocks`.
-
-        Yields:
-            The height of each block with such events, after which a reader can resume, and these events.
-        """
-        require_event_class(kind)
-        async with aclosing(self.event_blocks(after)) as blocks:
-            async for block in blocks:
-                if found := events_of(kind, with_shapes(block.events)):
-                    yield block.height, found
 
     async def _check_method(self, procedure: Procedure, *, timeout: float = 10.0) -> None:
         """Compare a method with the chain's schema. Only a match is cached, so the client follows upgrades."""

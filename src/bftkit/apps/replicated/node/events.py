@@ -1,20 +1,25 @@
 """The events of committed blocks: stored beside the state, and the recent ones in memory for all readers."""
 
+from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from operator import attrgetter
-from typing import Final
+from typing import Final, TypeVar
 
 import anyio
 import msgspec
 from anyio.lowlevel import checkpoint
 
-from bftkit.apps.replicated.execution.events import BlockEvent
+from bftkit.apps.replicated.execution.events import BlockEvent, with_shapes
+from bftkit.apps.replicated.model.events import events_of, require_event_class
 from bftkit.apps.replicated.state.store import sealed, unsealed
 from bftkit.chain import Database
 from bftkit.core.bounds import Number
 from bftkit.errors import NotReady
+
+T = TypeVar("T")
 
 FIRST_BLOB: Final = 1 << 60
 """The events of a block are in the blob with this number plus its height. No tree node has so high a number."""
@@ -40,6 +45,37 @@ class EventBlock(msgspec.Struct, frozen=True, array_like=True):
     """The block's time in Unix milliseconds."""
     events: list[BlockEvent]
     """In the order of their emission. Only the first event of each kind has its `shape`."""
+
+
+class TypedEvents(ABC):
+    """Mixin that provides `events` for nodes and clients."""
+
+    @abstractmethod
+    def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock, None]:
+        """Follow the committed blocks that have events.
+
+        Args:
+            after: The height after which to start.
+
+        Returns:
+            The encoded events of each block, with its height.
+        """
+
+    async def events(self, kind: type[T], *, after: int | None = None) -> AsyncGenerator[tuple[int, list[T]], None]:
+        """Follow the events of one class, with the errors of `event_blocks`.
+
+        Args:
+            kind: An event class, or `bytes`.
+            after: The height after which to start, as for `event_blocks`.
+
+        Yields:
+            The height of each block with such events, after which a reader can resume, and these events.
+        """
+        require_event_class(kind)
+        async with aclosing(self.event_blocks(after)) as blocks:
+            async for block in blocks:
+                if found := events_of(kind, with_shapes(block.events)):
+                    yield block.height, found
 
 
 def blobs_of(block: EventBlock) -> dict[int, bytes]:

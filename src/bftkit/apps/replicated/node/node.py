@@ -17,18 +17,16 @@ import msgspec
 
 from bftkit.apps.replicated.execution.context import Caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
-from bftkit.apps.replicated.execution.events import with_shapes
 from bftkit.apps.replicated.execution.lanes import PERIOD_MS, Call
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result, value_of
 from bftkit.apps.replicated.model.active_schema import Program
-from bftkit.apps.replicated.model.events import events_of, require_event_class
 from bftkit.apps.replicated.model.governance import ACCOUNT_NAME, BUILT_IN_PROCEDURES
 from bftkit.apps.replicated.model.machine import state_machine_of
 from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.application import ClassApplication
-from bftkit.apps.replicated.node.events import EventBlock, EventFeed
+from bftkit.apps.replicated.node.events import EventBlock, EventFeed, TypedEvents
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import first_change, parse_skip
 from bftkit.apps.replicated.node.readers import Readers
@@ -102,7 +100,7 @@ class _Answer:
     value: bytes | None = None
 
 
-class Node(TypedProofs, anyio.AsyncContextManagerMixin):
+class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
     """A validator or full node that runs a replicated class inside ``async with``, and calls it for its program.
 
     If the node fails, the body of ``async with`` is cancelled and the error is raised from it, as for `Validator`. A
@@ -399,22 +397,6 @@ class Node(TypedProofs, anyio.AsyncContextManagerMixin):
         ) as blocks:
             async for block in blocks:
                 yield block
-
-    async def events(self, kind: type[T], *, after: int | None = None) -> AsyncGenerator[tuple[int, list[T]], None]:
-        """Follow the events of one class, with the errors of `event_blocks`.
-
-        Args:
-            kind: An event class, or `bytes`.
-            after: The height after which to start, as for `event_blocks`.
-
-        Yields:
-            The height of each block with such events, after which a reader can resume, and these events.
-        """
-        require_event_class(kind)
-        async with aclosing(self.event_blocks(after)) as blocks:
-            async for block in blocks:
-                if found := events_of(kind, with_shapes(block.events)):
-                    yield block.height, found
 
     async def export(self, path: str | os.PathLike[str], *, stale_ok: bool = False, timeout: float = 5.0) -> None:
         """Write the state to a new file as JSON Lines, from which a new chain can start as its `initial_state`.
