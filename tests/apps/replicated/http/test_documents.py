@@ -11,10 +11,10 @@ import pytest
 from bftkit import Rejected, Replicated, command
 from bftkit.apps.replicated.export.exact_json import encoded_to_json, from_json
 from bftkit.apps.replicated.http.description import describe
-from bftkit.apps.replicated.http.documents import Version, json_form, result_json
+from bftkit.apps.replicated.http.documents import Version, result_json
 from bftkit.apps.replicated.http.problems import Problem
 from bftkit.apps.replicated.model.encoding import dump
-from bftkit.apps.replicated.model.json_values import value_from_json
+from bftkit.apps.replicated.model.json_values import json_form, value_from_json
 from bftkit.apps.replicated.model.machine import interface_of
 from bftkit.apps.replicated.model.values import Layout
 

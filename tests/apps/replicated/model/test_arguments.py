@@ -18,11 +18,10 @@ from hypothesis import given, settings, strategies as st
 from bftkit import ConfigurationError, Rejected, Replicated, command
 from bftkit.apps.replicated import renamed_from
 from bftkit.apps.replicated.model.encoding import MAX_COLLIDING_KEYS, MAX_INTEGER_KEYS, dump
-from bftkit.apps.replicated.model.json_values import call_from_json, parse_json
+from bftkit.apps.replicated.model.json_values import call_from_json, json_form, parse_json
 from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.samples import call_from_words
-from tests.apps.replicated.words import json_form
 
 Color = Enum("Color", {"RED": "red", "ONE": "1"})
 Level = Enum("Level", ["LOW", "HIGH"])

@@ -20,11 +20,12 @@ from bftkit.apps.replicated.execution.results import Result
 from bftkit.apps.replicated.http.config import HttpConfig
 from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES, connection_of
 from bftkit.apps.replicated.http.description import JSON, KEY_PATTERN, MSGPACK, describe
-from bftkit.apps.replicated.http.documents import Version, failure_in, json_form, result_json
+from bftkit.apps.replicated.http.documents import Version, failure_in, result_json
 from bftkit.apps.replicated.http.problems import PROBLEM_JSON, Problem, ProblemCode, problem_of
 from bftkit.apps.replicated.http.streams import Stream, Streams
 from bftkit.apps.replicated.http.tokens import READ, RELAY
 from bftkit.apps.replicated.http.users import User, Users
+from bftkit.apps.replicated.model.json_values import json_form
 from bftkit.apps.replicated.model.procedures import BUILT_IN, Procedure
 from bftkit.apps.replicated.node.node import Node
 from bftkit.core.ids import DECODE_ERRORS, canonical

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 from msgspec import inspect as types
 
-from bftkit.apps.replicated.http.documents import JsonCalls, Version, is_composite, json_form
+from bftkit.apps.replicated.http.documents import JsonCalls, Version, is_composite
 from bftkit.apps.replicated.http.problems import PROBLEM_JSON, ProblemCode
-from bftkit.apps.replicated.model.json_values import INTEGER_PATTERN, NOT_FINITE_PATTERN
+from bftkit.apps.replicated.model.json_values import INTEGER_PATTERN, NOT_FINITE_PATTERN, json_form
 from bftkit.apps.replicated.model.shapes import FORMER_NAME
 
 JSON, MSGPACK = "application/json", "application/msgpack"

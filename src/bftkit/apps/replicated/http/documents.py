@@ -3,9 +3,7 @@
 JavaScript reads every number as a double, so an integer that a double cannot hold is written as a string.
 """
 
-import json
 import logging
-import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Context, localcontext
@@ -22,10 +20,9 @@ from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.model.active_schema import Calls, Program
 from bftkit.apps.replicated.model.calls import value_in
 from bftkit.apps.replicated.model.encoding import decode_plain
-from bftkit.apps.replicated.model.json_values import LARGEST_SAFE_INTEGER, call_from_json, parse_json, parse_word
+from bftkit.apps.replicated.model.json_values import call_from_json, json_form, parse_json, parse_word
 from bftkit.apps.replicated.model.procedures import Procedure
-from bftkit.apps.replicated.model.shapes import decode_shape, fill_defaults, rename
-from bftkit.apps.replicated.model.values import Layout, with_defaults
+from bftkit.apps.replicated.model.shapes import decode_shape, fill_defaults
 from bftkit.apps.replicated.node.events import EventBlock
 from bftkit.apps.replicated.node.transaction import decode, decode_payload
 from bftkit.apps.replicated.proofs.requests import ProofRequest
@@ -45,33 +42,6 @@ _COMPOSITE = (
 )
 
 _logger = logging.getLogger("bftkit.http")
-
-
-def json_form(value: Any, layout: Layout | None = None) -> Any:
-    """Convert a value, including its default attributes, to types that any JSON parser reads without loss.
-
-    Keys other than strings, such as tuples, are written as JSON text. If two keys would have the same text, the
-    dictionary becomes a list of pairs.
-    """
-    plain = msgspec.to_builtins(with_defaults(value), builtin_types=(bytes, bytearray, memoryview), enc_hook=bytes)
-    return _rendered(rename(plain, layout.aliased) if layout is not None and layout.has_aliases else plain)
-
-
-def _rendered(value: Any) -> Any:
-    match value:
-        case int() if abs(value) > LARGEST_SAFE_INTEGER:
-            return str(value)
-        case float() if not math.isfinite(value):
-            return json.dumps(value)
-        case bytes() | bytearray() | memoryview():
-            return value.hex()
-        case list() | tuple():
-            return [_rendered(item) for item in value]
-        case dict():
-            pairs = [[_rendered(key), _rendered(item)] for key, item in value.items()]
-            members = {key if isinstance(key, str) else json.dumps(key): item for key, item in pairs}
-            return members if len(members) == len(pairs) else pairs
-    return value
 
 
 def _has_map(value: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Convert JSON to arguments without loss, for the command line, genesis arguments and imported rows.
+"""Convert JSON to arguments and results to JSON without loss, for HTTP, the command line and imported rows.
 
 JavaScript reads every number as a double. So an integer may be written as a string of digits. NaN and the infinities
 are strings too. Bytes are hexadecimal digits, like keys and hashes (decision 0143).
@@ -19,7 +19,7 @@ import msgspec
 
 from bftkit.apps.replicated.model.encoding import MAX_COLLIDING_KEYS, TOO_MANY_KEYS, decoder_for, dump
 from bftkit.apps.replicated.model.procedures import Procedure
-from bftkit.apps.replicated.model.shapes import ANY, Shape, wire_type
+from bftkit.apps.replicated.model.shapes import ANY, Shape, rename, wire_type
 from bftkit.apps.replicated.model.values import BELOW_A_MICROSECOND, Layout, require_bounded_decimals, with_defaults
 
 LARGEST_SAFE_INTEGER = (1 << 53) - 1
@@ -62,6 +62,33 @@ def parse_json(text: str | bytes) -> Any:
         return json.loads(text, parse_float=Decimal, parse_int=integer, parse_constant=refuse, object_pairs_hook=unique)
     except (RecursionError, ArithmeticError):
         raise ValueError("cannot parse JSON: nested too deeply, or a number is too large") from None
+
+
+def json_form(value: Any, layout: Layout | None = None) -> Any:
+    """Convert a value, including its default attributes, to types that any JSON parser reads without loss.
+
+    Keys other than strings, such as tuples, are written as JSON text. If two keys would have the same text, the
+    dictionary becomes a list of pairs.
+    """
+    plain = msgspec.to_builtins(with_defaults(value), builtin_types=(bytes, bytearray, memoryview), enc_hook=bytes)
+    return _rendered(rename(plain, layout.aliased) if layout is not None and layout.has_aliases else plain)
+
+
+def _rendered(value: Any) -> Any:
+    match value:
+        case int() if abs(value) > LARGEST_SAFE_INTEGER:
+            return str(value)
+        case float() if not math.isfinite(value):
+            return json.dumps(value)
+        case bytes() | bytearray() | memoryview():
+            return value.hex()
+        case list() | tuple():
+            return [_rendered(item) for item in value]
+        case dict():
+            pairs = [[_rendered(key), _rendered(item)] for key, item in value.items()]
+            members = {key if isinstance(key, str) else json.dumps(key): item for key, item in pairs}
+            return members if len(members) == len(pairs) else pairs
+    return value
 
 
 def takes_text(shape: Shape, text: str) -> bool:
