@@ -18,10 +18,11 @@ from msgspec import Meta
 
 from bftkit.apps.replicated.client.connections import CLOSED, Connections, Request
 from bftkit.apps.replicated.client.retry import Attempt, Failure, Retry, Route
+from bftkit.apps.replicated.execution.context import ACCOUNT_NAME
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import CommandFailure, Result, value_of
-from bftkit.apps.replicated.model.governance import ACCOUNT_NAME, BUILT_IN_PROCEDURES
+from bftkit.apps.replicated.model.governance import BUILT_IN_PROCEDURES
 from bftkit.apps.replicated.model.procedures import Procedure, name_in
 from bftkit.apps.replicated.model.schema import decode_schema, method_conflicts
 from bftkit.apps.replicated.node.events import EventBlock, TypedEvents

@@ -4,13 +4,14 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from bftkit.apps.replicated.execution.limits import Limits
 
-_ACCOUNT = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
+ACCOUNT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
+"""The names of accounts, which are shorter than a key in hexadecimal."""
 _KEY = re.compile(r"[0-9a-f]{64}")
 
 
@@ -36,7 +37,7 @@ class Caller(NamedTuple):
 
 def is_account(text: str) -> bool:
     """Return whether a string can be the `account` of a `Caller`."""
-    return bool(_ACCOUNT.fullmatch(text) or _KEY.fullmatch(text))
+    return bool(ACCOUNT_NAME.fullmatch(text) or _KEY.fullmatch(text))
 
 
 class CommandContext(msgspec.Struct, frozen=True, gc=False):

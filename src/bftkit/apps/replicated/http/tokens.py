@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from bftkit.apps.replicated.execution.context import ACCOUNT_NAME
 from bftkit.chain import FileStorage
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError, StorageError
@@ -31,7 +32,7 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rights: tuple[str, ...]
 
     def __post_init__(self) -> None:
-        if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,31}", self.account):
+        if not ACCOUNT_NAME.fullmatch(self.account):
             raise ValueError(f"invalid account {self.account!r}: use up to 32 lowercase letters, digits and -")
         # The name is never empty, because that is the name of the node's own calls.
         if not re.fullmatch(r"[A-Za-z0-9_.@-]{1,64}", self.name):

@@ -5,7 +5,6 @@ is *adopted* when enough accounts have approved it, or when the class calls `gov
 engine or the version, it is then *pending* until the validators that it needs have confirmed that they can run it.
 """
 
-import re
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
@@ -16,7 +15,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import asdict
 
-from bftkit.apps.replicated.execution.context import caller
+from bftkit.apps.replicated.execution.context import ACCOUNT_NAME, caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.model.active_schema import ActiveSchema, Calls
@@ -37,8 +36,6 @@ T = TypeVar("T")
 MAX_ACCOUNTS: Final = 256
 MAX_KEYS: Final = 64
 """Maximum number of keys of one account."""
-ACCOUNT_NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
-"""The names of accounts, which are shorter than a key in hexadecimal."""
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -15,13 +15,13 @@ from weakref import WeakValueDictionary
 import anyio
 import msgspec
 
-from bftkit.apps.replicated.execution.context import Caller
+from bftkit.apps.replicated.execution.context import ACCOUNT_NAME, Caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.lanes import PERIOD_MS, Call
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result, value_of
 from bftkit.apps.replicated.model.active_schema import Program
-from bftkit.apps.replicated.model.governance import ACCOUNT_NAME, BUILT_IN_PROCEDURES
+from bftkit.apps.replicated.model.governance import BUILT_IN_PROCEDURES
 from bftkit.apps.replicated.model.machine import state_machine_of
 from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
