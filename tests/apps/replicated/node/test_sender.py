@@ -14,6 +14,7 @@ from bftkit.apps.replicated.node import sender
 from bftkit.apps.replicated.node.sender import MAX_FLIGHTS, Chain, Sender
 from bftkit.apps.replicated.node.transaction import MAX_CALLS, LanePool, Transaction, decode, sign
 from bftkit.errors import BftkitError, CallConflict, CallExpired
+from bftkit.signatures import verify
 from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call, until
 
 pytestmark = pytest.mark.anyio
@@ -227,6 +228,18 @@ async def test_a_node_relays_what_another_key_has_signed():
         for refused, words in ((signed("rude"), "door is closed"), (data[:-1] + b"!", "signature"), (b"", "malformed")):
             with pytest.raises(TransactionRejected, match=words):
                 await node.submit_transaction(refused, timeout=PATIENCE_S)
+
+
+async def test_a_node_verifies_a_relayed_signature_once(monkeypatch):
+    key, verified = SigningKey.generate(), []
+    async with Group(1).node() as node:
+        await call(node, Diary.read)  # after the first block, no other clears the mempool's verdicts
+        one = LanePool().new_call(encode_call(Diary.sign_guest_book, "hello"), node.now_ms(), PATIENCE_S)
+        data = sign(Transaction(key.public_key, "", (one,)), key, node.validator.config.genesis.hash)
+        counted = lambda *arguments: verified.append(arguments) or verify(*arguments)  # noqa: E731
+        monkeypatch.setattr("bftkit.apps.replicated.node.transaction.verify", counted)
+        await node.submit_transaction(data, timeout=PATIENCE_S)
+    assert len(verified) == 1
 
 
 async def test_a_false_account_learns_no_result_but_a_key_that_removes_itself_does():

@@ -272,9 +272,10 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             OutcomeUnknown: The timeout has expired, the node has stopped, or only some of the calls are refused.
             NotReady: The node is not running.
         """
-        sender, transaction = self._running(), self._application.check(data)
+        sender = self._running()
         if len(data) > longest_transaction(self.validator.config.genesis):
             raise TransactionRejected(f"the transaction has {len(data):,} bytes, which is too long for this chain")
+        (transaction,) = await self._application.mempool.check([data])  # it keeps the verdict for the submission
         if len(transaction.calls) > self.limits.max_calls_per_block:
             raise TransactionRejected("the transaction has more calls than max_calls_per_block")
         with anyio.move_on_after(timeout), suppress(NotReady):
