@@ -1,3 +1,4 @@
+from .blocking import BlockingLock as BlockingLock, blocking_pop as blocking_pop
 from .counter import Counter as Counter
 from .dictionary import Dict as Dict
 from .ledger import Account as Account, Ledger as Ledger, Transfer as Transfer

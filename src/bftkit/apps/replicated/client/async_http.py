@@ -78,6 +78,9 @@ class AsyncConnections:
                 failure = failure_of(101, message.data) if is_text else Failure("lost", "the WebSocket has closed")
         except (aiohttp.ClientError, OSError) as error:
             failure = _failure(error)
+        except AssertionError:  # raised by `ws_connect` if the session is closed just after the handshake
+            if not self._session.closed:
+                raise
         finally:
             if socket is not None:
                 await socket.close()

@@ -2,14 +2,17 @@
 
 import copy
 import ssl
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from functools import wraps
 from typing import Any, ClassVar, Concatenate, ParamSpec, Self, TypeVar, cast
 
+from bftkit.apps.replicated.client.background import Background, closed
 from bftkit.apps.replicated.client.client import Client
 from bftkit.apps.replicated.client.connections import Connections
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.model.calls import TypedCalls
+from bftkit.apps.replicated.node.transaction import LanePool
 from bftkit.apps.replicated.proofs.proof import Proof
 from bftkit.core.statement import PrivateKey
 
@@ -24,6 +27,31 @@ class _Unsuspended(Client):
         from bftkit.apps.replicated.client.blocking_http import BlockingConnections
 
         return BlockingConnections(headers, self._tls)
+
+    def _begin(self) -> tuple[Connections, LanePool]:
+        self._background: Background | None = None  # a forked process has neither the thread nor a free lock
+        self._starting = threading.Lock()
+        return super()._begin()
+
+    def background(self) -> Background:
+        """Return the event loop for locks and jobs, which starts at its first use, or raise NotReady."""
+        if self._open is not None:
+            self._parts()
+        with self._starting:
+            if self._open is None:
+                raise closed()
+            if self._background is None:
+                options: dict[str, Any] = {"key": self._key, "account": self._account, "tls": self._tls}
+                twin = Client(self._route.urls, self._token, genesis_hash=self._genesis_hash or None, **options)
+                self._background = Background(twin)
+            return self._background
+
+    async def __aexit__(self, *_: object) -> None:
+        await super().__aexit__()
+        with self._starting:
+            background, self._background = self._background, None
+        if background is not None:
+            background.close()
 
 
 def _finish(operation: Awaitable[R]) -> R:
@@ -90,7 +118,7 @@ class BlockingClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connections. Watches and later calls raise `NotReady`."""
+        """Close the connections. Watches, waits for a lock or a job, and later calls raise `NotReady`."""
         _finish(self._client.__aexit__())
 
     def _with(self, view: TypedCalls) -> Self:

@@ -1,0 +1,66 @@
+"""The event loop in which a `BlockingClient` waits for locks and jobs, and renews leases."""
+
+import os
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import CancelledError, Future
+from contextlib import ExitStack
+from typing import TypeVar
+
+import anyio
+from anyio.from_thread import start_blocking_portal
+
+from bftkit.apps.replicated.client.client import Client
+from bftkit.errors import NotReady
+
+T = TypeVar("T")
+
+
+def closed() -> NotReady:
+    """Return the error for a task of a closed client."""
+    return NotReady("the client is closed", is_final=True)
+
+
+class Background:
+    """Runs an asynchronous client in a daemon thread. Any other thread of this process may use it."""
+
+    def __init__(self, client: Client) -> None:
+        self.client: Client = client
+        self.pid: int = os.getpid()
+        self.is_closed: bool = False
+        self.set_at_close: set[anyio.Event] = set()
+        """The events for which shielded tasks wait. Only the event loop uses this set."""
+        self._lock = threading.Lock()
+        with ExitStack() as stack:
+            self._portal = stack.enter_context(start_blocking_portal())
+            self._portal.call(client.__aenter__)
+            self._stack = stack.pop_all()
+
+    def start(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
+        """Start a task, or raise NotReady."""
+        with self._lock:
+            if self.is_closed:
+                raise closed()
+            return self._portal.start_task_soon(function)
+
+    def result(self, task: Future[T]) -> T:
+        """Wait for a task. Ctrl-C cancels it."""
+        try:
+            return task.result()
+        except CancelledError:
+            raise closed() from None
+        finally:
+            task.cancel()
+
+    def close(self) -> None:
+        """Close the client, and only then end the tasks, so that none releases a lease that a thread still uses."""
+        with self._lock:
+            self.is_closed = True
+        with self._stack:
+            self._portal.call(self._end)
+
+    async def _end(self) -> None:
+        await self.client.__aexit__()
+        for event in self.set_at_close:
+            event.set()
+        await self._portal.stop(cancel_remaining=True)
