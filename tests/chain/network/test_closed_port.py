@@ -42,6 +42,15 @@ async def test_a_stranger_learns_nothing_even_with_the_genesis():
                 assert not await is_answered(dial(stack, validator, knock + CLIENT_HELLO))
 
 
+async def test_a_validator_that_its_peers_refuse_logs_that_it_may_have_been_removed(caplog):
+    genesis = Genesis("closed", dict.fromkeys(PUBLIC[:2], 1))
+    async with node(0, genesis=genesis) as validator:
+        validator._tls.set_validators({PUBLIC[0]: 1})
+        validator._tls._admitted = {PUBLIC[0]}  # a former validator is admitted for a while
+        async with node(1, validator, genesis=genesis):
+            await until(lambda: "removed it while it was down" in caplog.text)
+
+
 async def test_a_strangers_claims_do_not_show_in_a_validators_status():
     with ExitStack() as stack:
         async with node(0, public=True) as validator:

@@ -368,6 +368,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         except OSError as error:
             if is_needed and isinstance(error, ConnectionResetError | BrokenPipeError):
                 hint = f"ask its operator to add {self._own.hex()} to allowed_peers"
+                if self._own in self._validators:
+                    hint += "; if all validators refuse this one, they have probably removed it while it was down"
                 self._report("not-admitted", f"{host} may not admit this key, or may have another genesis; {hint}")
             elif is_needed:
                 self._report("peer-unreachable", f"cannot connect to {host}: {str(error) or 'timed out'}")
