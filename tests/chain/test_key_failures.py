@@ -1,15 +1,13 @@
 """A key that cannot sign for a while delays its validator's messages, and loses nothing that the chain needs."""
 
 from itertools import count, pairwise
-from unittest.mock import Mock
 
 import pytest
 
 from bftkit.chain.protocol.consensus import ordering
-from bftkit.chain.protocol.events import Tick
-from bftkit.errors import KeyUnavailable
+from bftkit.chain.protocol.consensus.signing import MAX_BATCH
+from bftkit.chain.protocol.status import status_of
 from bftkit.testing.simulator.world import ChainWorld, short_choice
-from tests.chain.lone import WALL, Lone
 from tests.chain.worlds import engines, running
 
 needed = pytest.mark.parametrize("validators", [1, 4])
@@ -34,7 +32,7 @@ def test_the_chain_continues_whichever_signature_has_failed(engine, validators):
     for failing in range(12):
         asked = count()
         node.key_fails = lambda: next(asked) == failing
-        world.expect("the failure", lambda: node.machine.context.key_failed_at is not None)
+        world.expect("the failure", lambda: node.machine.context.key_problem is not None)
         world.expect_blocks(2)
     assert node.machine.ordering.view == view or engine == "hotstuff", "a single failure must not cost the view"
     assert {report.code for report in node.reports} >= {"key-failed"}
@@ -96,14 +94,47 @@ def test_a_key_that_has_failed_is_not_asked_again_at_once():
     assert min(later - earlier for earlier, later in pairwise(times)) >= world.timeout_ms // 20
 
 
-@pytest.mark.parametrize(("took_ms", "pause_ms"), [(1, 62), (200, 800), (60_000, 10_000)])
-def test_the_pause_begins_after_the_failed_call_and_grows_with_its_duration(took_ms, pause_ms):
-    lone = Lone()
-    context, began = lone.machine.context, lone.machine.context.now
-    context.sign = Mock(side_effect=KeyUnavailable("timed out"))
-    assert context.try_sign(b"") is None
-    lone.machine.step(Tick(), began, WALL)
-    assert context.deadline == began + 1, "idle time must not count as the duration of the call"
-    for now in (took_ms, took_ms + pause_ms - 1, took_ms + pause_ms):
-        lone.machine.step(Tick(), began + now, WALL)
-        assert context.may_sign() == (now == took_ms + pause_ms)
+@engines
+@pytest.mark.parametrize("key_ms", [3, 60])
+def test_a_chain_of_slow_keys_keeps_its_leader_and_swaps_its_engine(engine, key_ms):
+    world = running(engine, checkpoint_interval=4, term_ms=60_000)
+    for node in world.nodes:
+        node.key_us = 1_000 * key_ms
+    world.expect_blocks(20)
+    assert not any(node.machine.watchdog.suspected or node.reports for node in world.nodes)
+    for node in world.nodes:
+        node.configure(short_choice(world.find_engine(other := "pbft" if engine == "raft" else "raft")))
+    world.expect("the swap", lambda: world.checks.engine.name == other)
+
+
+def test_a_swap_request_is_signed_although_blocks_come_faster_than_signatures():
+    world = running("pbft", (1, 9, 9, 9), term_ms=60_000)
+    node = world.nodes[0] if world.nodes[0].machine.ordering.leader != world.nodes[0].key else world.nodes[1]
+    node.key_us = 300_000
+    node.configure(short_choice(world.find_engine("raft")))
+    world.expect("the request", lambda: node.key in node.machine.swaps.requests)
+
+
+@engines
+def test_a_node_with_a_hung_key_follows_the_chain_and_says_so(engine):
+    world = running(engine, block_interval_ms=20)
+    node = world.nodes[0]
+    node.key_us = 10**12
+    world.run(3 * world.timeout_ms)
+    world.expect_blocks(20)
+    world.expect("the reason", lambda: "has not answered" in status_of(node.machine).waiting_for)
+    assert "key-failed" in {report.code for report in node.reports}
+    assert len(node.machine.context.signing._wanted) <= MAX_BATCH
+
+
+def test_a_block_that_has_waited_long_for_the_key_is_built_again():
+    world = running("raft", (1,), block_interval_ms=20, term_ms=600_000)
+    node = world.nodes[0]
+    world.set_busy(is_busy=False)
+    world.run(world.timeout_ms)
+    height, node.key_fails = world.checks.height, lambda: True
+    world.submit(b"one", 0)
+    world.run(30 * world.timeout_ms)
+    node.key_fails = None
+    world.expect("the block", lambda: world.checks.height > height)
+    assert node.machine.context.wall_ms - world.checks.blocks[height + 1].time_ms < 3 * world.timeout_ms

@@ -27,7 +27,7 @@ from bftkit.chain.monitoring import reporter
 from bftkit.chain.protocol.block import MAX_PAYLOAD_BYTES
 from bftkit.chain.protocol.messages import CODEC, EngineMessage
 from bftkit.chain.storage.store import ChainStore
-from bftkit.errors import BlockPruned, CorruptLog, KeyUnavailable, StorageFull
+from bftkit.errors import BlockPruned, CorruptLog, StorageFull
 from bftkit.testing import LocalChain
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit_raft.engine import RaftEngine
@@ -283,15 +283,27 @@ async def test_a_failing_signer_gives_a_warning_and_signs_again_later(sign, mess
     async with alone(notary := Notary(), key=(key := ExternalKey(sign)), leader_timeout_ms=100) as validator:
         notary.pool.append(b"one")
         validator.wake()
-        await until(lambda: message in caplog.text and validator.status().waiting_for == "a key that can sign")
+        await until(lambda: message in caplog.text and "a key that can sign" in validator.status().waiting_for)
         key.sign = KEY.sign
         await validator.wait_for_height(1)
 
 
-async def test_the_default_transport_reports_a_failing_signer_too(tmp_path):
-    with pytest.raises(KeyUnavailable, match="no token"):
-        async with Validator(ValidatorConfig(GENESIS, tmp_path), ExternalKey(unplugged), Notary()):
-            pass
+async def test_a_hung_key_blocks_neither_the_start_nor_the_event_loop_nor_the_stop(tmp_path):
+    released, threads = threading.Event(), []
+
+    def hang(data):
+        threads.append(threading.get_ident())
+        released.wait(120)
+
+    config, notary = ValidatorConfig(GENESIS, tmp_path, leader_timeout_ms=100), Notary()
+    notary.pool.append(b"one")
+    try:
+        async with Validator(config, ExternalKey(hang), notary) as validator:
+            await until(lambda: "has not answered" in validator.status().waiting_for)
+        assert len(threads) <= 2, "the transport and the state machine ask once each"
+        assert threading.get_ident() not in threads
+    finally:
+        released.set()
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])

@@ -17,6 +17,7 @@ from anyio.abc import TaskGroup
 from bftkit.chain.config import LIVE_SETTINGS, ValidatorConfig
 from bftkit.chain.config_watcher import ConfigWatcher
 from bftkit.chain.event_loop import Signal, callback_context, finish_in_thread, thread_safe_caller
+from bftkit.chain.key_calls import answer, is_guarded, wait_for_key
 from bftkit.chain.mempool import Mempool, MempoolLink
 from bftkit.chain.monitoring.event_log import Level, ValidatorEvent
 from bftkit.chain.monitoring.reporter import LEVELS, Reporter
@@ -26,8 +27,9 @@ from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Application
 from bftkit.chain.protocol.block import Block, Certificate, EngineChoice, FinalBlock, Header
 from bftkit.chain.protocol.consensus.engines import check_usable, options_of
+from bftkit.chain.protocol.consensus.signing import Signing
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.events import Work
+from bftkit.chain.protocol.events import Sign, Work
 from bftkit.chain.protocol.health.trouble import Trouble
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.machine import Machine
@@ -43,10 +45,10 @@ from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import BlockPruned, ConfigurationError, EngineError, KeyUnavailable, NoQuorum, NotReady, single_error
+from bftkit.errors import BlockPruned, ConfigurationError, EngineError, NoQuorum, NotReady, single_error
 from bftkit.platform import cores
 from bftkit.plugins import load_engine
-from bftkit.signatures import SignatureVerifier, SigningKey, check_signature_rules, verify
+from bftkit.signatures import SignatureVerifier, SigningKey, check_signature_rules
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
@@ -73,23 +75,6 @@ async def _background() -> AsyncIterator[TaskGroup]:
     async with anyio.create_task_group() as tasks:
         yield tasks
         tasks.cancel_scope.cancel()
-
-
-class _CheckedKey:
-    """Turns each failure of the user's key into `KeyUnavailable`."""
-
-    def __init__(self, key: PrivateKey) -> None:
-        self._key = key
-        self.public_key = key.public_key
-
-    def sign(self, data: bytes, /) -> bytes:
-        try:
-            signature = bytes(self._key.sign(data))
-        except Exception as error:
-            raise KeyUnavailable(f"the validator's key cannot sign: {error}") from error
-        if type(self._key) is not SigningKey and not verify(self.public_key, data, signature):
-            raise KeyUnavailable(f"the key's signatures do not match its public key {self.public_key.hex()}")
-        return signature
 
 
 def _check_arguments(
@@ -142,9 +127,9 @@ class Validator(anyio.AsyncContextManagerMixin):
 
     Args:
         config: The genesis and this node's settings; `read_config` reads them from a file.
-        key: This node's Ed25519 key, such as a `SigningKey` or a key in an HSM. It signs on the event loop, about four
-            times for each block. Only one running node may use a key. While it cannot sign, the node logs a warning and
-            follows the chain. The default transport needs one signature to start, and else raises `KeyUnavailable`.
+        key: This node's Ed25519 key: a `SigningKey`, or a key in an HSM or a signer. Any other than a `SigningKey` is
+            called in a thread, about four times for each block. Only one running node may use a key. While it cannot
+            sign, the node logs a warning and follows the chain. The default transport connects after one signature.
         application: The node software.
         transport: Your own connections to the other nodes. By default, the validator makes TLS connections itself, from
             `config.listen` and `config.seeds`.
@@ -177,7 +162,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._machine: Machine | None = None
         self._check_engine(config)
         self._config = config
-        self._key = _CheckedKey(key)
+        self._key = key
         self._application = application
         self._own_transport = transport
         self._watcher = ConfigWatcher(config.file, config, self._on_edit, self._log) if config.file else None
@@ -598,7 +583,7 @@ class Validator(anyio.AsyncContextManagerMixin):
     def _start(
         self, machine: Machine, verifier: SignatureVerifier, disk: WorkerThread, caller: Caller, tasks: TaskGroup
     ) -> None:
-        store, config = self._store, self._config
+        store, config, self._tasks = self._store, self._config, tasks
         self._outboxes = outboxes = Outboxes(self._transport, store, tasks, self._report)
         self._announce(machine)
         self._reporter.start(machine)
@@ -629,8 +614,13 @@ class Validator(anyio.AsyncContextManagerMixin):
         elif isinstance(output, events.Work):
             function = partial(work, self._link.intake.check if self._link else len, output.scope)
             self._workers.submit(output.shard, function, output.tasks, partial(self._on_worked, output))
+        elif isinstance(output, events.Sign):
+            self._tasks.start_soon(self._sign, output)
         elif self._link is not None:
             self._link.on_outcome(output)
+
+    async def _sign(self, request: Sign) -> None:
+        self._driver.submit(await wait_for_key(answer, self._key, self._config.genesis.hash, request.statements))
 
     def _on_worked(self, job: Work, results: list[tuple[Any, float]]) -> None:
         self._driver.submit(events.Worked(job.shard, [each[0] for each in results], [each[1] for each in results]))
@@ -673,6 +663,8 @@ class Validator(anyio.AsyncContextManagerMixin):
 
         timing = config.leader_timeout_ms, config.clock_drift_ms, *self._clocks()
         context = Context(config.genesis, self.public_key, sign, verifier.verify, self._find_engine, *timing)
+        if type(key) is not SigningKey:
+            context.signing = Signing(config.leader_timeout_ms, is_guarded=is_guarded(key))
         context.mempool = None if self._mempool is None else MempoolLink.rules_of(self._mempool)
         context.state_sync, context.can_export = config.state_sync, hasattr(self._application, "export")
         context.can_restore = hasattr(self._application, "restore")

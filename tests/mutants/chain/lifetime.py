@@ -5,16 +5,17 @@ from tests.mutants.chain.rows import mutants_of
 
 _ONCE = keys.test_the_chain_continues_whichever_signature_has_failed
 _LATER = keys.test_a_checkpoint_and_a_swap_request_are_signed_when_the_key_is_back
-_PAUSE = keys.test_the_pause_begins_after_the_failed_call_and_grows_with_its_duration
 _HUNG = stopping.test_a_call_that_only_reads_is_cancelled_after_two_timeouts
 
 # fmt: off
 MUTANTS = mutants_of("lifetime", "bftkit.chain", {
-    "protocol.context": [
-        ("a key that has failed gets a pause", "Context.try_sign", "not self.may_sign()", "False",
+    "protocol.consensus.signing": [
+        ("a key that has failed gets a pause", "Signing.due_at", "self._failure is not None", "False",
          keys.test_a_key_that_has_failed_is_not_asked_again_at_once),
-        ("a slow failure gets a long pause", "Context.set_clocks", "(now - self.now)", "0", _PAUSE, 200, 800),
-        ("a key's pause is bounded", "Context.set_clocks", "self.timeout_ms", "now", _PAUSE, 60_000, 10_000),
+    ],
+    "protocol.consensus.proposer": [
+        ("a block does not wait long for the key", "Proposer.resume", "context.now < deadline", "True",
+         keys.test_a_block_that_has_waited_long_for_the_key_is_built_again),
     ],
     "protocol.consensus.votes": [
         ("a vote waits for the key", "Votes.resume", "self.cast(*unsigned)", "pass", _ONCE, "raft", 1),
@@ -26,7 +27,6 @@ MUTANTS = mutants_of("lifetime", "bftkit.chain", {
          "self._unsigned = None", _LATER),
     ],
     "protocol.machine": [
-        ("the clock is read after a key's failure", "Machine._settle", "context.may_sign()", "pass", _PAUSE, 1, 62),
         ("a hung validate is cancelled", "Machine._time_call", "isinstance(call, events.Validate)", "False",
          _HUNG, "validate"),
         ("a hung admit is cancelled", "Machine._time_call", "isinstance(call, events.Admit)", "False", _HUNG, "admit"),

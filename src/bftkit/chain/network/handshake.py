@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 from msgspec.structs import replace
 
+from bftkit.chain.key_calls import checked_signature
 from bftkit.chain.network.address_book import RECORD, NodeRecord
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.tls_stream import HANDSHAKE, TlsStream
@@ -79,9 +80,9 @@ class Identity:
         self.client_context: ssl.SSLContext = _context(ssl.PROTOCOL_TLS_CLIENT)
         self.server_context: ssl.SSLContext = _context(ssl.PROTOCOL_TLS_SERVER)
         self.server_context.num_tickets = 0  # a resumed session would not prove the certificate's key
-        certificate = _install_certificate(self.server_context, self.node_key)
+        certificate = sha256(_install_certificate(self.server_context, self.node_key)).digest()
         record = NodeRecord(key.public_key, serial, self.node_key.public_key, certificate, address)
-        self.record: NodeRecord = replace(record, signature=key.sign(record.statement(network)))
+        self.record: NodeRecord = replace(record, signature=checked_signature(key, record.statement(network)))
         self._attempts = 0
 
     def knock(self, server: bytes = b"") -> bytes:
@@ -159,6 +160,16 @@ def proof_statement(client: NodeRecord, certificate: bytes, nonce: bytes) -> byt
     return encode("handshake", client, certificate, nonce)
 
 
+def mutual_context(protocol: int, shared: SigningKey) -> ssl.SSLContext:
+    """Return the settings of a client or a server that proves a key, and accepts only a peer with the same key."""
+    context = _context(protocol)
+    context.load_verify_locations(cadata=_install_certificate(context, shared))
+    context.verify_mode = ssl.CERT_REQUIRED
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0
+    return context
+
+
 def _context(protocol: int) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -176,7 +187,7 @@ def _context(protocol: int) -> ssl.SSLContext:
 
 
 def _install_certificate(context: ssl.SSLContext, node_key: SigningKey) -> bytes:
-    """Give a context a self-signed certificate, and return the certificate's digest."""
+    """Give a context a self-signed certificate, and return the certificate in DER."""
     key = Ed25519PrivateKey.from_private_bytes(node_key.seed())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "-")])
     start, end = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
@@ -188,4 +199,4 @@ def _install_certificate(context: ssl.SSLContext, node_key: SigningKey) -> bytes
         path = Path(directory, "node.pem")
         path.write_bytes(encrypted + certificate.public_bytes(Encoding.PEM))
         context.load_cert_chain(path, password=password)
-    return sha256(certificate.public_bytes(Encoding.DER)).digest()
+    return certificate.public_bytes(Encoding.DER)

@@ -10,6 +10,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
 from ipaddress import ip_address
 from socket import socket
 from typing import Final, Self
@@ -20,6 +21,7 @@ from anyio import CancelScope
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.event_loop import finish_in_thread
 from bftkit.chain.forks import close_in_children, forget
+from bftkit.chain.key_calls import wait_for_key
 from bftkit.chain.network.address_book import BOOK, RECORD, NodeRecord, is_wildcard, read_records, split_address
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.connection import WINDOW_BYTES, Connection, Inbox
@@ -31,8 +33,17 @@ from bftkit.chain.storage.atomic_write import join, replace_file
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, StorageError, WireError, single_error
+from bftkit.errors import (
+    ConfigurationError,
+    HandshakeRefused,
+    KeyUnavailable,
+    MalformedMessage,
+    StorageError,
+    WireError,
+    single_error,
+)
 from bftkit.platform import open_file_limits
+from bftkit.signatures import SigningKey
 
 BOOK_FILE: Final = "addresses"
 """Name of the file with the records of the validators."""
@@ -93,7 +104,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     """A `Transport` over TLS 1.3 that finds the validators through seeds, and runs inside ``async with``.
 
     Args:
-        key: The node's long-term key. It signs once, in a worker thread, when the transport starts.
+        key: The node's long-term key. It signs once, in a worker thread. The transport starts without waiting for any
+            other key than a `SigningKey`, and connects when that key has signed.
         config: The genesis, and the settings of the port. Peers with another genesis are refused.
         storage: The storage for the records of the validators.
         directory: An existing directory in the storage.
@@ -184,15 +196,31 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     async def __asynccontextmanager__(self) -> AsyncIterator[Self]:
         with ExitStack() as stack, single_error():
             listener, address = await self._open(self._listen, stack) if self._listen else (None, "")
-            serial = await self._load()
-            self._identity = await finish_in_thread(Identity, self._key, self._network, address, serial)
+            identify = partial(Identity, self._key, self._network, address, await self._load())
+            identity = await finish_in_thread(identify) if type(self._key) is SigningKey else None
             async with anyio.create_task_group() as self._tasks:
-                if listener is not None:
-                    self._tasks.start_soon(accept_knocks, listener, self._strangers, self._on_knock, self._report)
-                self._tasks.start_soon(self._maintain)
-                self._tasks.start_soon(self._keep_saved)
+                if identity is None:
+                    self._tasks.start_soon(self._start_when_signed, identify, listener)
+                else:
+                    self._start(identity, listener)
                 yield self
                 self._tasks.cancel_scope.cancel()
+
+    async def _start_when_signed(self, identify: Callable[[], Identity], listener: socket | None) -> None:
+        delay_s = MIN_BACKOFF_S
+        while True:
+            try:
+                return self._start(await wait_for_key(identify), listener)
+            except KeyUnavailable as error:
+                self._report("key-failed", f"{error}; this node needs one signature before it can connect to its peers")
+            await anyio.sleep(delay_s := min(2 * delay_s, TICK_S))
+
+    def _start(self, identity: Identity, listener: socket | None) -> None:
+        self._identity = identity
+        if listener is not None:
+            self._tasks.start_soon(accept_knocks, listener, self._strangers, self._on_knock, self._report)
+        self._tasks.start_soon(self._maintain)
+        self._tasks.start_soon(self._keep_saved)
 
     async def _open(self, listen: str, stack: ExitStack) -> tuple[socket, str]:
         """Return the listener, and the IP address and port for this node's record."""

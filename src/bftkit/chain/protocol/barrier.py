@@ -3,6 +3,9 @@
 A node asks the validators for the highest height that each has signed, and waits until a quorum's answers are at or
 below its own last block. Had the following block been final, a correct member of that quorum would have signed it. An
 answer that is too high is not counted, and one that is too low is outvoted.
+
+A validator with a signer does not trust its own log, which may be a restored copy, or one of two. It answers with the
+height that the signer reports after the question has arrived.
 """
 
 from collections.abc import Collection
@@ -72,6 +75,21 @@ class Barriers:
         """Stop asking for the requests so far."""
         self.asked, self.rounds = self._requested, {}
 
+    def on_question(self, peer: bytes, nonce: bytes, signed_height: int, *, has_power: bool) -> None:
+        """Answer a question, or keep it for the signer."""
+        if (signing := self._context.signing) is not None and signing.is_guarded:
+            signing.add_question(peer, nonce, has_power=has_power)
+        else:
+            self.answer({peer: nonce}, signed_height)
+
+    def answer(self, nonces: dict[bytes, bytes], signed_height: int) -> None:
+        """Answer the question of each of some nodes, which may include this one."""
+        for peer, nonce in nonces.items():
+            if peer == self._context.key:
+                self.on_answer(peer, SignedHeight(nonce, signed_height))
+            else:
+                self._context.send([peer], SignedHeight(nonce, signed_height))
+
     def on_answer(self, peer: bytes, answer: SignedHeight) -> None:
         """Note a validator's answer."""
         if question := self.rounds.get(answer.nonce):
@@ -82,6 +100,9 @@ class Barriers:
         for nonce, question in list(self.rounds.items())[-1:]:
             question.answers = {key: height for key, height in question.answers.items() if key in validators}
             self._context.send([key for key in validators.keys if key not in question.answers], FetchHeight(nonce))
+            own, signing = self._context.key, self._context.signing
+            if signing is not None and signing.is_guarded and own in validators and own not in question.answers:
+                signing.add_question(own, nonce, has_power=True)
 
     def advance(self, height: int, validators: ValidatorSet, signed_height: int) -> bool:
         """Ask for new requests, and return whether any has passed at the last final block's height."""
@@ -92,7 +113,8 @@ class Barriers:
             self.repeat(validators)
         before = self.passed
         for question in self.rounds.values():
-            question.answers.setdefault(context.key, signed_height)
+            if context.signing is None or not context.signing.is_guarded:
+                question.answers.setdefault(context.key, signed_height)
             if validators.is_quorum(key for key, signed in question.answers.items() if signed <= height):
                 self.passed = question.ticket
         if self.passed > before:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
+from bftkit.chain.protocol.consensus.signing import Signing
 from bftkit.chain.protocol.events import Output, Report, Send
 from bftkit.chain.protocol.genesis import Genesis, check_ranges
 from bftkit.chain.protocol.messages import CODEC, INLINE_BYTES, Message
@@ -11,7 +12,7 @@ from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DIGEST_BYTES, PUBLIC_KEY_BYTES
 from bftkit.core.statement import VerifySignature
-from bftkit.errors import ConfigurationError, KeyUnavailable
+from bftkit.errors import ConfigurationError
 
 COLLECT_ABOVE = 16
 """Number of validators above which votes go to a collector and statuses to one peer at a time, instead of to all."""
@@ -21,9 +22,6 @@ CHECKPOINT_INTERVAL = 16
 
 TICKS_PER_TIMEOUT = 4
 """Number of statuses, and of repairs, in each leader timeout."""
-
-KEY_PAUSE_FACTOR, MAX_KEY_PAUSE_TIMEOUTS = 4, 10
-"""A key that has failed is left alone for four times as long as it took, but for at most ten leader timeouts."""
 
 _RANGES = {"trusted_height": (0, 10**15), "trust_period_s": (1, 10**10), "max_bytes": (1, 256 << 30)}
 
@@ -84,7 +82,7 @@ class Context:
     key: bytes
     """This node's public key."""
     sign: Callable[[bytes], bytes]
-    """Returns a signature, or raises `KeyUnavailable`. The protocol calls `try_sign`."""
+    """Signs at once, with a key in this process. The protocol calls `try_sign`."""
     verify: VerifySignature
     find_engine: Callable[[str], EngineSpec]
     """Returns an installed engine, or raises `EngineError`."""
@@ -115,10 +113,8 @@ class Context:
     max_payload_bytes: int = 0
     """The limit of the current epoch, which the machine sets."""
     dropped_messages: int = 0
-    key_failed_at: int | None = None
-    """When the key has failed, unless it has signed since."""
-    key_retry_at: int | None = None
-    """When the key may be asked again. It is None from a failure until the clock shows how long the call has taken."""
+    signing: Signing | None = None
+    """The requests to a key outside this process, which take the place of `sign`."""
 
     @property
     def tick_ms(self) -> int:
@@ -126,10 +122,7 @@ class Context:
         return self.timeout_ms // TICKS_PER_TIMEOUT
 
     def set_clocks(self, now: int, wall_ms: int) -> None:
-        """Take new readings. The first one after a failure of the key begins its pause, since signing blocks a node."""
-        if self.key_failed_at is not None and self.key_retry_at is None and now > self.now:
-            pause_ms = min(KEY_PAUSE_FACTOR * (now - self.now), MAX_KEY_PAUSE_TIMEOUTS * self.timeout_ms)
-            self.key_retry_at = now + max(self.tick_ms // 4, pause_ms)
+        """Take new readings."""
         self.now, self.wall_ms = now, wall_ms
 
     def is_large(self, validators: ValidatorSet) -> bool:
@@ -146,20 +139,19 @@ class Context:
             self.deadline = time
         return self.now >= time
 
-    def may_sign(self) -> bool:
-        """Return whether the key is worth asking. After a failure it gets a pause, because it may be slow to fail."""
-        return self.key_failed_at is None or self.has_come(self.key_retry_at or self.now + 1)
+    @property
+    def key_problem(self) -> str | None:
+        """Why the key does not sign, or None."""
+        return None if self.signing is None else self.signing.problem(self.now)
 
     def try_sign(self, data: bytes) -> bytes | None:
-        """Return a signature, or None if the key cannot sign now. The caller tries again when `may_sign`."""
-        if not self.may_sign():
-            return None
-        try:
-            self.key_failed_at, signature = None, self.sign(data)
-        except KeyUnavailable as error:
-            self.key_failed_at, self.key_retry_at, signature = self.now, None, None
-            self.outputs.append(Report("key-failed", f"{error}; this node goes on, and asks the key again"))
-        return signature
+        """Return a signature, or None if it must come from outside. The caller tries again after each `Signed`."""
+        return self.sign(data) if self.signing is None else self.signing.get(data)
+
+    def ask_key(self) -> None:
+        """Request the signatures that `try_sign` has not returned, if it is time."""
+        if self.signing is not None and (due_at := self.signing.due_at(self.now)) is not None and self.has_come(due_at):
+            self.outputs.append(self.signing.request(self.now))
 
     def send(self, peers: Iterable[bytes], message: Message) -> None:
         """Send a message to peers, except to this node."""

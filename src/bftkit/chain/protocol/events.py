@@ -76,11 +76,21 @@ class Removed(msgspec.Struct, frozen=True):
     reason: str
 
 
+class Signed(msgspec.Struct, frozen=True):
+    """The answer to `Sign`: valid signatures in the order of the request. One that is empty or missing has failed."""
+
+    signatures: tuple[bytes, ...]
+    problem: str = ""
+    """Why a signature is missing."""
+    height: int | None = None
+    """If a signer has answered, a height above which it has signed no vote."""
+
+
 class Tick(msgspec.Struct, frozen=True):
     """The machine's deadline has passed."""
 
 
-Input = Received | Answered | Loaded | Gathered | Woken | Configured | Connected | Barrier | Removed | Tick
+Input = Received | Answered | Signed | Loaded | Gathered | Woken | Configured | Connected | Barrier | Removed | Tick
 """All inputs of the machine."""
 
 
@@ -116,6 +126,12 @@ class Work(msgspec.Struct, frozen=True):
     shard: int
     scope: Scope
     tasks: list[Received | bytes | None]
+
+
+class Sign(msgspec.Struct, frozen=True):
+    """Ask a key outside this process for signatures. The driver must answer with `Signed`, unless the key hangs."""
+
+    statements: tuple[bytes, ...]
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -314,5 +330,7 @@ Downloaded = KeepTrusted | KeepChunk | DropChunks | MarkVoid | Install
 Stored = Write | Store | StoreChanges | Prune | Shelve | Downloaded
 """The outputs for the store."""
 
-Output = Stored | Send | Serve | Load | Gather | Call | Cancel | Work | Outcome | Fresh | Unanswered | Report | Halt
+Output = (
+    Stored | Send | Serve | Load | Gather | Call | Cancel | Work | Sign | Outcome | Fresh | Unanswered | Report | Halt
+)
 """All outputs."""

@@ -31,7 +31,7 @@ from bftkit.chain.protocol.application import DeferredResult, Executed
 from bftkit.chain.protocol.barrier import Barriers
 from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, is_detached, split_hashes
 from bftkit.chain.protocol.catch_up import CatchUp
-from bftkit.chain.protocol.consensus.engines import check_usable, schedule_problem
+from bftkit.chain.protocol.consensus.engines import check_changes, schedule_problem
 from bftkit.chain.protocol.consensus.ordering import Ordering
 from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.consensus.proposer import Proposer
@@ -211,6 +211,8 @@ class Machine:
             self._on_bytes(event.peer, event.data)
         elif isinstance(event, events.Answered):
             self._on_answer(event.value, event.error)
+        elif isinstance(event, events.Signed) and self.context.signing is not None:
+            self._on_signed(event, self.context.signing.on_signed(event, self.context.now))
         elif isinstance(event, events.Loaded):
             self.call = None
             self.execution.on_loaded(event)
@@ -236,6 +238,19 @@ class Machine:
             self._tick()
         self._settle()
 
+    def _on_signed(self, answer: events.Signed, questions: dict[bytes, bytes]) -> None:
+        """Let each part take its signatures, or ask again. The last to ask comes first if too many are wanted."""
+        if answer.problem:
+            self.context.outputs.append(Report("key-failed", f"{answer.problem}; this node goes on, and asks again"))
+        if self.proposals is not None:
+            self.proposals.ordering.resume()
+            self.proposer.resume(self.proposals)
+        if self.swaps.advance(self.state):
+            self.context.send(self.state.validators.keys, self._status())
+        self.votes.resume()
+        if answer.height is not None:
+            self.barriers.answer(questions, max(answer.height, self.votes.signed_height))
+
     def _settle(self) -> None:
         """Apply the rules until none applies. Each rule that waits for a time lowers the deadline."""
         context = self.context
@@ -254,7 +269,7 @@ class Machine:
             elif not (self._attach() or self._pass_barriers() or self._watch() or self._call_application()):
                 break
         self._time_call()
-        context.may_sign()  # after a failure, this requests the reading that begins the key's pause
+        context.ask_key()
         wants = self.catch_up.wants(self.state, self.execution.height, is_voting=self.proposals is not None)
         self.fetcher.fetch(wants + self.proposals.wants(self.fetcher) if self.proposals else wants)
         if self._gossip is not None:
@@ -262,8 +277,6 @@ class Machine:
 
     def _advance(self, proposals: Proposals) -> bool:
         """Run the engine, or take the next block if it has a certificate. Return whether anything was done."""
-        if self.votes.resume():
-            return True
         if proposals.ordering.run() or proposals.answer_engine() or self.proposer.publish(self.state, proposals):
             return True
         context, certificate = self.context, self.votes.certificate
@@ -368,6 +381,8 @@ class Machine:
                 self.proposer.wake()
         if self.first_block > context.genesis.initial_height:
             context.outputs.append(events.Prune(self.first_block, is_overdue=True))
+        if problem := context.key_problem:
+            context.outputs.append(Report("key-failed", problem))
         if self.engine_error is not None:
             context.outputs.append(Report("engine-failed", f"this validator cannot vote: {self.engine_error}"))
         if self.schedule_problem and context.key in state.validators:
@@ -464,7 +479,7 @@ class Machine:
         elif isinstance(message, Transactions | Acknowledgement):
             self._on_gossip(peer, message)
         elif isinstance(message, FetchHeight):
-            self.context.send([peer], SignedHeight(message.nonce, self.votes.signed_height))
+            self.barriers.on_question(peer, message.nonce, self.votes.signed_height, has_power=is_validator)
         elif isinstance(message, SignedHeight) and is_validator:
             self.barriers.on_answer(peer, message)
         elif isinstance(message, SnapshotOffer) and self.download is not None:
@@ -724,7 +739,7 @@ class Machine:
             self.intake.on_executed(block, unapplied)
         is_requested = any(each.engine == result.next_engine for each in block.swap_requests)  # and so checked before
         if block.height > self.state.height and not is_requested:
-            self._check_changes(result)
+            check_changes(result, self.state, self.context)
         if block.height >= self.state.height:
             self.votes.cast(result, self._vote_receivers(block, result))
 
@@ -738,17 +753,6 @@ class Machine:
             after = before.after(FinalBlock(block, Certificate(result, ())), context.genesis)
             leader = after.validators.keys[after.handoff.first_leader]
         return dict.fromkeys([*([block.proposer] if has_collector else validators.keys), leader or block.proposer])
-
-    def _check_changes(self, result: BlockResult) -> None:
-        """Stop before signing an unusable set of validators or engine, while the application can still be fixed."""
-        if result.next_validators or result.next_engine:
-            choice, validators = result.next_engine or self.state.engine, result.next_validators
-            try:
-                spec = self.context.find_engine(choice.name)
-                check_usable(spec, choice, validators or self.state.validators, self.context.genesis)
-            except EngineError as error:
-                text = f"the result for height {result.height} is unusable: {error}"
-                raise ApplicationError("; ".join(filter(None, (text, self.schedule_problem)))) from error
 
     def _on_committed(self, unapplied: Iterable[bytes]) -> None:
         execution = self.execution

@@ -182,11 +182,10 @@ def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
             f"a peer that has not pruned block {height}{machine.catch_up.why_no_snapshot(machine.first_block)}",
             ahead,
         )
-    context = machine.context
     if machine.engine_error is not None:
         return f"an engine that works: {machine.engine_error}", []
-    if context.key_failed_at and context.now < (context.key_retry_at or context.now) + context.timeout_ms:
-        return "a key that can sign", []
+    if problem := machine.context.key_problem:
+        return f"a key that can sign: {problem}", []
     if machine.proposals is not None and not peers.hears_quorum():  # a full node may hear no validator
         share = "half" if state.validators.majority else "two thirds"
         return f"validators with more than {share} of the power", peers.silent()

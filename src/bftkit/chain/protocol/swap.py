@@ -34,6 +34,8 @@ class SwapRequests:
         """The barrier after which this node knows every swap from before the edit."""
         self.requests: dict[bytes, SwapRequest] = {}
         """The verified requests by public key, including this validator's."""
+        self._unsigned_height = -1
+        """The height in the request that is waiting for the key. Blocks may come faster than signatures."""
         self._forwarded: tuple[SwapRequest, ...] = ()
         """The last complete set of requests that another validator has sent."""
 
@@ -92,10 +94,12 @@ class SwapRequests:
             self.requests.pop(context.key, None)
             context.outputs.append(Report("unusable-engine", f"cannot request a hot swap: {problem}"))
             return False
-        fields = state.height, preference.engine, context.find_engine(preference.engine.name).version
+        if self._unsigned_height < max(preference.height, state.height - RENEWED_AFTER // 2):
+            self._unsigned_height = state.height
+        fields = self._unsigned_height, preference.engine, context.find_engine(preference.engine.name).version
         if (signature := context.try_sign(request_bytes(context.genesis.hash, *fields))) is None:
             return False
-        self.requests[context.key] = SwapRequest(context.key, *fields, signature)
+        self.requests[context.key], self._unsigned_height = SwapRequest(context.key, *fields, signature), -1
         return True
 
     def receive(self, peer: bytes, request: SwapRequest | None) -> None:

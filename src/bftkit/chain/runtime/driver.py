@@ -34,8 +34,8 @@ PEERS_INTERVAL_MS = 20
 STOP_TIMEOUT_S = 10.0
 """How long a stop waits for `execute`, `commit` or `restore` before it cancels the call."""
 
-Notice = events.Work | events.Outcome | events.Fresh | events.Unanswered | events.Report
-"""The outputs for workers, submitters, readers and operators."""
+Notice = events.Work | events.Sign | events.Outcome | events.Fresh | events.Unanswered | events.Report
+"""The outputs for workers, the key, submitters, readers and operators."""
 
 Done = Callable[[Any, BaseException | None], None]
 """Receives the result of a job, or its exception, on the event loop."""
@@ -236,7 +236,7 @@ class Driver:
         caller: Calls the application.
         outboxes: Sends to the peers.
         read_clocks: Returns the monotonic time and the Unix time, in milliseconds.
-        perform: Performs the outputs for workers, submitters, readers and operators.
+        perform: Performs the outputs for workers, the key, submitters, readers and operators.
         after_turn: Is called when a turn's outputs have been performed.
     """
 

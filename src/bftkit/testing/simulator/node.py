@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -10,6 +9,7 @@ from bftkit.chain.deferred import DeferredExecution
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Executed
 from bftkit.chain.protocol.block import EngineChoice
+from bftkit.chain.protocol.consensus.signing import Signing
 from bftkit.chain.protocol.context import Context, MempoolRules, StateSync
 from bftkit.chain.protocol.ingress import Ingress, run_task
 from bftkit.chain.protocol.machine import Machine
@@ -17,7 +17,7 @@ from bftkit.chain.protocol.messages import CODEC, Vote, has_type
 from bftkit.chain.protocol.state_sync import lacks_state
 from bftkit.chain.storage.store import ChainStore
 from bftkit.core.engine import EngineSpec
-from bftkit.errors import ApplicationError, BftkitError, KeyUnavailable, StorageError
+from bftkit.errors import ApplicationError, BftkitError, StorageError
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from bftkit.testing.simulator.checks import ChainChecks
@@ -74,7 +74,11 @@ class ChainNode:
     may_halt: bool = False
     """Whether such an error is expected. Otherwise it is a violation."""
     key_fails: Callable[[], bool] | None = None
-    """Returns whether the key fails to make the signature for which it is being asked."""
+    """Returns whether a request to the key fails. With this or the next two, the key is outside the process."""
+    key_us: int | None = None
+    """How long the key takes to answer, in place of up to 5 ms."""
+    signer: Callable[[bytes, tuple[bytes, ...]], events.Signed] | None = None
+    """Answers in place of the key, given the genesis hash and the request. Set it before the node starts."""
     crash_at_output: int = -1
     """Number of outputs after which the node crashes, if not negative."""
 
@@ -154,15 +158,9 @@ class ChainNode:
 
     def _context(self) -> Context:
         context = self._new_context()
-        common, sign = context.find_engine, context.sign
-
-        def failing(data: bytes) -> bytes:
-            if self.key_fails is not None and self.is_correct and self.key_fails():
-                raise KeyUnavailable("the key cannot sign")
-            return sign(data)
-
+        common = context.find_engine
         context.find_engine = lambda name: self.plugins.get(name) or common(name)
-        return replace(context, sign=failing)
+        return context
 
     def _recover(self) -> None:
         context = self._context()
@@ -271,6 +269,8 @@ class ChainNode:
             self._connected = connected
             inputs.insert(0, events.Connected(tuple(self._keys[peer] for peer in connected)))
         environment.counters["inputs"] += len(inputs)
+        if (self.key_fails or self.key_us or self.signer) and self.is_correct and machine.context.signing is None:
+            machine.context.signing = Signing(machine.context.timeout_ms, is_guarded=self.signer is not None)
         if self.before_turn is not None:
             machine.context.set_clocks(*self._clocks())
             self.before_turn(machine)
@@ -370,6 +370,8 @@ class ChainNode:
                 self._send(self.instance, (output.peer,), data)
         elif isinstance(output, events.Work):
             self._later(self._delay_us("work", (100, 5_000)), self._work, output)
+        elif isinstance(output, events.Sign):
+            self._later(self.key_us or self._delay_us("sign", (100, 5_000)), self._sign, output)
         elif isinstance(output, events.Outcome):
             self.outcomes[output.hash] = output
         elif isinstance(output, events.Report):
@@ -377,6 +379,16 @@ class ChainNode:
             self._environment.trace("r", self.instance, self.height, output.text)
             if self.is_correct and not self.plugins:
                 self._checks.reported(output)
+
+    def _sign(self, request: events.Sign) -> None:
+        """Answer a request. A signer may have recorded a vote whose signature is then lost."""
+        assert self.machine is not None
+        context = self.machine.context
+        if self.signer is None:
+            answer = events.Signed(tuple(map(context.sign, request.statements)))
+        else:
+            answer = self.signer(context.genesis.hash, request.statements)
+        self.submit(events.Signed((), "the key cannot sign") if self.key_fails and self.key_fails() else answer)
 
     def _work(self, job: events.Work) -> None:
         assert self.machine is not None

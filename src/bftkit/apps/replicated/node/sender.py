@@ -9,6 +9,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import anyio
@@ -21,6 +22,7 @@ from bftkit.apps.replicated.node.transaction import MAX_CALLS, Transaction, comm
 from bftkit.chain import Genesis, Mempool
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import NotReady, OutcomeUnknown, TransactionRejected
+from bftkit.signatures import SigningKey
 
 LINGER_S: Final = 0.005
 """How long a node collects calls while one of its transactions is not final, in seconds."""
@@ -145,7 +147,7 @@ class Sender:
 
     async def run(self, tasks: TaskGroup) -> None:
         """Send transactions until cancelled. While the key cannot sign, the calls wait."""
-        next_report = anyio.current_time()
+        next_report, is_insistent = anyio.current_time(), False
         while True:
             while not self._queue or self._flights >= MAX_FLIGHTS:
                 self._has_news = anyio.Event()
@@ -158,18 +160,31 @@ class Sender:
                 continue
             transaction = Transaction(self._key.public_key, self._account, tuple(each.call for each in waiters))
             try:
-                data = sign(transaction, self._key, self._chain.genesis.hash)
+                for waiter in waiters if is_insistent else ():
+                    waiter.is_sent = True
+                data = await self._sign(transaction)
             except Exception as error:
                 if anyio.current_time() >= next_report:
                     next_report = anyio.current_time() + REPORT_INTERVAL_S
                     _logger.warning("%s: the key cannot sign the calls: %s", self._key.public_key.hex()[:8], error)
                 await anyio.sleep(RETRY_S)
                 continue
+            # A caller that has given up meanwhile was told that its call will not run. The next callers are told that
+            # the outcome is unknown, or under overload no signature would ever be used.
+            if is_insistent := any(not each.is_sent and each not in self._queue for each in waiters):
+                continue
             for waiter in waiters:
                 waiter.is_sent = True
-                del self._queue[waiter]
+                self._queue.pop(waiter, None)
             self._flights += 1
             tasks.start_soon(self._fly, data, transaction, waiters)
+
+    async def _sign(self, transaction: Transaction) -> bytes:
+        """Sign at once with a key in this process, and with any other in a thread that a stop does not wait for."""
+        signing = partial(sign, transaction, self._key, self._chain.genesis.hash)
+        if type(self._key) is SigningKey:
+            return signing()
+        return await anyio.to_thread.run_sync(signing, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
 
     def _most_calls(self) -> int:
         return min(MAX_CALLS, self._chain.max_calls()) if self._account else 1

@@ -6,8 +6,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from bftkit.chain.protocol.block import EngineChoice
-from bftkit.chain.protocol.context import CHECKPOINT_INTERVAL
+from bftkit.chain.protocol.block import BlockResult, EngineChoice
+from bftkit.chain.protocol.context import CHECKPOINT_INTERVAL, Context
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.handoff import Handoff
 from bftkit.chain.protocol.state import ChainState
@@ -16,7 +16,7 @@ from bftkit.core.checkpoint import INITIAL_CHECKPOINT
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.quorum import FaultModel
-from bftkit.errors import EngineError
+from bftkit.errors import ApplicationError, EngineError
 
 
 def options_of(spec: EngineSpec, choice: EngineChoice) -> Any:
@@ -69,3 +69,13 @@ def schedule_problem(find_engine: Callable[[str], EngineSpec], state: ChainState
         except EngineError as error:
             return f"{swap}, which the genesis schedules, would halt the chain: {error}"
     return None
+
+
+def check_changes(result: BlockResult, state: ChainState, context: Context) -> None:
+    """Stop before signing an unusable set of validators or engine, while the application can still be fixed."""
+    if result.next_validators or result.next_engine:
+        choice, validators = result.next_engine or state.engine, result.next_validators or state.validators
+        try:
+            check_usable(context.find_engine(choice.name), choice, validators, context.genesis)
+        except EngineError as error:
+            raise ApplicationError(f"the result for height {result.height} is unusable: {error}") from error

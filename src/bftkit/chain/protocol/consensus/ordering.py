@@ -49,7 +49,7 @@ MAX_STEPS = 256
 """Number of logged steps after which the engine's records are compacted, even without a new checkpoint."""
 
 MAX_UNSENT = 256
-"""Number of the engine's messages that wait while the key cannot sign. Older ones are lost, as in a network."""
+"""Number of the engine's messages that wait for their signatures. Older ones are lost, as in a network."""
 
 SPARE_POSITIONS = 1_024
 """Number of decisions beyond the window that catch-up accepts. Engines may decide empty positions there."""
@@ -220,10 +220,7 @@ class Ordering:
             self._inbox.append(inputs.SuspectLeader(self._context.now))
 
     def run(self) -> bool:
-        """Sign what waits for the key, or deliver all queued inputs or one expired timer. Return False if idle."""
-        if not self._inbox and (self._unsent or self._unsigned) and self._context.may_sign():
-            self._guarded(self._resume_signing)
-            return True
+        """Deliver all queued inputs or one expired timer. Return False if idle."""
         if not self._inbox:
             # Only now, because any earlier input may cancel or restart the timer.
             expired = next((timer for timer, expiry in self._timers.items() if self._context.has_come(expiry)), None)
@@ -234,9 +231,12 @@ class Ordering:
         self._guarded(self._drain)
         return True
 
+    def resume(self) -> None:
+        """Send the messages whose signatures have arrived, and ask for the others."""
+        self._guarded(self._resume_signing)
+
     def _resume_signing(self) -> None:
-        while self._unsent and self._send(self._unsent[0]):
-            self._unsent.popleft()
+        self._unsent = deque([output for output in self._unsent if not self._send(output)], MAX_UNSENT)
         if not self._inbox:
             self._maintain_checkpoint()
 
@@ -369,7 +369,7 @@ class Ordering:
         self._context.outputs.append(Write(Step(self.epoch, self._last_step, record, self._spec.version)))
 
     def _send(self, output: outputs.Send | outputs.Broadcast) -> bool:
-        """Sign and send a message, or return False if the key cannot sign."""
+        """Sign and send a message, or return False if it must wait for the key."""
         message = output.message
         if isinstance(message, SignedMessage) and not getattr(message, "signature", None):
             if (signature := self._sign(message.statement())) is None:

@@ -86,6 +86,8 @@ class Proposer:
         """This leader's blocks that are not ordered, by their hashes."""
         self._trial: Block | None = None
         """The block that the last call has yielded, if `validate` must judge it before anything follows from it."""
+        self._unsigned: tuple[Block, int] | None = None
+        """The block that the last call has yielded, if it is waiting for its signature, and until when it may."""
         self._searching: _Place | None = None
         """The block for which the mempool is making further offers."""
         self._time_ms = 0
@@ -183,7 +185,9 @@ class Proposer:
         pending, attempt = ancestors[executed - state.height :], self._attempt
         if self._trial and attempt and not self._is_obsolete(attempt, proposals):
             return Validate(self._trial, pending)
-        self._trial = None
+        if self._unsigned and attempt and not self._is_obsolete(attempt, proposals):
+            return None
+        self._trial = self._unsigned = None
         required, interval_ms = self._is_required(state, ancestors), state.parameters.block_interval_ms
         earliest_ms = state.earliest_time_ms(ancestors)
         if ordering.leader == context.key:
@@ -280,14 +284,15 @@ class Proposer:
         if attempt.payload is not None or attempt.context.required:
             self._note_work(proposals, attempt.offer.taken)
             if attempt.place[2] == self._context.key:
-                self._sign(proposals, self._block(state, proposals, attempt))
+                self._unsigned = self._block(state, proposals, attempt), self._context.now + self._context.timeout_ms
+                self.resume(proposals)
         elif offers and offers.was_cut_short:
             self._retry_at = self._ask_at = self._context.now + 1  # the other calls get a turn
         else:
             self.may_have_work, self._work = False, None
             if self._is_woken:
                 self.wake()
-        self._searching = self._searching if proposals.draft else None
+        self._searching = self._searching if proposals.draft or self._unsigned else None
 
     def _contents(self, attempt: _Attempt, payload: object) -> set[bytes] | str | None:
         """Return the transactions in what `propose` has returned, or why that is unusable."""
@@ -347,13 +352,21 @@ class Proposer:
         )
         return Block(header, *body)
 
-    def _sign(self, proposals: Proposals, block: Block) -> None:
-        """Sign a block. It is sent only if this validator accepts it, because an engine counts the offer as a vote."""
-        context = self._context
-        if (signature := context.try_sign(proposal_bytes(context.genesis.hash, block.height, block.hash))) is None:
-            self._retry_at = context.now + context.tick_ms
-        else:
+    def resume(self, proposals: Proposals) -> None:
+        """Sign the new block. It is sent once this validator accepts it, because an engine counts an offer as a vote.
+
+        If the key has failed for a leader timeout, the block is built again, so that its time and payload are recent.
+        """
+        context, unsigned, self._unsigned = self._context, self._unsigned, None
+        if unsigned is None or self._attempt is None or self._is_obsolete(self._attempt, proposals):
+            return
+        block, deadline = unsigned
+        if signature := context.try_sign(proposal_bytes(context.genesis.hash, block.height, block.hash)):
             proposals.add_draft(Proposal(block, signature))
+        elif context.now < deadline or not context.key_problem:
+            self._unsigned = unsigned
+        else:
+            self._searching = None
 
     def publish(self, state: ChainState, proposals: Proposals) -> bool:
         """Send and offer this leader's block once it is accepted, or give it up. Return whether either was done."""

@@ -92,7 +92,7 @@ class Votes:
         self.own: Vote | None = own
         """This validator's last vote. It is never replaced by another for the same height."""
         self._unsigned: tuple[BlockResult, tuple[bytes, ...]] | None = None
-        """The last result that the key has failed to sign, with the receivers of the vote."""
+        """The last result that is waiting for its signature, with the receivers of the vote."""
         self.last: Tally = Tally(state.height, state.last_validators, pool)
         self.next: Tally = Tally(state.height + 1, state.validators, pool)
         self.certificate: Certificate | None = None
@@ -145,13 +145,11 @@ class Votes:
         context.send(receivers, own)
         self._count(context.key, own)
 
-    def resume(self) -> bool:
-        """Cast the vote that is waiting for the key, and return whether the key was due for that."""
-        if (unsigned := self._unsigned) is None or not self._context.may_sign():
-            return False
-        self._unsigned = None
-        self.cast(*unsigned)
-        return True
+    def resume(self) -> None:
+        """Cast the vote that is waiting for the key."""
+        unsigned, self._unsigned = self._unsigned, None
+        if unsigned is not None:
+            self.cast(*unsigned)
 
     def repeat(self) -> None:
         """Send this validator's vote for the next block to all validators."""

@@ -1,0 +1,92 @@
+"""Ask a key outside this process for signatures, without waiting for them (decision 0186).
+
+A part that needs a signature calls `Context.try_sign`. If it gets None, it keeps what it wanted to sign. After each
+answer of the key, the machine lets all parts call `try_sign` again. So the parts alone know what is still needed, and a
+request that has become obsolete is not repeated.
+"""
+
+from collections import deque
+
+from bftkit.chain.protocol.events import Sign, Signed
+
+MAX_BATCH = 8
+"""Number of signatures in one request. A vote waits for at most two requests, so a slow HSM needs them to be short."""
+
+PAUSES_PER_TIMEOUT = 16
+"""How often a key that fails is asked in one leader timeout."""
+
+QUESTIONS_PER_TIMEOUT = 64
+"""How often the barriers of peers without power can cause a request in one leader timeout."""
+
+MAX_QUESTIONS = 1_024
+"""Number of peers without power whose question waits for the signer. The others repeat theirs."""
+
+
+class Signing:
+    """The requests to an HSM or a signer, of which one is in flight at a time.
+
+    Args:
+        timeout_ms: The leader timeout.
+        is_guarded: Whether the key is in a signer, which reports the height of its last vote.
+    """
+
+    def __init__(self, timeout_ms: int, *, is_guarded: bool) -> None:
+        self._timeout_ms = timeout_ms
+        self.is_guarded: bool = is_guarded
+        self.signatures: dict[bytes, bytes] = {}
+        """The last answer, by the signed bytes."""
+        self._wanted: deque[bytes] = deque(maxlen=MAX_BATCH)
+        """The newest bytes for which a part has asked since then."""
+        self._questions: dict[bytes, bytes] = {}
+        """The nonce of each node's last barrier that has arrived since the last request."""
+        self._is_urgent = False
+        """Whether a validator has asked one of those."""
+        self._flight: tuple[tuple[bytes, ...], dict[bytes, bytes]] | None = None
+        """The bytes and the questions of the request in flight."""
+        self._asked_at: int | None = None
+        self._failure: tuple[int, str] | None = None
+        """When and why the last request has failed."""
+
+    def get(self, data: bytes) -> bytes | None:
+        """Return the signature if it has arrived, or else note that it is wanted."""
+        if (signature := self.signatures.get(data)) is None and data not in self._wanted:
+            self._wanted.append(data)
+        return signature
+
+    def add_question(self, peer: bytes, nonce: bytes, *, has_power: bool) -> None:
+        """Keep a barrier's question until the signer has answered a request that was sent after it."""
+        if has_power or len(self._questions) < MAX_QUESTIONS:
+            self._questions[peer] = nonce
+            self._is_urgent |= has_power
+
+    def due_at(self, now: int) -> int | None:
+        """Return the time for the next request, if one is needed. An idle node also asks whether its signer is up."""
+        if self._flight is not None or not (self._wanted or self.is_guarded):
+            return None
+        if self._failure is not None:
+            return self._failure[0] + self._timeout_ms // PAUSES_PER_TIMEOUT
+        if self._wanted or self._is_urgent or self._asked_at is None:
+            return now
+        return self._asked_at + self._timeout_ms // (QUESTIONS_PER_TIMEOUT if self._questions else 1)
+
+    def request(self, now: int) -> Sign:
+        """Return the next request."""
+        self._flight, self._asked_at = (tuple(self._wanted), self._questions), now
+        self._questions, self._is_urgent = {}, False
+        return Sign(self._flight[0])
+
+    def on_signed(self, answer: Signed, now: int) -> dict[bytes, bytes]:
+        """Take the answer, and return the questions that its height answers. The parts must then ask again."""
+        statements, questions = self._flight or ((), {})
+        self.signatures = {data: each for data, each in zip(statements, answer.signatures, strict=False) if each}
+        self._flight, self._failure = None, (now, answer.problem) if answer.problem else None
+        self._wanted.clear()
+        return questions
+
+    def problem(self, now: int) -> str | None:
+        """Return why the key does not sign, or None. A failure is forgotten if nothing has needed the key since."""
+        if self._failure is not None and (self._flight is not None or now < self._failure[0] + self._timeout_ms):
+            return self._failure[1]
+        if self._flight is not None and self._asked_at is not None and now >= self._asked_at + self._timeout_ms:
+            return f"the validator's key has not answered for {now - self._asked_at:,} ms"
+        return None
