@@ -2,6 +2,7 @@ from .config import ValidatorConfig as ValidatorConfig
 from .deferred import DeferredExecution as DeferredExecution, FinalizingApplication as FinalizingApplication
 from .files import read_config as read_config, read_genesis as read_genesis, write_genesis as write_genesis
 from .keys.files import read_private_key as read_private_key, write_private_key as write_private_key
+from .keys.hsm import create_token_key as create_token_key
 from .mempool import Mempool as Mempool, Receipt as Receipt
 from .monitoring.document import StatusDocument as StatusDocument
 from .monitoring.event_log import ValidatorEvent as ValidatorEvent
@@ -36,6 +37,8 @@ from .protocol.mempool.pool import Admission as Admission
 from .protocol.status import ValidatorStatus as ValidatorStatus
 from .protocol.validator_set import ValidatorSet as ValidatorSet
 from .restart import check_genesis as check_genesis, restart_genesis as restart_genesis
+from .signer.directory import create_signer as create_signer
+from .signer.server import run_signer as run_signer
 from .storage.database import Database as Database, MemoryDatabase as MemoryDatabase
 from .storage.files import FileStorage as FileStorage
 from .storage.interface import Storage as Storage

@@ -13,6 +13,8 @@ from bftkit.apps.replicated import Call
 from bftkit.apps.replicated.node.transaction import Transaction, sign
 from bftkit.chain import EngineChoice
 from bftkit.chain.network.handshake import Identity
+from bftkit.chain.signer import guard
+from bftkit.ops import identity
 from bftkit.testing.simulator.signing import SignatureRegistry
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.parts import signing_key
@@ -29,7 +31,13 @@ SIGNING_MODULES = {
     "bftkit.chain.protocol.consensus.votes",
     "bftkit.chain.protocol.swap",
 }
-PASSING_MODULES = {"bftkit.chain.keys.hsm", "bftkit.chain.protocol.context", "bftkit.chain.validator"}
+PASSING_MODULES = {
+    "bftkit.chain.keys.hsm",
+    "bftkit.chain.protocol.context",
+    "bftkit.chain.key_calls",
+    "bftkit.chain.signer.directory",
+    "bftkit.chain.validator",
+}
 """The modules that only pass bytes on to the key."""
 
 
@@ -103,6 +111,10 @@ def test_the_table_has_exactly_the_kinds_that_a_key_signs(recording):
     sign(Transaction(key.public_key, "acme", (Call("", "lane", 1, 1, b"command"),)), key, world.genesis.hash)
     assert {each.kind for each in parsed} == set(table())
     assert {each.genesis for each in parsed} == {world.genesis.hash}
+
+
+def test_a_signer_knows_exactly_the_kinds_in_the_table():
+    assert {guard._VOTE, *guard._UNGUARDED} == {identity._LABEL, *(start for start, _ in table().values())}
 
 
 def test_no_other_module_of_a_node_signs():

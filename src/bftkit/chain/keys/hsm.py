@@ -17,13 +17,16 @@ from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.errors import ConfigurationError, KeyUnavailable
 from bftkit.extras import needs
 from bftkit.plain_file import read_private_file
-from bftkit.signatures import verify
+from bftkit.signatures import SigningKey, verify
 
 PIN_VARIABLE: Final = "BFTKIT_PKCS11_PIN"
 """Environment variable that holds the PIN if the URI has no `pin-source`."""
 
 _OF_TOKEN: Final = {"token": "label", "serial": "serial", "model": "model", "manufacturer": "manufacturer_id"}
 """Maps the URI attributes that select a token to their names in the pkcs11 library."""
+_ED25519: Final = bytes.fromhex("06032b6570")
+"""The DER-encoded object identifier for Ed25519, 1.3.101.112."""
+_POINT_HEAD: Final = b"\x04\x20"
 _IN_PATH: Final = (*_OF_TOKEN, "object", "id", "type")
 _IN_QUERY: Final = ("module-path", "pin-source")
 
@@ -84,6 +87,43 @@ class TokenKey:
                     raise KeyUnavailable(f"cannot sign with {self._address.name}: CKA_SIGN is false")
                 _handles[self.uri] = handle
             return bytes(handle.sign(statement, mechanism=pkcs11.Mechanism.EDDSA))
+
+
+def create_token_key(uri: str, seed: bytes | None = None) -> TokenKey:
+    """Generate a non-extractable key in a token, or import `seed`, and test the key with a signature.
+
+    Args:
+        uri: The PKCS#11 URI of the new key.
+        seed: The seed of an existing key, or None.
+
+    Returns:
+        The key.
+
+    Raises:
+        ConfigurationError: The URI already refers to a different key, or the token fails.
+    """
+    address, public_key = _Address(uri), b"" if seed is None else SigningKey(seed).public_key
+    with address.using() as pkcs11:
+        attribute, classes, edwards = pkcs11.Attribute, pkcs11.ObjectClass, pkcs11.KeyType.EC_EDWARDS
+        names = address.key_attributes(pkcs11)
+        public = {**names, attribute.TOKEN: True, attribute.VERIFY: True, attribute.EC_PARAMS: _ED25519}
+        private = {**names, attribute.TOKEN: True, attribute.SIGN: True, attribute.PRIVATE: True}
+        private |= {attribute.SENSITIVE: True, attribute.EXTRACTABLE: False}
+        with address.session(pkcs11).token.open(rw=True) as session:
+            if list(session.get_objects(names)):
+                # With a seed this may be an import that was interrupted. The signature below decides.
+                if seed is None:
+                    raise ConfigurationError(f"{address.name} already exists; choose another object label or ID")
+            elif seed is None:
+                session.generate_keypair(edwards, store=True, public_template=public, private_template=private)
+            else:
+                private |= {attribute.CLASS: classes.PRIVATE_KEY, attribute.VALUE: seed}
+                public |= {attribute.CLASS: classes.PUBLIC_KEY, attribute.EC_POINT: _POINT_HEAD + public_key}
+                for half in (private, public):
+                    session.create_object({**half, attribute.KEY_TYPE: edwards, attribute.EC_PARAMS: _ED25519})
+    key = TokenKey(uri, public_key)
+    key.sign(b"bftkit/probe\x00")
+    return key
 
 
 class _Address:

@@ -53,7 +53,12 @@ async def accept_knocks(
                 while perf_counter() < end:
                     client, address = listener.accept()
                     client.setblocking(False)
-                    read(client, address[0], began + HANDSHAKE_TIMEOUT_S, b"")
+                    read(
+                        client,
+                        address[0] if isinstance(address, tuple) else "this machine",
+                        began + HANDSHAKE_TIMEOUT_S,
+                        b"",
+                    )
                     if len(waiting) > budget.places:
                         waiting.popleft()[0].close()
             except (BlockingIOError, ConnectionError):

@@ -1,0 +1,33 @@
+"""What a change of its key needs from the data directory of a stopped node."""
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+from bftkit.chain.config import ValidatorConfig
+from bftkit.chain.storage.atomic_write import join
+from bftkit.chain.storage.store import BLOCKS_FILE, ChainStore, directory_of, storage_at
+
+
+@contextmanager
+def stopped_store(config: ValidatorConfig, key: bytes) -> Iterator[ChainStore | None]:
+    """Yield a node's store, whose lock keeps the node from starting, or None if the node has never run this chain.
+
+    Raises:
+        StorageError: The node is running, or its data lacks this key's signatures.
+    """
+    storage = storage_at(config.data_dir)
+    if not storage.exists(join(directory_of(config.genesis), BLOCKS_FILE)):
+        yield None
+        return
+    with closing(ChainStore(storage, config.genesis, key)) as store:
+        yield store
+
+
+def last_vote(store: ChainStore) -> tuple[int, bytes]:
+    """Return the height and the result's hash of the last vote that may have left a node.
+
+    A late vote for a stored block is not in the log, so the last stored block counts as signed.
+    """
+    vote, final = store.live.vote, store.state.certificate.result
+    result = vote.result if vote is not None and vote.height >= final.height else final
+    return result.height, result.hash

@@ -1,0 +1,134 @@
+"""The signer's rule: one finality vote for each genesis and height, durable before it is signed.
+
+The guard trusts only its own record. It keeps the last vote of each genesis, repeats that vote, and refuses any other
+at that height or below. A late vote for a certified block is a vote like any other, so it fails once a later one is
+signed. The other kinds of signed bytes cannot fork a chain, and none of them starts like a vote.
+"""
+
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from hashlib import sha256
+from typing import Annotated, Final
+
+import msgspec
+
+from bftkit.chain.key_calls import checked_signature
+from bftkit.chain.protocol.block import vote_bytes
+from bftkit.chain.protocol.encoding import encode
+from bftkit.chain.protocol.events import Signed
+from bftkit.chain.storage.atomic_write import replace_file
+from bftkit.chain.storage.interface import Storage
+from bftkit.core.bounds import Digest, Number
+from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER
+from bftkit.core.statement import PrivateKey
+from bftkit.errors import KeyUnavailable, StorageError
+
+RECORD_FILE: Final = "votes"
+LOCK_FILE: Final = "lock"
+
+MAX_GENESES: Final = 64
+"""Number of geneses for which a key can vote. The guard forgets none, or a node could make it forget the real one."""
+
+LastVotes = Annotated[dict[Digest, tuple[Number, Digest]], msgspec.Meta(max_length=2 * MAX_GENESES)]
+"""The height and the result's hash of the last vote, by genesis hash. An operator may import further ones."""
+
+_VOTE: Final = encode("vote")
+_UNGUARDED: Final = (
+    *(encode(label) for label in ("proposal", "swap", "node-record")),
+    b"bftkit/statement\0",
+    b"bftkit/replicated/transaction/2\0",
+    b"bftkit/public.toml/1\0",
+)
+"""The first bytes of the other kinds in "What a key signs" of `docs/reference/chain-format.md`, and of public.toml."""
+
+_FORMAT: Final = b"bftkit/signer/1\0"
+_RULE: Final = 'see "A lost record" in the documentation of the signer'
+
+
+def parse_vote(data: bytes) -> tuple[bytes, int, bytes] | None:
+    """Return the genesis hash, the height and the result's hash if these bytes are exactly a vote."""
+    fields = data[len(_VOTE) + 8 :]
+    vote = fields[:DIGEST_BYTES], int.from_bytes(fields[DIGEST_BYTES : DIGEST_BYTES + 8]), data[-DIGEST_BYTES:]
+    return vote if vote[1] < LARGEST_NUMBER and data == vote_bytes(*vote) else None
+
+
+def read_record(storage: Storage, public_key: bytes) -> LastVotes:
+    """Read a key's last votes.
+
+    Raises:
+        StorageError: The record is missing or damaged, or belongs to another key.
+    """
+    if not storage.exists(RECORD_FILE):
+        raise StorageError(f"the signer has lost the record of its votes, and could sign twice ({_RULE})", RECORD_FILE)
+    data = storage.read(RECORD_FILE, 0, storage.size(RECORD_FILE))
+    checksum, body = data[:DIGEST_BYTES], data[DIGEST_BYTES:]
+    if checksum != sha256(_FORMAT + public_key + body).digest():
+        raise StorageError(f"the record of votes is damaged, or belongs to another key ({_RULE})", RECORD_FILE)
+    votes: LastVotes = msgspec.msgpack.decode(body, type=LastVotes)
+    return votes
+
+
+def write_record(storage: Storage, public_key: bytes, votes: Mapping[bytes, tuple[int, bytes]]) -> None:
+    """Replace the record atomically and durably. So damage never looks like an interrupted write."""
+    body = msgspec.msgpack.encode(votes)
+    replace_file(storage, RECORD_FILE, [sha256(_FORMAT + public_key + body).digest() + body])
+
+
+class Guard:
+    """A key behind its record. Any thread may call the methods, which block.
+
+    Raises:
+        StorageError: Another signer uses the storage, or the record is missing or damaged.
+    """
+
+    def __init__(self, storage: Storage, key: PrivateKey) -> None:
+        self._storage, self._key, self._mutex = storage, key, threading.Lock()
+        self._is_closed = False
+        with ExitStack() as opened:
+            opened.callback(storage.lock(LOCK_FILE).release)
+            storage.sync_directory("")  # after a killed process, the last record can be read but may not be durable
+            self._votes = read_record(storage, key.public_key)
+            self._opened = opened.pop_all()
+
+    def close(self) -> None:
+        """Release the storage. A request that is waiting for the key has already been recorded, and may finish."""
+        with self._mutex:
+            self._is_closed = True
+            self._opened.close()
+
+    def answer(self, genesis_hash: bytes, statements: Sequence[bytes]) -> Signed:
+        """Sign what the rule allows, and report the height of the last vote for a genesis."""
+        with self._mutex:
+            if self._is_closed:
+                return Signed((), "the signer is stopping")
+            refusals = [self._admit(data) for data in statements]
+            height = self._votes.get(genesis_hash, (0, b""))[0]
+        try:
+            pairs = zip(statements, refusals, strict=True)
+            signatures = tuple([b"" if refusal else checked_signature(self._key, data) for data, refusal in pairs])
+        except KeyUnavailable as error:
+            return Signed((), f"in the signer, {error}", height)
+        return Signed(signatures, next((f"the signer refuses {each}" for each in refusals if each), ""), height)
+
+    def _admit(self, data: bytes) -> str | None:
+        """Record a new vote. Return what is wrong with some bytes, or None if they may be signed."""
+        if (vote := parse_vote(data)) is None:
+            return None if data.startswith(_UNGUARDED) else "bytes of an unknown kind"
+        genesis_hash, height, result_hash = vote
+        last = self._votes.get(genesis_hash)
+        if last == (height, result_hash):
+            return None
+        if last is None and len(self._votes) >= MAX_GENESES:
+            return f"a vote for a new genesis, because this key has voted for {MAX_GENESES}; rotate the key"
+        if last is not None and height < last[0]:
+            return f"a vote at height {height}, because it has voted at {last[0]}: this node is behind, or one of two"
+        if last is not None and height == last[0]:
+            return f"a second result at height {height}: this node is faulty, restored from a backup, or one of two"
+        votes = self._votes | {genesis_hash: (height, result_hash)}
+        try:
+            write_record(self._storage, self._key.public_key, votes)
+        except StorageError as error:  # the vote is not signed, so it does not matter which record survives
+            return f"a vote that it cannot record: {error}"
+        self._votes = votes
+        return None
