@@ -14,8 +14,7 @@ MUTANTS = mutants_of("lifetime", "bftkit.chain", {
          keys.test_a_key_that_has_failed_is_not_asked_again_at_once),
     ],
     "protocol.consensus.proposer": [
-        ("a block does not wait long for the key", "Proposer.resume", "context.now < deadline", "True",
-         keys.test_a_block_that_has_waited_long_for_the_key_is_built_again),
+        ("a block waits for the key", "Proposer.resume", "self._unsigned = block", "pass", _ONCE, "raft", 1),
     ],
     "protocol.consensus.votes": [
         ("a vote waits for the key", "Votes.resume", "self.cast(*unsigned)", "pass", _ONCE, "raft", 1),

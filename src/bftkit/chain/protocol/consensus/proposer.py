@@ -86,8 +86,8 @@ class Proposer:
         """This leader's blocks that are not ordered, by their hashes."""
         self._trial: Block | None = None
         """The block that the last call has yielded, if `validate` must judge it before anything follows from it."""
-        self._unsigned: tuple[Block, int] | None = None
-        """The block that the last call has yielded, if it is waiting for its signature, and until when it may."""
+        self._unsigned: Block | None = None
+        """The block that the last call has yielded, if it is waiting for its signature."""
         self._searching: _Place | None = None
         """The block for which the mempool is making further offers."""
         self._time_ms = 0
@@ -284,7 +284,7 @@ class Proposer:
         if attempt.payload is not None or attempt.context.required:
             self._note_work(proposals, attempt.offer.taken)
             if attempt.place[2] == self._context.key:
-                self._unsigned = self._block(state, proposals, attempt), self._context.now + self._context.timeout_ms
+                self._unsigned = self._block(state, proposals, attempt)
                 self.resume(proposals)
         elif offers and offers.was_cut_short:
             self._retry_at = self._ask_at = self._context.now + 1  # the other calls get a turn
@@ -355,18 +355,15 @@ class Proposer:
     def resume(self, proposals: Proposals) -> None:
         """Sign the new block. It is sent once this validator accepts it, because an engine counts an offer as a vote.
 
-        If the key has failed for a leader timeout, the block is built again, so that its time and payload are recent.
+        A block waits for the key until the watchdog ends the view.
         """
-        context, unsigned, self._unsigned = self._context, self._unsigned, None
-        if unsigned is None or self._attempt is None or self._is_obsolete(self._attempt, proposals):
+        context, block, self._unsigned = self._context, self._unsigned, None
+        if block is None or self._attempt is None or self._is_obsolete(self._attempt, proposals):
             return
-        block, deadline = unsigned
         if signature := context.try_sign(proposal_bytes(context.genesis.hash, block.height, block.hash)):
             proposals.add_draft(Proposal(block, signature))
-        elif context.now < deadline or not context.key_problem:
-            self._unsigned = unsigned
         else:
-            self._searching = None
+            self._unsigned = block
 
     def publish(self, state: ChainState, proposals: Proposals) -> bool:
         """Send and offer this leader's block once it is accepted, or give it up. Return whether either was done."""
