@@ -40,7 +40,11 @@ VALID_FOR = {
     "abci init": {"home": "new"},
     "init": {"class_name": VALID["application"]},
     "testnet new": {"class_name": VALID["application"], "validators": "1"},
-    **{verb: {"path": "homes/n0"} for verb in ("up", "down", "node run")},
+    **{verb: {"path": "homes/n0"} for verb in ("up", "down", "node run", "config check", "genesis show")},
+    "config set": {"path": "homes/n0", "values": "workers=0"},
+    "config allow": {"path": "homes/n0", "peers": "homes/n0/public.toml"},
+    "genesis new": {"path": "homes/n0", "files": "homes/n0/public.toml"},
+    "genesis join": {"path": "homes/n0", "file": "homes/n0/genesis.toml", "seeds": "127.0.0.1:1"},
     "engine new": {"name": "fresh"},
 }
 

@@ -182,6 +182,8 @@ TASKS: Mapping[str, Mapping[str, str]] = {
     "Create a chain": {
         "testnet": "home.create:testnet",
         "init": "home.create:init",
+        "genesis": "home.genesis:genesis",
+        "config": "home.config:config",
     },
     "Run nodes": {
         "up": "home.up:up",

@@ -71,7 +71,7 @@ def run_until_signal(function: Callable[[], Awaitable[_T]], *, use_uvloop: bool 
         error: Exception = group
         while isinstance(error, ExceptionGroup):
             error = error.exceptions[0]  # the first one caused the others
-        raise error from None
+        raise error from error.__cause__
     finally:
         for number, handler in handlers.items():  # the event loop resets them to the defaults
             signal.signal(number, handler)

@@ -5,6 +5,7 @@ lists the public names.
 
 * `home.py`, `kind.py`: a node's directory; what the tools need from a kind of application.
 * `identity.py`, `founding.py`: the file that organizations exchange; new homes, a genesis and a testnet.
+* `checking.py`: errors in the files of homes, and the risks of a genesis.
 * `local_network.py`: the processes of the nodes on one machine.
 * `operation.py`: the tools that run inside a node's process.
 * `status.py`: the status and the events of a running node.

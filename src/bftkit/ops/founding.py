@@ -6,28 +6,24 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from bftkit.chain import (
     Genesis,
-    MemoryStorage,
-    Validator,
     ValidatorConfig,
     read_genesis,
     read_private_key,
     write_genesis,
     write_private_key,
 )
-from bftkit.core.quorum import FaultModel
-from bftkit.errors import ConfigurationError, EngineError
+from bftkit.errors import ConfigurationError
 from bftkit.ops.addresses import Address, Ports
+from bftkit.ops.checking import check_engines, risks_of
 from bftkit.ops.home import Home
 from bftkit.ops.identity import Identity, check_address, check_name
 from bftkit.ops.kind import Kind
 from bftkit.plain_file import create_file
 from bftkit.platform import sync_directory
-from bftkit.plugins import load_engine
 from bftkit.signatures import SigningKey
 
 FIRST_PORT = 26_656
@@ -117,9 +113,14 @@ def make_genesis(
         **values: Further arguments of `Genesis`.
 
     Raises:
-        ConfigurationError: Two founders have the same name, key or address, or a value is invalid.
+        ConfigurationError: Two founders have the same name, key or address, the home is not a founder, or a value is
+            invalid.
     """
     _require_distinct(founders)
+    if (own := Identity.read(home.public_file)) not in founders:
+        raise ConfigurationError(
+            f"no file is the same as {home.public_file}; {own.name} must be among the founders, with its own keys"
+        )
     powers, accounts, names = powers or {}, accounts or {}, sorted(each.name for each in founders)
     if unknown := (powers.keys() | accounts.keys()) - set(names):
         raise ConfigurationError(f"no founder has the name {min(unknown)!r}; the names are {', '.join(names)}")
@@ -148,37 +149,35 @@ def _require_distinct(founders: Sequence[Identity]) -> None:
             owners[claim] = each
 
 
-def check_engines(genesis: Genesis) -> None:
-    """Raise ConfigurationError unless the engines of a genesis are installed, and the first one can run."""
-    for name in genesis.majority_engines:
-        try:
-            fault_model = load_engine(name).fault_model
-        except EngineError as error:
-            raise ConfigurationError(f"majority_engines: {error}") from error
-        if fault_model is not FaultModel.CRASH:
-            raise ConfigurationError(f"majority_engines is for crash-tolerant engines, such as raft, but not {name}")
-    unused: Any = SimpleNamespace(**dict.fromkeys(("tip", "propose", "validate", "execute", "commit")))
-    validator = Validator(ValidatorConfig(genesis, MemoryStorage()), SigningKey.generate(), unused)
-    validator.check_engine(genesis.engine, genesis.engine_options, genesis.validators)
+def founding_risks(genesis: Genesis, founders: Sequence[Identity], accounts: Mapping[str, str] | None) -> list[str]:
+    """Return the risks of a genesis by the founders' names, and a warning if some addresses are only local."""
+    organizations: dict[str, list[bytes]] = {}
+    for each in sorted(founders, key=lambda each: each.name):
+        organizations.setdefault((accounts or {}).get(each.name, each.name), []).append(each.public_key)
+    risks = risks_of(genesis, organizations)
+    local = sorted(each.name for each in founders if Address.parse(each.address).is_loopback)
+    if 0 < len(local) < len(founders):
+        risks.append(f"other machines cannot dial {', '.join(local)}, whose address is on the loopback interface")
+    return risks
 
 
-def adopt_genesis(home: Home, genesis: Genesis, peers: Sequence[Identity]) -> None:
-    """Write a home's genesis, dial the peers, and admit those without power. A repetition changes nothing.
+def adopt_genesis(home: Home, genesis: Genesis, peers: Sequence[Identity], seeds: Sequence[str] = ()) -> None:
+    """Write a home's genesis, list its seeds, and admit the peers without power. A repetition changes nothing.
 
     Raises:
         ConfigurationError: The home has another genesis.
     """
-    own, settings = home.public_key(), home.settings()
+    own, known, allowed = home.public_key(), home.strings("seeds"), home.strings("allowed_peers")
     if not home.genesis_file.exists():
         write_genesis(genesis, home.genesis_file)
     elif (present := read_genesis(home.genesis_file)).hash != genesis.hash:
         raise ConfigurationError(
             f"{home.genesis_file} is another genesis, with the hash {present.hash.hex()}; if the node has never run, "
-            "delete that file and repeat the command"
+            "delete that file, empty seeds and allowed_peers in node.toml, and repeat the command"
         )
     others = sorted((each for each in peers if each.public_key != own), key=lambda each: each.name)
-    seeds = [*settings.get("seeds", ()), *(each.address for each in others)]
-    allowed = [*settings.get("allowed_peers", ()), *(e.key for e in others if e.public_key not in genesis.validators)]
+    seeds = [*known, *seeds, *(each.address for each in others)]
+    allowed += [each.key for each in others if each.public_key not in genesis.validators]
     home.edit(seeds=[*dict.fromkeys(seeds)], allowed_peers=[*dict.fromkeys(allowed)])
 
 
@@ -227,4 +226,6 @@ def create_testnet(
         for home in homes:
             adopt_genesis(home, made, founders)
             kind.finish_testnet(home)
+        if errors := kind.check(homes[0]):
+            raise ConfigurationError(errors[0])
     return homes

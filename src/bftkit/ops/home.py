@@ -14,7 +14,7 @@ from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, StorageLocked
 from bftkit.extras import missing_extra
 from bftkit.ops.addresses import Address
-from bftkit.ops.identity import Identity
+from bftkit.ops.identity import NAME, Identity
 from bftkit.plain_file import replace_file
 from bftkit.platform import is_locked, require_posix, try_lock
 
@@ -60,7 +60,8 @@ class Home:
     def name(self) -> str:
         """The name in public.toml, or else the directory's name."""
         with suppress(ConfigurationError):
-            return Identity.read(self.public_file).name
+            if NAME.fullmatch(name := Identity.read(self.public_file).name):
+                return name
         return self.path.name
 
     @property
@@ -75,7 +76,7 @@ class Home:
 
     def _path_setting(self, name: str, default: str) -> Path:
         with suppress(ConfigurationError):
-            if isinstance(value := self.settings().get(name), str):
+            if isinstance(value := self.settings().get(name), str) and "\0" not in value:
                 return self.path / value
         return self.path / default
 
@@ -96,6 +97,22 @@ class Home:
             raise ConfigurationError(f"cannot read {self.config_file}: {error.strerror}") from error
         except (ValueError, RecursionError) as error:
             raise ConfigurationError(f"{self.config_file}: {error}") from error
+
+    def strings(self, name: str) -> list[str]:
+        """Read a list in node.toml, such as `seeds`.
+
+        Args:
+            name: The key.
+
+        Returns:
+            The list, which is empty if the key is missing.
+
+        Raises:
+            ConfigurationError: The file is invalid, or the value is not a list of strings.
+        """
+        if not isinstance(value := self.settings().get(name, []), list) or any(type(each) is not str for each in value):
+            raise ConfigurationError(f"{self.config_file}: {name} must be a list of strings")
+        return value
 
     def config(self) -> ValidatorConfig:
         """Read the node's configuration and its genesis.
@@ -172,9 +189,12 @@ class Home:
         import tomlkit
 
         self.settings()  # names the file in an error
-        document = tomlkit.parse(self.config_file.read_text(encoding="utf-8"))
-        _update(document, settings)
-        replace_file(self.config_file, tomlkit.dumps(document).encode())
+        try:
+            _update(document := tomlkit.parse(self.config_file.read_text(encoding="utf-8")), settings)
+            tomllib.loads(text := tomlkit.dumps(document))
+        except (ValueError, TypeError, tomlkit.exceptions.TOMLKitError) as error:
+            raise ConfigurationError(f"cannot edit {self.config_file}: {error}") from error
+        replace_file(self.config_file, text.encode())
 
     # --- The process -------------------------------------------------------------------------------------------------
 

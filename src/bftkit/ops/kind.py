@@ -14,6 +14,9 @@ from bftkit.ops.identity import Identity
 class Kind(ABC):
     """Creates, checks and starts the homes of one kind of application. Only `open` has no default."""
 
+    shared_settings: tuple[str, ...] = ()
+    """The keys of `[application]` that must be the same at all nodes of a chain."""
+
     @abstractmethod
     def open(self, home: Home) -> AbstractAsyncContextManager[Validator]:
         """Prepare to run a node.

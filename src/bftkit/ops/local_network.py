@@ -64,14 +64,16 @@ class LocalNetwork:
                 call are stopped again.
         """
         wanted = [home for home in homes or self.homes if not self._child(home) and not home.is_running()]
-        offsets, deadline = list[int](), time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         try:
-            offsets.extend(map(self._spawn, wanted))
+            offsets = {home: self._spawn(home) for home in wanted}
             while waiting := [home for home in wanted if not home.has_started(self._children[str(home.path)].pid)]:
-                for home, offset in zip(wanted, offsets, strict=True):
-                    if (code := self.exit_code(home)) is not None:
+                for home, offset in [(each, offsets[each]) for each in wanted]:
+                    if (code := self.exit_code(home)) is not None and home.pid():
+                        wanted.remove(home)  # a concurrent start has won
+                    elif code is not None:
                         raise NodeFailed(f"{home.name} has exited with code {code}:\n{_output(home, offset)}")
-                    if home in waiting and time.monotonic() > deadline:
+                    elif home in waiting and time.monotonic() > deadline:
                         raise NodeFailed(f"{home.name} has not started in {timeout:g} s:\n{_output(home, offset)}")
                 time.sleep(POLL_S)
         except BaseException:

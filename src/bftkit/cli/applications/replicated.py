@@ -1,5 +1,6 @@
 """The kind `class`: a `Node` runs a replicated class, and serves it over HTTP."""
 
+import os
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import fields
@@ -11,10 +12,11 @@ from bftkit.apps.replicated import Limits, Node, Replicated
 from bftkit.apps.replicated.http import HttpConfig, TokenFile, serve
 from bftkit.apps.replicated.model.machine import state_machine_of
 from bftkit.apps.replicated.node.founding import first_change
-from bftkit.chain import Validator, read_private_key, write_private_key
+from bftkit.chain import Genesis, Validator, read_private_key, write_private_key
 from bftkit.cli.applications.modules import load, located
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import ConfigurationError
+from bftkit.errors import BftkitError, ConfigurationError
+from bftkit.extras import missing_extra
 from bftkit.ops import Home, Kind
 from bftkit.ops.addresses import Ports
 from bftkit.ops.identity import Identity
@@ -112,8 +114,40 @@ def node_of(home: Home) -> Node:
     )
 
 
+def _check_http(home: Home) -> None:
+    if (http := http_config(home)) is None:
+        return
+    if missing := missing_extra("the HTTP API", "httptools", "starlette", "uvicorn", "websockets"):
+        raise ConfigurationError(missing)
+    if http.tokens is not None:
+        TokenFile(http.tokens).rights()
+    for name in _HTTP_PATHS[1:]:
+        if (path := getattr(http, name)) is not None and not os.access(path, os.R_OK):
+            raise ConfigurationError(f"cannot read {path}, the {name} of [application.http]")
+
+
+def _check_first_state(home: Home) -> None:
+    """Check what a node that has not run yet needs for its first state."""
+    settings = class_settings(home.application())
+    if home.data_dir.exists() or "state_sync" in home.settings():
+        return
+    if settings.initial_state is None:
+        from bftkit.testing import Sandbox
+
+        if len(state_machine_of(instance_of(home)).schema.programs) > 1:
+            return  # only the chain's first block says with which version it has started
+        try:
+            Sandbox(instance_of(home), genesis_arguments=settings.genesis_arguments)
+        except BftkitError as error:
+            raise ConfigurationError(str(error)) from error
+    elif not os.access(path := home.path / settings.initial_state, os.R_OK):
+        raise ConfigurationError(f"cannot read {path}, the initial_state of [application]")
+
+
 class ClassKind(Kind):
     """Runs the class that `class` names."""
+
+    shared_settings = ("genesis_arguments", "limits", "skip")
 
     def create(self, home: Home, settings: Mapping[str, Any], ports: Ports) -> dict[str, Any]:
         """Check the class, create the call key, and serve HTTP to this machine for callers with a token."""
@@ -133,7 +167,11 @@ class ClassKind(Kind):
         if lacking := [node.name for nodes in accounts.values() for node in nodes if not node.call_key]:
             raise ConfigurationError(f"{lacking[0]} has no call key: its home must be created with `init --class`")
         keys = {name: sorted(node.call_key for node in nodes) for name, nodes in accounts.items()}
-        return {**values, "app_state": {"accounts": keys, **values.get("app_state", {})}}
+        state = {"accounts": keys, **values.get("app_state", {})}
+        rules = first_change(Genesis("check", {home.public_key(): 1}, app_state=state))
+        if (rules.threshold or 0) > len(rules.accounts):
+            raise ConfigurationError(f"the threshold {rules.threshold} exceeds the {len(rules.accounts)} accounts")
+        return {**values, "app_state": state}
 
     def finish_testnet(self, home: Home) -> None:
         """Create a token with all rights, and keep it in the home."""
@@ -144,7 +182,7 @@ class ClassKind(Kind):
     def check(self, home: Home) -> list[str]:
         """Check the settings, the class, the keys and the files of the HTTP API."""
         errors = []
-        checks: list[Callable[[Home], object]] = [node_of, instance_of, call_key_of, http_config]
+        checks: list[Callable[[Home], object]] = [node_of, instance_of, call_key_of, _check_http, _check_first_state]
         for check in checks:
             try:
                 check(home)

@@ -81,10 +81,14 @@ def new(directory: Path, validators: int, full_nodes: int, base_port: int, as_js
     Each node of a class serves HTTP, and keeps a token with all rights in its file tokens.secret.
     """
     from bftkit.cli.applications import kind_for
-    from bftkit.ops import create_testnet
+    from bftkit.ops.founding import create_testnet, founding_risks
+    from bftkit.ops.identity import Identity
 
     application = application_table(options)
     sizes = {"validators": validators, "full_nodes": full_nodes, "first_port": base_port}
     homes = create_testnet(directory, kind_for(application), application, **sizes, **genesis_values(options))
     nodes, lines = described(homes)
-    emit({"nodes": nodes}, "\n".join([*lines, f"next: bftkit up {directory}"]), as_json=as_json)
+    founders = [Identity.read(home.public_file) for home in homes]
+    warnings = founding_risks(homes[0].config().genesis, founders, options["accounts"])
+    lines += [f"warning: {each}" for each in warnings]
+    emit({"nodes": nodes, "warnings": warnings}, "\n".join([*lines, f"next: bftkit up {directory}"]), as_json=as_json)

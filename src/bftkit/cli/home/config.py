@@ -1,0 +1,146 @@
+"""`bftkit config`: check and change the settings of nodes."""
+
+import re
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import rich_click as click
+
+from bftkit.cli.home.options import DIRECTORY, path_argument, toml_values
+from bftkit.cli.main import CHECK_FAILED, FINE, LazyGroup
+from bftkit.cli.options import emit, json_option
+from bftkit.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from bftkit.ops import Home
+    from bftkit.ops.checking import ConfigProblem
+
+
+class Config(LazyGroup):
+    """Subcommands of `bftkit config`."""
+
+    verbs: ClassVar[Mapping[str, str]] = {
+        "check": "home.config:check",
+        "set": "home.config:set_values",
+        "allow": "home.config:allow",
+    }
+
+
+@click.group(cls=Config)
+def config() -> None:
+    """Check and change the settings of nodes."""
+
+
+def problems_of(homes: Sequence["Home"]) -> list["ConfigProblem"]:
+    """Return the problems of some homes, including those of their applications."""
+    from bftkit.cli.applications import has_kind, kind_of
+    from bftkit.ops.checking import check_homes
+
+    return check_homes(homes, lambda home: kind_of(home) if has_kind(home) else None)
+
+
+@click.command()
+@path_argument
+@json_option
+def check(path: Path, as_json: bool) -> int:
+    """Report all errors in the files of the node in PATH, or of all nodes in its subdirectories.
+
+    It checks the settings, the genesis, the keys, the permissions and the application, and compares several nodes with
+    each other. It imports the application, but starts nothing and changes nothing. The exit code is 1 after an error.
+    """
+    from bftkit.ops import homes_at
+
+    problems = problems_of(homes := homes_at(path))
+    errors = sum(each.level == "error" for each in problems)
+    lines = [f"{each.node}: {each.level}: {each.text}" for each in problems]
+    lines.append(f"nodes: {len(homes)}, errors: {errors}, warnings: {len(problems) - errors}")
+    document = {"ok": not errors, "problems": [each._asdict() for each in problems]}
+    emit(document, "\n".join(lines), as_json=as_json)
+    return CHECK_FAILED if errors else FINE
+
+
+def edit_all(homes: Sequence["Home"], changes: Callable[["Home"], Mapping[str, Any]]) -> None:
+    """Edit the node.toml of each home, or of none if an edit would add an error. A running node sees no trial."""
+    from bftkit.ops import Home
+
+    edits = [changes(home) for home in homes]
+    for home, edit in zip(homes, edits, strict=True):
+        with NamedTemporaryFile(dir=home.path, prefix="node.toml.") as file:
+            trial = Home(home.path)
+            trial.config_file = Path(shutil.copyfile(home.config_file, file.name))
+            before = problems_of([trial])
+            trial.edit(**edit)
+            if added := [each.text for each in problems_of([trial]) if each.level == "error" and each not in before]:
+                raise ConfigurationError(f"nothing was changed: {added[0].replace(file.name, str(home.config_file))}")
+    for home, edit in zip(homes, edits, strict=True):
+        home.edit(**edit)
+
+
+def _merged(old: Any, new: Any) -> Any:
+    """Return a table with the keys of both, without those whose new value is None."""
+    if not isinstance(new, dict):
+        return new
+    table = old if isinstance(old, dict) else {}
+    merged = table | {name: _merged(table.get(name), value) for name, value in new.items()}
+    return {name: value for name, value in merged.items() if value is not None}
+
+
+@click.command("set")
+@click.argument("path", type=DIRECTORY)
+@click.argument("values", metavar="KEY=VALUE...", nargs=-1, callback=toml_values)
+@click.option("--unset", multiple=True, metavar="KEY", help="Remove a key, so its default applies. May be repeated.")
+@json_option
+def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_json: bool) -> None:
+    """Change node.toml of the node in PATH, or of all nodes in its subdirectories, unless that adds an error.
+
+    A KEY in a table has dots, as in application.http.listen. VALUE is TOML or a plain string. A running node follows
+    `engine`, `engine_options` and `allowed_peers`, and needs a restart for any other key.
+    """
+    from bftkit.ops import homes_at
+
+    if not values and not unset:
+        raise click.UsageError("Give KEY=VALUE or --unset.")
+
+    def changes(home: "Home") -> dict[str, Any]:
+        settings = _merged(home.settings(), values)
+        for name in unset:
+            *tables, last = name.split(".")
+            table = settings
+            for each in tables:
+                table = table.get(each) if isinstance(table, dict) else None
+            if isinstance(table, dict):
+                table.pop(last, None)
+        return dict.fromkeys(home.settings()) | dict(settings)
+
+    edit_all(homes := homes_at(path), changes)
+    files = [str(home.config_file) for home in homes]
+    emit({"edited": files}, "\n".join(f"edited {file}" for file in files), as_json=as_json)
+
+
+@click.command()
+@click.argument("path", type=DIRECTORY)
+@click.argument("peers", metavar="PEER...", nargs=-1, required=True)
+@click.option("--remove", is_flag=True, help="Take the peers off the list instead, which disconnects them.")
+@json_option
+def allow(path: Path, peers: tuple[str, ...], remove: bool, as_json: bool) -> None:
+    """Admit full nodes or future validators at the node in PATH, or at all nodes in its subdirectories.
+
+    PEER is a node's public.toml, or its public key in hexadecimal. It is added to `allowed_peers`, which needs no
+    restart. An admitted node can read all blocks.
+    """
+    from bftkit.ops import homes_at
+    from bftkit.ops.identity import Identity
+
+    keys = [each.lower() if re.fullmatch(r"[0-9a-fA-F]{64}", each) else Identity.verified(each).key for each in peers]
+
+    def changes(home: "Home") -> dict[str, Any]:
+        listed = [key.lower() for key in home.strings("allowed_peers")]
+        return {"allowed_peers": [key for key in dict.fromkeys(listed + keys) if not (remove and key in keys)]}
+
+    edit_all(homes := homes_at(path), changes)
+    names = [home.name for home in homes]
+    text = "\n".join(f"{'removed' if remove else 'allowed'} {key} at {', '.join(names)}" for key in keys)
+    emit({"keys": keys, "nodes": names, "allowed": not remove}, text, as_json=as_json)

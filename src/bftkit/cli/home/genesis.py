@@ -1,0 +1,159 @@
+"""`bftkit genesis`: found a chain from the organizations' public files, join one, or show a genesis."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import rich_click as click
+
+from bftkit.cli.home.config import problems_of
+from bftkit.cli.home.options import DIRECTORY, genesis_options, genesis_values, one_home
+from bftkit.cli.main import CHECK_FAILED, FINE, LazyGroup
+from bftkit.cli.options import Decorator, Integer, emit, json_option
+from bftkit.errors import BftkitError
+
+if TYPE_CHECKING:
+    from bftkit.chain import Genesis
+    from bftkit.ops import Home
+    from bftkit.ops.identity import Identity
+
+
+class GenesisCommands(LazyGroup):
+    """Subcommands of `bftkit genesis`."""
+
+    verbs: ClassVar[Mapping[str, str]] = {
+        "new": "home.genesis:new",
+        "join": "home.genesis:join",
+        "show": "home.genesis:show",
+    }
+
+
+@click.group(cls=GenesisCommands)
+def genesis() -> None:
+    """Found a chain, or join one."""
+
+
+def _hash(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
+    if text is not None and not re.fullmatch(r"[0-9a-fA-F]{64}", text):
+        raise click.BadParameter("a hash has 64 hexadecimal digits")
+    return text and text.lower()
+
+
+_expect_option: Decorator = click.option(
+    "--expect", metavar="HASH", callback=_hash, help="Write nothing unless the genesis has this hash."
+)
+
+
+def _require_hash(made: "Genesis", expected: str | None) -> None:
+    if expected not in (None, made.hash.hex()):
+        raise BftkitError(f"the genesis has the hash {made.hash.hex()}, not {expected}; nothing was written")
+
+
+def _describe(made: "Genesis", founders: Sequence["Identity"], warnings: list[str]) -> tuple[dict[str, Any], list[str]]:
+    """Return a genesis as a document and as lines. The hash comes last, because the operators compare it."""
+    names = {each.public_key: each.name for each in sorted(founders, key=lambda each: each.name)}
+    powers = dict.fromkeys(names, 0) | made.validator_set.powers
+    nodes = [{"name": names.get(key), "key": key.hex(), "power": power} for key, power in powers.items()]
+    rules = {each.name: getattr(made, each.name) for each in fields(made) if each.name != "validators"}
+    lines = [f"{name}: {value.hex() if isinstance(value, bytes) else value}" for name, value in rules.items() if value]
+    lines = [line if len(line) <= 200 else f"{line[:200]}..." for line in lines]
+    lines += [f"{node['name'] or 'validator'}: power {node['power']}, key {node['key']}" for node in nodes]
+    lines += [*(f"warning: {each}" for each in warnings), f"genesis hash: {made.hash.hex()}"]
+    return rules | {"hash": made.hash.hex(), "nodes": nodes, "warnings": warnings}, lines
+
+
+def _report(home: "Home", founders: Sequence["Identity"], warnings: list[str], *, as_json: bool) -> int:
+    """Show the genesis of a home with the errors that would keep its node from starting, and return the exit code."""
+    from bftkit.chain import read_genesis
+
+    document, lines = _describe(read_genesis(home.genesis_file), founders, warnings)
+    errors = [each.text for each in problems_of([home]) if each.level == "error"]
+    emit(document | {"errors": errors}, "\n".join([*lines, *(f"error: {each}" for each in errors)]), as_json=as_json)
+    return CHECK_FAILED if errors else FINE
+
+
+@click.command()
+@click.argument("path", metavar="HOME", type=DIRECTORY)
+@click.argument("files", metavar="PUBLIC.toml...", nargs=-1, required=True, type=click.Path(path_type=Path))
+@genesis_options
+@_expect_option
+@json_option
+def new(path: Path, files: tuple[Path, ...], expect: str | None, as_json: bool, **options: Any) -> int:
+    """Write the genesis of a new chain into HOME, from the public.toml of all founders, including this one.
+
+    The founders become the node's seeds. The same files and options give the same genesis, in any order. Before you
+    start the node, compare the printed hash with every other organization, over a channel that you trust.
+    """
+    from bftkit.cli.applications import kind_of
+    from bftkit.ops.founding import adopt_genesis, founding_risks, make_genesis
+    from bftkit.ops.identity import Identity
+
+    home, founders, values = one_home(path), [Identity.verified(file) for file in files], genesis_values(options)
+    made = make_genesis(home, kind_of(home), founders, **values)
+    _require_hash(made, expect)
+    adopt_genesis(home, made, founders)
+    return _report(home, founders, founding_risks(made, founders, values.get("accounts")), as_json=as_json)
+
+
+@click.command()
+@click.argument("path", metavar="HOME", type=DIRECTORY)
+@click.argument("file", metavar="GENESIS.toml", type=click.Path(path_type=Path, dir_okay=False))
+@click.option(
+    "--seed",
+    "seeds",
+    multiple=True,
+    required=True,
+    metavar="HOST:PORT",
+    help="A node that admits this one. May be repeated.",
+)
+@_expect_option
+@click.option(
+    "--trusted-height", type=Integer(min=1), help="Start from a snapshot, and trust the block at this height."
+)
+@click.option("--trusted-hash", metavar="HASH", callback=_hash, help="That block's hash, from a source that you trust.")
+@json_option
+def join(
+    path: Path,
+    file: Path,
+    seeds: tuple[str, ...],
+    expect: str | None,
+    trusted_height: int | None,
+    trusted_hash: str | None,
+    as_json: bool,
+) -> int:
+    """Copy the genesis of an existing chain into HOME, for a full node or a future validator.
+
+    The validators admit the node with `bftkit config allow`. It executes all blocks, unless a trusted block lets it
+    start from a snapshot, which it needs if its peers have pruned.
+    """
+    from bftkit.chain import read_genesis
+    from bftkit.ops.checking import check_engines, risks_of
+    from bftkit.ops.founding import adopt_genesis
+    from bftkit.ops.identity import check_address
+
+    if (trusted_height is None) != (trusted_hash is None):
+        raise click.UsageError("Give --trusted-height and --trusted-hash together.")
+    home, given, addresses = one_home(path), read_genesis(file), [str(check_address(seed)) for seed in seeds]
+    _require_hash(given, expect)
+    check_engines(given)
+    adopt_genesis(home, given, [], seeds=addresses)
+    if trusted_height:
+        table = present if isinstance(present := home.settings().get("state_sync"), dict) else {}
+        home.edit(state_sync=table | {"trusted_height": trusted_height, "trusted_hash": trusted_hash})
+    return _report(home, [], risks_of(given), as_json=as_json)
+
+
+@click.command()
+@click.argument("path", type=click.Path(path_type=Path), default=".", envvar="BFTKIT_HOME")
+@json_option
+def show(path: Path, as_json: bool) -> None:
+    """Show the rules, the validators, the risks and the hash of a genesis. PATH is the file, a home or a testnet."""
+    from bftkit.chain import read_genesis
+    from bftkit.ops import homes_at
+    from bftkit.ops.checking import risks_of
+
+    shown = read_genesis(homes_at(path)[0].genesis_file if path.is_dir() else path)
+    document, lines = _describe(shown, [], risks_of(shown))
+    emit(document, "\n".join(lines), as_json=as_json)

@@ -1,0 +1,16 @@
+"""Run `bftkit` commands in this process."""
+
+import io
+import json
+from contextlib import redirect_stderr, redirect_stdout
+from typing import Any
+
+from bftkit.cli.main import run
+
+
+def bftkit(*words: object, code: int = 0) -> Any:
+    """Run a command with `--json`, check its exit code, and return its document."""
+    with redirect_stdout(io.StringIO()) as output, redirect_stderr(io.StringIO()) as errors:
+        actual = run([*map(str, words), "--json"])
+    assert actual == code, f"exit code {actual}: {output.getvalue()}{errors.getvalue()}"
+    return json.loads(output.getvalue())
