@@ -45,6 +45,11 @@ VALID_FOR = {
     "config allow": {"path": "homes/n0", "peers": "homes/n0/public.toml"},
     "genesis new": {"path": "homes/n0", "files": "homes/n0/public.toml"},
     "genesis join": {"path": "homes/n0", "file": "homes/n0/genesis.toml", "seeds": "127.0.0.1:1"},
+    **{verb: {"home": "homes/n0"} for verb in ("call", "watch", "token list", "token revoke", "cluster status")},
+    "token new": {"home": "homes/n0", "name": "eve"},
+    "cluster approve": {"home": "homes/n0"},
+    "cluster upgrade": {"home": "homes/n0", "version": "2"},
+    "cluster replace": {"home": "homes/n0", "old": "homes/n0", "new": "homes/n0"},
     "engine new": {"name": "fresh"},
 }
 

@@ -80,7 +80,9 @@ def test_errors_become_exit_codes(error, code, monkeypatch, capsys):
     assert run(["engine", "list"]) == code
     assert str(error) in capsys.readouterr().err
     assert run(["engine", "list", "--json"]) == code
-    assert json.loads(capsys.readouterr().out) == {"error": str(error), "kind": type(error).__name__}
+    assert json.loads(capsys.readouterr().out) == {"error": str(error), "kind": type(error).__name__} | (
+        {"code": error.code} if isinstance(error, Rejected) else {}
+    )
 
 
 def test_an_inaccessible_file_is_named(tmp_path, capsys):

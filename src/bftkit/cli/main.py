@@ -15,7 +15,16 @@ from typing import Any, ClassVar
 import click
 
 from bftkit.cli.help import Command
-from bftkit.errors import BftkitError, ConfigurationError, EngineError, StateDiverged, UnsupportedFormat
+from bftkit.errors import (
+    BftkitError,
+    ConfigurationError,
+    EngineError,
+    NotReady,
+    OutcomeUnknown,
+    Rejected,
+    StateDiverged,
+    UnsupportedFormat,
+)
 from bftkit.platform import require_posix, use_utf8_streams
 
 FINE = 0
@@ -38,6 +47,8 @@ _CODES: tuple[tuple[type[BftkitError], int], ...] = (
     (ConfigurationError, USAGE),
     (EngineError, USAGE),
     (UnsupportedFormat, USAGE),
+    (NotReady, UNREACHABLE),
+    (OutcomeUnknown, UNREACHABLE),
 )
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
@@ -193,6 +204,9 @@ TASKS: Mapping[str, Mapping[str, str]] = {
     "Watch and diagnose": {},
     "Keep keys and data safe": {},
     "Use and check an application": {
+        "call": "replicated.call:call",
+        "watch": "replicated.call:watch",
+        "token": "replicated.token:token",
         "abci": "abci:abci",
         "check-app": "check_app:check_app",
     },
@@ -282,10 +296,15 @@ def _require_text(arguments: Sequence[str]) -> None:
             raise ConfigurationError(f"the argument {argument!a} is not valid UTF-8") from None
 
 
+def printable(text: str) -> str:
+    """Escape the control characters other than line breaks, because another party may have chosen the text."""
+    return "".join(each if each.isprintable() or each == "\n" else ascii(each)[1:-1] for each in text)
+
+
 def _fail(error: BftkitError, *, as_json: bool) -> int:
     """Print an error with its notes, and return its exit code."""
     text = "; ".join([str(error), *getattr(error, "__notes__", ())])
-    click.echo(f"bftkit: {text}", err=True)
+    click.echo(f"bftkit: {printable(text)}", err=True)
     _emit_error(text, error, as_json=as_json)
     return next((code for kind, code in _CODES if isinstance(error, kind)), CHECK_FAILED)
 
@@ -294,7 +313,8 @@ def _emit_error(text: str, error: BaseException, *, as_json: bool) -> None:
     """With `--json`, print the error as a JSON document."""
     if as_json:
         with suppress(OSError):  # the error may be that standard output is full
-            click.echo(json.dumps({"error": text, "kind": type(error).__name__}))
+            code = {"code": error.code} if isinstance(error, Rejected) else {}
+            click.echo(json.dumps({"error": text, "kind": type(error).__name__} | code))
 
 
 def main() -> None:

@@ -22,11 +22,11 @@ from tests.apps.replicated.http.parts import Market, message_of, rest_of, result
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
 
-def write_certificate(path):
+def write_certificate(path, host="127.0.0.1"):
     """Write a self-signed certificate and its key into one file, and return the certificate."""
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
     name, day = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, path.name)]), datetime.timedelta(1)
-    address = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
+    address = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(host))])
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now - day, now + day)
     pem = builder.add_extension(address, False).sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
     form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

@@ -52,7 +52,9 @@ class BlockingConnections:
 
     def __init__(self, headers: dict[str, str], tls: ssl.SSLContext | None) -> None:
         self._headers, self._tls, self._streams = headers, tls, set[ClientConnection]()
-        self._pools = urllib3.PoolManager(num_pools=64, maxsize=256, retries=False, ssl_context=tls)
+        # Otherwise urllib3 checks the name itself, even if the context trusts only the node's own certificate.
+        pinned: dict[str, Any] = {"assert_hostname": False} if tls and not tls.check_hostname else {}
+        self._pools = urllib3.PoolManager(num_pools=64, maxsize=256, retries=False, ssl_context=tls, **pinned)
         self._pools.pool_classes_by_scheme = _POOLS
 
     async def sleep(self, seconds: float) -> None:

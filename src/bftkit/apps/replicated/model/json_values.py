@@ -158,6 +158,18 @@ def value_from_json(value: Any, layout: Layout) -> Any:
     return with_defaults(layout.decode(dump(_plain(value, layout.shape, "$"))))
 
 
+def encode_json(value: Any, shape: Shape) -> bytes:
+    """Encode parsed JSON as a value of a shape, without the classes that the shape describes.
+
+    Raises:
+        ValueError: The value does not match the shape.
+    """
+    try:
+        return dump(decoder_for(wire_type(shape, True))(dump(_plain(value, shape, "$"))))
+    except (TypeError, RecursionError, ArithmeticError, msgspec.MsgspecError) as error:
+        raise ValueError(str(error)) from None
+
+
 def _require_bounded_decimal(value: Any, shape: Shape) -> None:
     """Check the limits of a decimal before the `__post_init__` of an enclosing object can compute with it."""
     if type(value) in (str, int, Decimal) and any(each.kind == "Decimal" for each in shape.alternatives):

@@ -1,0 +1,118 @@
+"""Call a class that this program has not imported, by the schema that its nodes serve."""
+
+import re
+import secrets
+from collections.abc import Generator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from bftkit.apps.replicated.client.blocking import BlockingClient, _finish, _iterate
+from bftkit.apps.replicated.client.connections import Request
+from bftkit.apps.replicated.execution.lanes import PERIOD_MS, Call
+from bftkit.apps.replicated.execution.results import value_of
+from bftkit.apps.replicated.model.encoding import decode_plain
+from bftkit.apps.replicated.model.governance import BUILT_IN_PROCEDURES
+from bftkit.apps.replicated.model.json_values import encode_json, json_form, parse_word
+from bftkit.apps.replicated.model.schema import MethodSchema, Schema, decode_schema
+from bftkit.apps.replicated.model.shapes import fill_defaults
+from bftkit.apps.replicated.node.events import EventBlock
+from bftkit.apps.replicated.node.transaction import DEFAULT_LIFETIME_MS
+from bftkit.errors import ConfigurationError
+
+REPEATABLE_MS: Final = PERIOD_MS - 10 * DEFAULT_LIFETIME_MS
+"""How long a key of `new_key` can be used, in milliseconds. The chain keeps a result for longer."""
+
+_KEY = re.compile(r"[!-~]{1,255}")
+_DATED_KEY = re.compile(r"[0-9a-f]{24}@([0-9]{1,15})")
+
+
+class Method(NamedTuple):
+    """A command or query, as the chain's schema describes it."""
+
+    name: str
+    schema: MethodSchema
+
+    @property
+    def usage(self) -> str:
+        """The name and the parameters, with optional ones in brackets."""
+        parameters = self.schema.arguments.attributes
+        words = (each.name.upper() if each.is_required else f"[{each.name.upper()}]" for each in parameters)
+        return " ".join([self.name, *words])
+
+    def encode(self, words: Sequence[str], named: Mapping[str, str]) -> bytes:
+        """Encode a call from the words of a command line, by position and by name.
+
+        Raises:
+            ConfigurationError: The words do not match the parameters.
+        """
+        try:
+            return msgspec.msgpack.encode([self.name, *map(msgspec.Raw, self._arguments(words, named))])
+        except ValueError as error:
+            raise ConfigurationError(f"{error}; usage: {self.usage}") from None
+
+    def _arguments(self, words: Sequence[str], named: Mapping[str, str]) -> list[bytes]:
+        parameters = {each.name: each for each in self.schema.arguments.attributes}
+        if len(words) > len(parameters):
+            raise ValueError("too many arguments")
+        given = dict(zip(parameters, words, strict=False))
+        for name, word in named.items():
+            if name in given or name not in parameters:
+                raise ValueError(f"the argument {name} is {'given twice' if name in given else 'unknown'}")
+            given[name] = word
+        arguments = []
+        for name, parameter in parameters.items():
+            if name in given:
+                try:
+                    arguments.append(encode_json(parse_word(given.pop(name), parameter.shape), parameter.shape))
+                except ValueError as error:
+                    raise ValueError(f"invalid {name.upper()}: {str(error).removesuffix(' - at `$`')}") from None
+            elif parameter.is_required or (given and parameter.default is None):
+                raise ValueError(f"{name.upper()} is missing")
+            elif given and parameter.default is not None:
+                arguments.append(parameter.default)
+        return arguments
+
+    def json_of(self, result: bytes) -> Any:
+        """Return an encoded result in the form that the HTTP API gives it."""
+        return json_form(fill_defaults(decode_plain(result), self.schema.result))
+
+
+class DescribedClient(BlockingClient):
+    """A `BlockingClient` that also calls methods by their names, for the command line."""
+
+    def schema(self, timeout: float) -> Schema:
+        """Return the schema of the version that a node runs."""
+        return _finish(self._client._read(Request("/schema"), decode_schema, timeout))
+
+    def methods(self, timeout: float) -> dict[str, Method]:
+        """Return the methods that callers may use, and the built-in ones."""
+        schemas = self.schema(timeout).methods | {name: each.schema for name, each in BUILT_IN_PROCEDURES.items()}
+        return {name: Method(name, each) for name, each in schemas.items() if not (each.is_internal or each.is_retired)}
+
+    def new_key(self) -> str:
+        """Return a random idempotency key that contains the time."""
+        return f"{secrets.token_hex(12)}@{self._client.now_ms()}"
+
+    def submit_once(self, command: bytes, key: str, *, is_repeat: bool, timeout: float) -> bytes:
+        """Submit a command under an idempotency key, with the errors of `submit`, or of `submit_call` for a repeat.
+
+        The chain drops a result after an hour, and would then run a repeat again. A call with a key of `new_key`
+        therefore expires before that, however late it is sent.
+        """
+        if not _KEY.fullmatch(key):
+            raise ConfigurationError("an idempotency key has 1 to 255 visible ASCII characters")
+        now_ms = self._client.now_ms()
+        expires_ms = now_ms + int(min(max(DEFAULT_LIFETIME_MS, 1_000 * timeout), REPEATABLE_MS))
+        if dated := _DATED_KEY.fullmatch(key):
+            expires_ms = min(expires_ms, int(dated[1]) + REPEATABLE_MS)
+        call = Call("", key, 1, expires_ms, command)
+        return value_of(_finish(self._client._order(call, timeout, is_repeat=is_repeat)))
+
+    def answers(self, request: bytes, *, stale: bool) -> Generator[bytes, None, None]:
+        """Follow an encoded query, as `Client.answers` does."""
+        return _iterate(self._client.answers(request, stale=stale))
+
+    def event_blocks(self, after: int | None) -> Generator[EventBlock, None, None]:
+        """Follow the blocks that have events, as `Client.event_blocks` does."""
+        return _iterate(self._client.event_blocks(after))
