@@ -15,14 +15,15 @@ from base64 import b64encode
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import count
-from pathlib import Path
+from typing import Any
 
 import psutil
 
 from bftkit.apps.abci import Request, Response
 from bftkit.apps.abci.client import frame, take_frame
-from bftkit.apps.abci.genesis import Rules
-from bftkit.apps.abci.home import Home, create_nodes, host_and_port
+from bftkit.apps.abci.home import AbciHome, host_and_port
+from bftkit.cli.applications.abci import AbciKind
+from bftkit.ops import create_testnet
 from tests.ports import choose_ports
 
 
@@ -42,7 +43,7 @@ async def serve(counted: list[int], reader: asyncio.StreamReader, writer: asynci
             writer.write(b"".join(responses))
 
 
-async def call(home: Home, numbers: count, times: list[float]) -> None:
+async def call(home: AbciHome, numbers: count, times: list[float]) -> None:
     while True:
         with suppress(OSError):
             reader, writer = await asyncio.open_connection(*host_and_port(home.settings().rpc))
@@ -58,7 +59,7 @@ async def call(home: Home, numbers: count, times: list[float]) -> None:
         times.append(time.monotonic() - start)
 
 
-async def measure(homes: list[Home], nodes: list[psutil.Process], callers: int, seconds: float) -> None:
+async def measure(homes: list[AbciHome], nodes: list[psutil.Process], callers: int, seconds: float) -> None:
     for home in homes:
         await asyncio.start_server(partial(serve, [0]), *home.settings().application_address())
     times, numbers = list[float](), count()
@@ -81,10 +82,11 @@ async def measure(homes: list[Home], nodes: list[psutil.Process], callers: int, 
 
 def main(callers: str, seconds: str, interval_ms: str = "0") -> None:
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
-        homes, nodes = [Home(Path(directory) / str(index)) for index in range(4)], []
-        create_nodes(homes, "benchmark", Rules("pbft", False, int(interval_ms)), "0.38", choose_ports(12).start)
+        pace: dict[str, Any] = {"block_interval_ms": int(interval_ms), "empty_block_interval_ms": None}
+        created = create_testnet(directory, AbciKind(), {}, first_port=choose_ports(16).start, **pace)
+        homes, nodes = [AbciHome(home.path) for home in created], []
         for home in homes:
-            command = [sys.executable, "-m", "bftkit", "abci", "start", "--home", home.path]
+            command = [sys.executable, "-m", "bftkit", "node", "run", home.path]
             nodes.append(stack.enter_context(psutil.Popen(command, stderr=subprocess.DEVNULL)))
             stack.callback(nodes[-1].kill)
         asyncio.run(measure(homes, nodes, int(callers), float(seconds)))

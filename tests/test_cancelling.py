@@ -91,7 +91,7 @@ async def test_an_abci_node(tmp_path, way, anyio_backend):
     async with members(tmp_path, empty_blocks=True) as [node]:
 
         async def run():
-            async with open_node(node.home) as validator:
+            async with open_node(node.home, node.home.key()) as validator:
                 await validator.wait_for_height(1)
 
         async with await asyncio.start_server(node.application.serve, *node.home.settings().application_address()):

@@ -36,8 +36,7 @@ MODULES = {
 VALID = {"directory": "new", "name": "raft", "application": "bftkit.apps.replicated.batteries.counter:Counter"}
 """For required arguments, by name; the others get an existing file."""
 VALID_FOR = {
-    **{f"abci {verb}": {"home": "net/node0"} for verb in ("start", "rollback", "unsafe-reset-all")},
-    "abci init": {"home": "new"},
+    **{f"abci {verb}": {"path": "net/n0"} for verb in ("rollback", "unsafe-reset-all")},
     "init": {"class_name": VALID["application"]},
     "testnet new": {"class_name": VALID["application"], "validators": "1"},
     **{verb: {"path": "homes/n0"} for verb in ("up", "down", "node run", "config check", "genesis show")},
@@ -77,9 +76,9 @@ def files(tmp_path_factory):
             import_module(module.name)
     directory = tmp_path_factory.mktemp("hostile")
     garbage = bytes(range(255, 0, -1))
-    assert run(["abci", "testnet", str(directory / "net")]) == FINE
+    assert run(["testnet", "new", str(directory / "net"), "--validators=1", "--abci"]) == FINE
     assert run(["testnet", "new", str(directory / "homes"), "--validators=1", "--class", VALID["application"]]) == FINE
-    for file in shutil.copytree(directory / "net" / "node0", directory / "broken").rglob("*.*"):
+    for file in shutil.copytree(directory / "net" / "n0", directory / "broken").rglob("*.*"):
         file.write_bytes(garbage)
     (directory / "directory").mkdir()
     for name, content in {"empty": b"", "garbage": garbage, "list.json": b"[1]"}.items():
@@ -180,7 +179,7 @@ def test_every_group_suggests_verbs():
     ("line", "meant"),
     [
         ("engnie list", "'bftkit engine'"),
-        ("abci stqrt", "'bftkit abci start'"),
+        ("abci rollbqck", "'bftkit abci rollback'"),
         ("twins", "'bftkit sim twins'"),
         ("sim demo", "'bftkit demo'"),
         ("bench run --secnds 1", "--seconds"),
@@ -188,7 +187,7 @@ def test_every_group_suggests_verbs():
         ("bench run --engine raft,pbtf", "'pbft'"),
         ("sim run --engine HotStuff", "'hotstuff'"),
         ("engine test rafft", "'raft'"),
-        ("abci testnet new --engine rfat", "raft"),
+        ("testnet new new --abci --engine rfat", "raft"),
         ("bench run --fault engine:rfat@1", "raft"),
         ("demo --swap hotstuf", "'hotstuff'"),
     ],

@@ -88,7 +88,7 @@ def test_errors_become_exit_codes(error, code, monkeypatch, capsys):
 def test_an_inaccessible_file_is_named(tmp_path, capsys):
     (tmp_path / "file").touch()
     for options in ([], ["--json"]):
-        assert run(["abci", "testnet", str(tmp_path / "file" / "net"), *options]) == USAGE
+        assert run(["testnet", "new", str(tmp_path / "file" / "net"), "--abci", *options]) == USAGE
         told = capsys.readouterr()
         assert re.search(r"file/net\S*: Not a directory", told.err)
     assert json.loads(told.out)["kind"] == "ConfigurationError"

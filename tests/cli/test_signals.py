@@ -16,7 +16,7 @@ from bftkit.cli.signals import ends_on_signals, run_until_signal
     [
         ("sim run", "bftkit.testing.campaign.campaign.run_campaign", False),
         ("demo", "bftkit.bench.demo.run_demo", False),
-        ("abci start", "anyio.run", True),
+        ("node run", "bftkit.cli.home.node.one_home", True),
     ],
 )
 @pytest.mark.usefixtures("in_empty_directory")

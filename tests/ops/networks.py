@@ -8,6 +8,8 @@ A test that uses the fixture `networks`, or `running` for a wider scope, needs t
 """
 
 import io
+import json
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout
@@ -25,6 +27,9 @@ T = TypeVar("T")
 CLASS = ("--class", "bftkit.apps.replicated.batteries:Counter")
 FACTORY = ("--factory", f"{Path(__file__).with_name('ticker.py')}:open_node")
 """An application that makes a block every 100 ms."""
+_ABCI_COMMAND = [sys.executable, str(Path(__file__).parents[2] / "examples/abci_app.py"), "{port}", "application"]
+ABCI = ("--abci", "--set", f"command={json.dumps(_ABCI_COMMAND)}", "--block-interval-ms=100")
+"""The example's key-value store, which makes a block every 100 ms and a snapshot every 10 blocks."""
 
 
 def new_testnet(directory: Path, *options: str, validators: int = 4, full_nodes: int = 0) -> list[Home]:

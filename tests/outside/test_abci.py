@@ -83,7 +83,7 @@ def test_the_counter_outlasts_two_swaps_and_two_kills(tmp_path):
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     logs = [(tmp_path / f"node{index}.log").read_text() for index in range(4)]
     assert "counted to 26" in done.stdout, "\n".join([done.stderr, *logs])
-    assert "bftkit: the application has closed the connection" in logs[1]
+    assert "the application has closed the connection" in logs[1]
     assert all("the application has no state, so the blocks up to" in log for log in logs[1:3])
     assert not any("Traceback" in log for log in logs)
 

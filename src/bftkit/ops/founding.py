@@ -128,10 +128,10 @@ def make_genesis(
     for founder in sorted(founders, key=lambda each: each.name):
         check_name(account := accounts.get(founder.name, founder.name))
         organizations.setdefault(account, []).append(founder)
-    if chain_id is None:
-        chain_id = "chain-" + hashlib.sha256("".join(sorted(each.key for each in founders)).encode()).hexdigest()[:8]
+    derived = "chain-" + hashlib.sha256("".join(sorted(each.key for each in founders)).encode()).hexdigest()[:8]
+    values = kind.genesis(home, organizations, values if chain_id is None else values | {"chain_id": chain_id})
     validators = {each.public_key: power for each in founders if (power := powers.get(each.name, 1))}
-    genesis = Genesis(chain_id, validators, **kind.genesis(home, organizations, values))
+    genesis = Genesis(values.pop("chain_id", derived), validators, **values)
     check_engines(genesis)
     return genesis
 

@@ -52,7 +52,7 @@ class Kind(ABC):
             values: The keyword arguments for `Genesis` that the operator has given.
 
         Returns:
-            All keyword arguments for `Genesis`, except `chain_id` and `validators`.
+            All keyword arguments for `Genesis`, except `validators`. `chain_id` is optional.
         """
         return dict(values)
 

@@ -3,6 +3,7 @@
 import asyncio
 import importlib.util
 import json
+import time
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -11,13 +12,16 @@ from typing import Any
 
 import anyio
 import httpx
+import msgspec
 
-from bftkit import BftkitError
+from bftkit import BftkitError, SigningKey
 from bftkit.apps.abci import Request, Response
 from bftkit.apps.abci.client import frame, take_frame
-from bftkit.apps.abci.genesis import Rules
-from bftkit.apps.abci.home import Home, create_nodes
+from bftkit.apps.abci.genesis import GenesisDocument, Rules
+from bftkit.apps.abci.home import AbciHome
 from bftkit.apps.abci.node import open_node
+from bftkit.apps.abci.state import Parameters
+from bftkit.chain import ValidatorSet, read_private_key, write_private_key
 from tests.house.sources import ROOT
 from tests.ports import choose_ports
 
@@ -80,6 +84,47 @@ class Recorded(example.KeyValueStore):  # type: ignore[misc]
             writer.transport.abort()
 
 
+class Home(AbciHome):
+    """A home whose genesis.toml the first start writes."""
+
+    @property
+    def key_file(self) -> Path:
+        return self.path / "node.key"
+
+    def key(self):
+        return read_private_key(self.key_file)
+
+    def create_key(self) -> SigningKey:
+        write_private_key(self.key_file, key := SigningKey.generate())
+        return key
+
+
+_CONFIGURATION = """\
+engine = "pbft"
+listen = "127.0.0.1:{ports[0]}"
+seeds = {seeds}
+allowed_peers = []
+leader_timeout_ms = 400
+workers = 0
+
+[application]
+abci_version = "{version}"
+abci = "tcp://127.0.0.1:{ports[2]}"
+rpc = "127.0.0.1:{ports[1]}"
+"""
+
+
+def create_nodes(homes: list[Home], rules: Rules, version) -> None:
+    validators = ValidatorSet.of({home.create_key().public_key: 10 for home in homes})
+    document = GenesisDocument("test", time.time_ns(), 1, Parameters(), validators, b"", b"", rules)
+    ports = choose_ports(3 * len(homes))[::3]
+    for home, own in zip(homes, ports, strict=True):
+        home.document_file.parent.mkdir()
+        home.document_file.write_bytes(msgspec.json.encode(document.as_json(version)))
+        seeds = json.dumps([f"127.0.0.1:{other}" for other in ports[:4] if other != own])
+        home.config_file.write_text(_CONFIGURATION.format(ports=range(own, own + 3), seeds=seeds, version=version))
+
+
 class Member:
     """A node with its application and a client of its RPC."""
 
@@ -112,7 +157,7 @@ class Member:
         self.validator = None
         try:
             with self._scope:
-                async with open_node(self.home, halt_height) as self.validator:
+                async with open_node(self.home, self.home.key(), halt_height) as self.validator:
                     task_status.started()
                     await anyio.sleep_forever()
         except BftkitError as error:
@@ -162,7 +207,7 @@ class Member:
         self.home.config_file.write_text(written.replace(old, new))
 
     def edit_genesis(self, **changes) -> None:
-        self.home.genesis_file.write_text(json.dumps(json.loads(self.home.genesis_file.read_text()) | changes))
+        self.home.document_file.write_text(json.dumps(json.loads(self.home.document_file.read_text()) | changes))
 
 
 @asynccontextmanager
@@ -170,17 +215,14 @@ async def members(directory: Path, count: int = 1, version: str = "0.38", *, emp
     """Yield nodes that have not been started."""
     homes = [Home(directory / f"node{index}") for index in range(count)]
     rules = Rules(empty_blocks=empty_blocks, block_interval_ms=20 * empty_blocks)
-    create_nodes(homes, "test", rules, version, choose_ports(3 * count).start)
+    create_nodes(homes, rules, version)
     async with AsyncExitStack() as stack:
         limits = httpx.Limits(max_keepalive_connections=0)  # on a slow machine, the server may just be closing one
         http = httpx.AsyncClient(timeout=None, verify=False, trust_env=False, limits=limits)
         await stack.enter_async_context(http)
         tasks = await stack.enter_async_context(anyio.create_task_group())
         stack.callback(tasks.cancel_scope.cancel)
-        created = [Member(home, tasks, http) for home in homes]
-        for member in created:
-            member.edit_config("leader_timeout_ms = 2000", "leader_timeout_ms = 400\nworkers = 0")
-        yield created
+        yield [Member(home, tasks, http) for home in homes]
 
 
 async def until(condition: Callable[[], object]) -> None:

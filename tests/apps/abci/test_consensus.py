@@ -193,7 +193,7 @@ async def test_the_response_for_a_cancelled_proposal_is_read_and_dropped(tmp_pat
 
 async def test_each_validator_proposes_its_share_of_the_blocks(tmp_path):
     async with members(tmp_path, 2, empty_blocks=True) as nodes:
-        listed = json.loads(nodes[0].home.genesis_file.read_text())["validators"]
+        listed = json.loads(nodes[0].home.document_file.read_text())["validators"]
         for node in nodes:
             node.edit_genesis(validators=[listed[0] | {"power": "30"}, listed[1]])
             node.edit_config("leader_timeout_ms = 400", "leader_timeout_ms = 4000")
@@ -224,8 +224,8 @@ async def test_a_recheck_drops_a_transaction(tmp_path):
 async def test_the_application_chooses_the_first_validators_and_gets_the_genesis_as_written(tmp_path):
     async with members(tmp_path) as [node]:
         node.edit_genesis(validators=None, initial_height="500", genesis_time="2020-01-02T03:04:05.000000006+01:00")
-        written = node.home.genesis_file.read_text()
-        node.home.genesis_file.write_text(written[:-1] + ', "app_state": {"n":  1.50}}')
+        written = node.home.document_file.read_text()
+        node.home.document_file.write_text(written[:-1] + ', "app_state": {"n":  1.50}}')
         chosen = [{"pub_key": {"ed25519": node.home.key().public_key}, "power": 3}]
         node.application.edits["init_chain"] = lambda _, fields: fields | {"validators": chosen}
         await node.start()
@@ -259,10 +259,11 @@ async def test_old_blocks_and_their_results_are_pruned(tmp_path, monkeypatch):
 
 async def prepare_state_sync(old, new):
     """Let `old` run the chain alone until it has a snapshot at height 10, and let `new` trust block 3."""
-    genesis = json.loads(old.home.genesis_file.read_text())
+    genesis = json.loads(old.home.document_file.read_text())
     own = [each for each in genesis["validators"] if b64decode(each["pub_key"]["value"]) == old.home.key().public_key]
     old.edit_genesis(validators=own), new.edit_genesis(validators=own)
     await old.start()
+    new.home.genesis_file.write_bytes(old.home.genesis_file.read_bytes())
     for number in range(6):
         await old.commit(b"%d=" % number + bytes(20_000))
     block = await old.rpc("block", height=3)

@@ -1,7 +1,6 @@
 """Applications that crash, hang, restart or answer nonsense, and what operators do about them."""
 
 import json
-import os
 import sqlite3
 import tempfile
 from contextlib import suppress
@@ -317,59 +316,36 @@ async def test_a_reset_needs_a_reset_of_the_application(tmp_path, version):
             assert await node.commit(b"a=1") == 1
 
 
-async def test_a_key_runs_only_one_genesis_for_which_its_signatures_are_valid(tmp_path):
+async def test_signatures_cover_all_that_the_application_starts_from(tmp_path):
     async with members(tmp_path) as [node]:
-        [own] = json.loads(node.home.genesis_file.read_text())["validators"]
-        chosen = [{"pub_key": {"ed25519": node.home.key().public_key}, "power": 10}]
-        node.application.edits["init_chain"] = lambda _, fields: fields | {"validators": chosen}
-        node.edit_genesis(validators=None, app_state={"coins": 1})
-        await node.start()
-        await node.commit(b"a=1")
-        await node.stop()
-        node.restart_application(empty=True)
-        node.edit_genesis(validators=[own])  # as for state sync
-        written = json.dumps(json.loads(node.home.genesis_file.read_text()), indent=4)
-        changes = {
-            "app_state": {"coins": 2},
-            "app_hash": "00",
-            "consensus_params": {"block": {"max_bytes": "99", "max_gas": "-1"}},
-        }
-        for name, value in changes.items():
+        node.edit_genesis(app_state={"coins": 1})
+        written, hashes = json.dumps(json.loads(node.home.document_file.read_text()), indent=4), []
+        for changes in (
+            {},
+            {"app_state": {"coins": 1}},
+            {"app_state": {"coins": 2}},
+            {"app_hash": "00"},
+            {"consensus_params": {"block": {"max_bytes": "99", "max_gas": "-1"}}},
+        ):
+            node.home.document_file.write_text(written)
+            if changes:
+                node.edit_genesis(**changes)
             node.home.reset()
-            node.home.genesis_file.write_text(written)
-            node.edit_genesis(**{name: value})
-            await node.start()
-            assert "its old signatures would prove an equivocation; choose a new chain_id" in str(node.error), name
-            await node.failure()
-        for harmless in ({}, changes | {"genesis_time": "2020-01-02T03:04:05Z"}):
-            node.home.reset()
-            node.home.genesis_file.write_text(written)
-            node.edit_genesis(**harmless)
-            node.application = Recorded(tmp_path / f"application{len(harmless)}")
+            node.application = Recorded(tmp_path / f"application{len(hashes)}")
             await node.start()
             await node.stop()
+            hashes.append(node.validator.config.genesis.hash)
+        assert hashes[0] == hashes[1] and len(set(hashes)) == 4
 
 
-@pytest.mark.skipif(os.name == "nt", reason="Windows cannot sync a directory")
-async def test_a_chain_is_noted_durably_before_the_key_signs_a_block(tmp_path, monkeypatch):
-    async with members(tmp_path, empty_blocks=True) as [node]:
-        directory, steps, fsync, sign = node.home.data_dir.parent, [], os.fsync, SigningKey.sign
-
-        def record_sync(descriptor):
-            fsync(descriptor)
-            if os.path.samestat(os.fstat(descriptor), directory.stat()) and any(directory.glob("bftkit-chain-*")):
-                steps.append("synced")
-
-        def record_signature(key, data):
-            if b"proposal" in data:
-                steps.append("signed")
-            return sign(key, data)
-
-        monkeypatch.setattr(os, "fsync", record_sync)
-        monkeypatch.setattr(SigningKey, "sign", record_signature)
+async def test_a_genesis_with_other_validators_than_the_application_names_is_refused(tmp_path):
+    async with members(tmp_path) as [node]:
         await node.start()
-        await node.validator.wait_for_height(1)
-        assert steps[:2] == ["synced", "signed"]
+        await node.stop()
+        chosen = [{"pub_key": {"ed25519": node.home.key().public_key}, "power": 3}]
+        node.application.edits["init_chain"] = lambda _, fields: fields | {"validators": chosen}
+        await node.start()
+        assert "InitChain yields other validators than genesis.toml has" in await node.failure()
 
 
 @VERSIONS

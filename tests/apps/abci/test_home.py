@@ -1,43 +1,67 @@
 """CometBFT's files, and the commands that create them."""
 
 import json
-import os
-import stat
+from base64 import b64encode
 
 import pytest
 
-from bftkit import ConfigurationError
-from bftkit.apps.abci.genesis import GenesisDocument, Rules
-from bftkit.apps.abci.home import Home
+from bftkit import ConfigurationError, SigningKey
+from bftkit.apps.abci.genesis import GenesisDocument, Rules, key_json
+from bftkit.apps.abci.home import AbciHome
 from bftkit.apps.abci.state import Parameters
+from bftkit.chain import read_genesis
 from bftkit.cli.main import run
+from bftkit.ops import Home, homes_at
+from bftkit.plain_file import create_private_file
+
+KEY = SigningKey(bytes(range(32)))
+SECRET = {"type": "tendermint/PrivKeyEd25519", "value": b64encode(KEY.seed() + KEY.public_key).decode()}
+DOCUMENT = {"genesis_time": "2024-05-01T09:30:00Z", "chain_id": "cosmos", "bftkit": {"engine": "raft"}}
+
+
+def adopted(directory, secret=SECRET, **fields) -> int:
+    file = {"pub_key": key_json(KEY.public_key), "priv_key": secret}
+    create_private_file(directory / "config/priv_validator_key.json", json.dumps(file).encode())
+    (directory / "config/genesis.json").write_text(json.dumps(DOCUMENT | fields))
+    return run(["init", str(directory), "--name", "cosmos", "--abci"])
 
 
 @pytest.fixture
 def home(tmp_path):
-    assert run(["abci", "init", "--home", str(tmp_path), "--engine", "raft"]) == 0
-    return Home(tmp_path)
+    assert adopted(tmp_path) == 0
+    return AbciHome(tmp_path)
 
 
-def test_init_syncs_the_files_and_directories_that_it_creates(tmp_path, monkeypatch):
-    synced = set()
-    for name, find in (("sync_file", os.fstat), ("sync_directory", os.stat)):
-        monkeypatch.setattr(
-            f"bftkit.cli.abci.{name}", lambda file, find=find, **_: synced.add(find(file).st_ino), raising=False
-        )
-    assert run(["abci", "init", "--home", str(tmp_path / "new/node")]) == 0
-    assert synced == {path.stat().st_ino for path in (tmp_path, *tmp_path.rglob("*"))}
+def test_init_adopts_the_key_and_the_genesis_of_a_cometbft_node(tmp_path):
+    assert adopted(tmp_path, validators=[{"pub_key": key_json(KEY.public_key), "power": "7"}]) == 0
+    home = Home(tmp_path)
+    assert home.key().public_key == home.public_key() == KEY.public_key
+    assert home.key_file.read_text() == "cometbft:config/priv_validator_key.json\n"
+    genesis = home.config().genesis
+    assert (genesis.chain_id, genesis.engine, genesis.validators) == ("cosmos", "raft", {KEY.public_key: 7})
 
 
-def test_init_keeps_the_files_that_exist(home):
-    before = home.key_file.read_bytes(), home.genesis_file.read_bytes()
-    home.config_file.unlink()
-    assert run(["abci", "init", "--home", str(home.path), "--chain-id", "other"]) == 2
-    assert run(["abci", "init", "--home", str(home.path), "--abci-version", "0.34"]) == 0
-    assert 'engine = "raft"' in home.config_file.read_text()
-    assert (home.key_file.read_bytes(), home.genesis_file.read_bytes()) == before
-    assert (home.settings().abci_version, home.settings().rpc) == ("0.34", "127.0.0.1:26657")
-    assert stat.S_IMODE(home.key_file.stat().st_mode) == 0o600
+def test_a_testnet_gives_its_validators_and_a_document_to_the_application(tmp_path):
+    (source := tmp_path / "genesis.json").write_text(json.dumps(DOCUMENT | {"app_state": {"coins": 1}}))
+    options = ["--abci", "--set", f"genesis_json={source}", "--set", "abci_version=0.34", "--swap", "9=hotstuff"]
+    assert run(["testnet", "new", str(tmp_path / "other"), *options, "--depth", "2"]) == 2
+    assert run(["testnet", "new", str(tmp_path / "net"), *options]) == 0
+    home = AbciHome(homes_at(tmp_path / "net")[3].path)
+    genesis, document = home.geneses()
+    assert genesis == read_genesis(tmp_path / "net/n0/genesis.toml")
+    assert (genesis.chain_id, genesis.swaps[0].height, home.settings().abci_version) == ("cosmos", 9, "0.34")
+    assert (document.validators, document.app_state) == (genesis.validator_set, b'{"coins": 1}')
+    home.document_file.unlink()
+    with pytest.raises(ConfigurationError, match="copy it from another node"):
+        home.geneses()
+
+
+def test_a_reset_leaves_the_files_of_the_application(home):
+    for name in ("application.db/000001.log", "priv_validator_state.json", "chain.0/blocks.db", "results.db"):
+        (home.data_dir / name).parent.mkdir(parents=True, exist_ok=True)
+        (home.data_dir / name).touch()
+    assert run(["abci", "unsafe-reset-all", str(home.path)]) == 0
+    assert {path.name for path in home.data_dir.iterdir()} == {"application.db", "priv_validator_state.json", "lock"}
 
 
 @pytest.mark.parametrize(
@@ -55,9 +79,9 @@ def test_init_keeps_the_files_that_exist(home):
     ],
 )
 def test_an_invalid_genesis_is_refused(home, changes, problem):
-    home.genesis_file.write_text(json.dumps(json.loads(home.genesis_file.read_text()) | changes))
+    home.document_file.write_text(json.dumps(json.loads(home.document_file.read_text()) | changes))
     with pytest.raises(ConfigurationError, match=problem):
-        home.genesis()
+        home.document()
 
 
 @pytest.mark.parametrize(
@@ -68,13 +92,12 @@ def test_an_invalid_genesis_is_refused(home, changes, problem):
         ('"0.38"', '"1.0"', "abci_version"),
         ("rpc =", "rcp =", "unknown field `rcp`"),
         ("seeds", "sees", 'unknown key "sees"'),
-        ("seeds", 'data_dir = "."\nseeds', "data_dir cannot be set"),
-        ('"raft"', '"paxos"', "paxos"),
+        ("seeds", 'engine = "paxos"\nseeds', "paxos"),
     ],
 )
 def test_an_invalid_configuration_is_refused_before_the_application_is_awaited(home, capsys, old, new, problem):
     home.config_file.write_text(home.config_file.read_text().replace(old, new))
-    assert run(["abci", "start", "--home", str(home.path)]) == 2
+    assert run(["node", "run", str(home.path)]) == 2
     assert problem in capsys.readouterr().err
 
 
@@ -86,21 +109,20 @@ def test_a_genesis_in_the_form_of_tendermint_0_34(home):
         "version": {},
     }
     document = {"genesis_time": "2024-05-01T09:30:00.5Z", "chain_id": "c", "initial_height": "0", "app_hash": "AB"}
-    home.genesis_file.write_text(json.dumps(document | {"consensus_params": parameters, "abci_genesis": {}}))
-    assert home.genesis() == GenesisDocument(
+    home.document_file.write_text(json.dumps(document | {"consensus_params": parameters, "abci_genesis": {}}))
+    assert home.document() == GenesisDocument(
         "c", 1_714_555_800_500_000_000, 1, Parameters(), None, b"\xab", b"", Rules()
     )
 
 
-def test_a_key_must_be_whole(home):
-    file = json.loads(home.key_file.read_text())
-    home.key_file.write_text(json.dumps(file | {"priv_key": file["priv_key"] | {"value": "A" * 86 + "=="}}))
-    with pytest.raises(ConfigurationError, match="does not belong to the private key"):
-        home.key()
+def test_a_key_must_be_whole(tmp_path, capsys):
+    assert adopted(tmp_path, SECRET | {"value": "A" * 86 + "=="}) == 2
+    assert "does not belong to the private key" in capsys.readouterr().err
+    assert [path.name for path in tmp_path.iterdir()] == ["config"]
 
 
-@pytest.mark.parametrize("verb", ["start", "rollback", "unsafe-reset-all"])
+@pytest.mark.parametrize("verb", ["rollback", "unsafe-reset-all"])
 def test_a_directory_without_a_node_is_left_alone(tmp_path, capsys, verb):
-    assert run(["abci", verb, "--home", str(tmp_path)]) == 2
-    assert "`bftkit abci init` creates it" in capsys.readouterr().err
+    assert run(["abci", verb, str(tmp_path)]) == 2
+    assert "there is no node.toml" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())

@@ -17,7 +17,7 @@ from tests.mutants.runner import Mutant, fails, rewriting
 
 def _refuses_another_genesis() -> None:
     with TemporaryDirectory() as directory:
-        anyio.run(faults.test_a_key_runs_only_one_genesis_for_which_its_signatures_are_valid, Path(directory))
+        anyio.run(faults.test_signatures_cover_all_that_the_application_starts_from, Path(directory))
 
 
 def _commits_long_results() -> None:
@@ -56,10 +56,10 @@ _SNAPSHOTS = fails(generated.test_the_application_gets_only_what_cometbft_would_
 
 MUTANTS = (
     Mutant(
-        "abci: only a part of the genesis is compared",
+        "abci: only a part of the genesis is signed",
         "A key does not run two chains with one genesis hash, because its old votes would prove an equivocation.",
         "bftkit.apps.abci.genesis:GenesisDocument.digest",
-        lambda original: lambda self: self.for_chain(self.validators).hash,
+        lambda original: lambda self: bytes(32),
         fails(_refuses_another_genesis),
     ),
     Mutant(

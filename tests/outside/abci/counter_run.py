@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
-BFTKIT = [sys.executable, "-m", "bftkit", "abci"]
+BFTKIT = [sys.executable, "-m", "bftkit"]
 COUNTER = "import sys, example.counter as c; c.ABCIServer(app=c.SimpleCounter(), port=int(sys.argv[1])).run()"
 
 
@@ -17,7 +17,7 @@ def get(node: int, target: str) -> dict:
     """Return a call's result, or nothing after an error."""
     with (
         suppress(OSError),
-        build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{26657 + 3 * node}/{target}") as file,
+        build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{26657 + 4 * node}/{target}") as file,
     ):
         return json.load(file)["result"]
     return {}
@@ -45,8 +45,8 @@ class Run:
 
     def start(self, node: int) -> None:
         commands = {
-            "application": [self._python, "-c", COUNTER, str(26658 + 3 * node)],
-            "node": [*BFTKIT, "start", "--home", f"net/node{node}"],
+            "application": [self._python, "-c", COUNTER, str(26658 + 4 * node)],
+            "node": [*BFTKIT, "node", "run", f"net/n{node}"],
         }
         for name, command in commands.items():
             with Path(f"{name}{node}.log").open("a") as log:
@@ -62,17 +62,16 @@ class Run:
 
 def main(python: str) -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    options = "--abci-version", "0.34", "--engine", "raft", "--no-empty-blocks", "--block-interval-ms", "0"
-    subprocess.run([*BFTKIT, "testnet", "net", *options], check=True)
+    options = "--set=abci_version=0.34", "--engine=raft", "--empty-block-interval-ms=86400000", "--block-interval-ms=0"
+    subprocess.run([*BFTKIT, "testnet", "new", "net", "--abci", *options], check=True)
     with ExitStack() as stack:
         run = Run(python, stack)
         for node in range(4):
             run.start(node)
         until_all(count_at, 0)
         run.add()
-        for before, engine, victim in (("raft", "pbft", ("application", 1)), ("pbft", "hotstuff", ("node", 2))):
-            for file in Path("net").glob("*/config/bftkit.toml"):
-                file.write_text(file.read_text().replace(f'"{before}"', f'"{engine}"'))
+        for engine, victim in (("pbft", ("application", 1)), ("hotstuff", ("node", 2))):
+            subprocess.run([*BFTKIT, "engine", "swap", engine, "net"], check=True)
             until_all(engine_at, engine)
             run.add()
             run.processes[victim].kill()

@@ -6,7 +6,7 @@ Start with `application.py`, which turns the validator's calls into ABCI request
 * `state.py`, `store.py`: what the nodes agree on besides the application's state, and its database.
 * `evidence.py`: the time and the powers of an offence.
 * `handshake.py`, `snapshots.py`: how a node continues after a restart, or starts from a snapshot.
-* `genesis.py`, `home.py`: CometBFT's files, and the operator's commands.
+* `genesis.py`, `home.py`: CometBFT's genesis, and the node's files.
 * `node.py`, `rpc`: the running node, and its RPC server.
 """
 

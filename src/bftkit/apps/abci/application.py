@@ -19,7 +19,7 @@ from bftkit.apps.abci.handshake import shake_hands
 from bftkit.apps.abci.messages import Message, Request, Transactions, text, time_of
 from bftkit.apps.abci.state import MAX_BLOCK_TRANSACTIONS, State, address_of, in_order
 from bftkit.apps.abci.store import Database, Execution
-from bftkit.chain import Block, Certificate, Executed, Mempool, ProposalContext
+from bftkit.chain import Block, Certificate, Executed, Genesis, Mempool, ProposalContext
 
 _logger = logging.getLogger("bftkit.abci")
 
@@ -70,11 +70,18 @@ class AbciApplication:
     """
 
     def __init__(
-        self, connections: Connections, version: Version, genesis: GenesisDocument, store: Database, halt_height: int
+        self,
+        connections: Connections,
+        version: Version,
+        genesis: GenesisDocument,
+        chain: Genesis,
+        store: Database,
+        halt_height: int,
     ) -> None:
         self.connections: Connections = connections
         self.version: Version = version
         self.genesis: GenesisDocument = genesis
+        self.chain: Genesis = chain
         # CheckTx rebuilds its state after each Commit, so it must see all transactions again, in order.
         self.mempool: Mempool[Transaction] = Mempool(
             Transaction, split=_split, admit_many=self._check, rechecks=1 << 30
@@ -98,7 +105,10 @@ class AbciApplication:
 
     async def tip(self) -> Executed:
         """Make the handshake, unless it has been made."""
-        self.known = self.known or await shake_hands(self.connections, self.version, self.genesis, self._store)
+        chain = self.chain
+        self.known = self.known or await shake_hands(self.connections, self.version, self.genesis, chain, self._store)
+        if chain.restarts and self.known.height == chain.initial_height - 1:
+            self.known = self.known.restarted(chain)
         stored = await self._store.run(Database.height)
         self._stored_height = stored or 0
         return self.known.executed()
@@ -212,7 +222,7 @@ class AbciApplication:
         before, transactions = self._state, _split(block.payload)
         execute = self._finalize_block if self.version == "0.38" else self._deliver_block
         app_hash, execution = await execute(block, transactions)
-        state = before.after(app_hash, execution.results, execution.closing)
+        state = before.after(app_hash, execution.results, execution.closing, self.chain.excluded)
         earlier = await self._store.run(Database.state, block.height) if block.height <= self._stored_height else None
         if earlier is None:
             await self._store.run(Database.append, state, block.header, execution, self._retain_height)

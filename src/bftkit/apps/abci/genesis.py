@@ -2,14 +2,15 @@
 
 import re
 from base64 import b64decode, b64encode
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Annotated, Any
 
 import msgspec
 
-from bftkit import SigningKey
+from bftkit import ConfigurationError, SigningKey
 from bftkit.apps.abci.client import Version
 from bftkit.apps.abci.messages import Request, time_of
 from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, MAX_BLOCK_BYTES, Parameters, address_of, in_order
@@ -17,13 +18,24 @@ from bftkit.chain import Genesis, ValidatorSet
 
 PUBLIC_KEY_TYPE = "tendermint/PubKeyEd25519"
 
+FIXED: Mapping[str, Any] = {
+    "depth": 1,
+    "majority_engines": (),
+    "max_payload_bytes": MAX_BLOCK_BYTES,
+    "evidence_max_age": EVIDENCE_MAX_AGE,
+}
+"""The values that the chain's genesis must have, because ABCI's heights, commits and evidence depend on them."""
+
+_DIGEST, _IS_FOUNDED = "genesis_json", "founded"
+"""The keys of the chain's `app_state`: the document's digest, and whether `InitChain` gets the chain's validators."""
+
 _ANY_VALIDATORS = ValidatorSet.of({SigningKey(bytes(32)).public_key: 1})
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d:\d\d)")
 
 
 class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The optional object "bftkit" in `genesis.json`. CometBFT lets each node choose these, but here all must agree."""
+    """The optional object "bftkit" in `genesis.json`, which has the defaults for a new genesis.toml."""
 
     engine: str = "pbft"
     empty_blocks: bool = True
@@ -123,29 +135,61 @@ class GenesisDocument:
         }
 
     def digest(self) -> bytes:
-        """Return a hash of the fields that the validator's genesis lacks, except for white space in `app_state`."""
+        """Return a hash of all that `InitChain` gets, and of the app hash. It ignores white space in `app_state`."""
         app_state = msgspec.json.format(self.app_state or b"null", indent=-1)
-        return sha256(msgspec.msgpack.encode((self.time_ns, self.parameters, self.app_hash, app_state))).digest()
+        start = self.chain_id, self.initial_height, self.time_ns, self.validators
+        return sha256(msgspec.msgpack.encode((*start, self.parameters, self.app_hash, app_state))).digest()
+
+    def values(self, *, is_founded: bool = False) -> dict[str, Any]:
+        """Return the arguments of the chain's genesis, except for the validators."""
+        return chain_values(self.rules) | {
+            "chain_id": self.chain_id,
+            "initial_height": self.initial_height,
+            "time_ms": max(0, self.time_ns // 10**6),
+            "app_state": {_DIGEST: self.digest().hex()} | ({_IS_FOUNDED: True} if is_founded else {}),
+        }
 
     def for_chain(self, validators: ValidatorSet) -> Genesis:
-        """Return the validator's genesis, given the first validators.
+        """Return the chain's genesis, given the first validators.
 
         Raises:
             ConfigurationError: A value is out of range.
         """
-        return Genesis(
-            self.chain_id,
-            validators.powers,
-            engine=self.rules.engine,
-            term_ms=0,  # applications reward proposers, so each must get exactly its share of the blocks
-            depth=1,
-            block_interval_ms=self.rules.block_interval_ms,
-            empty_block_interval_ms=0 if self.rules.empty_blocks else None,
-            max_payload_bytes=MAX_BLOCK_BYTES,
-            evidence_max_age=EVIDENCE_MAX_AGE,
-            initial_height=self.initial_height,
-            time_ms=max(0, self.time_ns // 10**6),
+        return Genesis(validators=validators.powers, **self.values())
+
+
+def chain_values(rules: Rules) -> dict[str, Any]:
+    """Return the arguments of a genesis that suit an ABCI application."""
+    return {
+        **FIXED,
+        "engine": rules.engine,
+        "term_ms": 0,  # applications reward proposers, so each must get exactly its share of the blocks
+        "block_interval_ms": rules.block_interval_ms,
+        "empty_block_interval_ms": 0 if rules.empty_blocks else None,
+    }
+
+
+def document_for(chain: Genesis, document: GenesisDocument | None) -> GenesisDocument:
+    """Return what `InitChain` gets on a chain, given the node's `genesis.json` if it has one.
+
+    Raises:
+        ConfigurationError: The chain does not suit ABCI, or its genesis does not cover this document.
+    """
+    for name, value in FIXED.items():
+        if getattr(chain, name) != value:
+            raise ConfigurationError(f"an ABCI application needs a genesis with {name} = {value or '[]'}")
+    if document is None:
+        if _DIGEST in chain.app_state:
+            raise ConfigurationError("the chain has started from a config/genesis.json; copy it from another node")
+        height, time_ns = 1 if chain.restarts else chain.initial_height, chain.time_ms * 10**6
+        rules = Rules(chain.engine, chain.empty_block_interval_ms is not None, chain.block_interval_ms)
+        return GenesisDocument(chain.chain_id, time_ns, height, Parameters(), chain.validator_set, b"", b"", rules)
+    if chain.app_state.get(_DIGEST) != document.digest().hex():
+        raise ConfigurationError(
+            "genesis.toml belongs to another genesis.json; restore that file or, to start a new chain from this one, "
+            "run `bftkit abci unsafe-reset-all`"
         )
+    return replace(document, validators=chain.validator_set) if _IS_FOUNDED in chain.app_state else document
 
 
 def _parse_time(written: str) -> int:

@@ -10,6 +10,7 @@ from bftkit.apps.abci.genesis import GenesisDocument
 from bftkit.apps.abci.messages import BLOCK_VERSION, P2P_VERSION, Message, time_of
 from bftkit.apps.abci.state import State, in_order, updated_validators
 from bftkit.apps.abci.store import Database
+from bftkit.chain import Genesis
 
 RESET_HINT = "`bftkit abci unsafe-reset-all` deletes the node's data"
 _logger = logging.getLogger("bftkit.abci")
@@ -31,8 +32,12 @@ async def ask_info(connections: Connections, version: Version) -> Message:
     )
 
 
-async def shake_hands(connections: Connections, version: Version, genesis: GenesisDocument, store: Database) -> State:
+async def shake_hands(
+    connections: Connections, version: Version, genesis: GenesisDocument, chain: Genesis | None, store: Database
+) -> State:
     """Return the state at the application's height, after `InitChain` if it has no block yet.
+
+    `chain` is None at the first start of a node whose genesis.toml follows from the response to `InitChain`.
 
     Raises:
         ApplicationError: The node cannot continue from the application's height.
@@ -41,6 +46,11 @@ async def shake_hands(connections: Connections, version: Version, genesis: Genes
     info, stored = await ask_info(connections, version), await store.run(Database.height)
     height, app_hash = info.last_block_height, info.last_block_app_hash
     if height == 0:
+        if chain is not None and chain.initial_height > genesis.initial_height:
+            raise ApplicationError(
+                f"the application has no state, but the chain was restarted after height {chain.initial_height - 1}: "
+                "restore the application's state, or start from a snapshot"
+            )
         earlier = None  # before the first block, nothing depends on an earlier response to InitChain
         if stored is not None and stored >= genesis.initial_height:
             if (earlier := await store.run(Database.state, genesis.initial_height - 1)) is None:
@@ -49,7 +59,7 @@ async def shake_hands(connections: Connections, version: Version, genesis: Genes
                     f"state, or start from a snapshot after {RESET_HINT}"
                 )
             _logger.info("the application has no state, so the blocks up to %d are executed again", stored)
-        return await _initialize(connections, genesis, store, info.app_version, earlier)
+        return await _initialize(connections, genesis, chain, store, info.app_version, earlier)
     state = await store.run(Database.state, height)
     if state is None or stored is None:
         known = "no data" if stored is None else f"no results for it; its last height is {stored}"
@@ -73,7 +83,12 @@ async def shake_hands(connections: Connections, version: Version, genesis: Genes
 
 
 async def _initialize(
-    connections: Connections, genesis: GenesisDocument, store: Database, app_version: int, earlier: State | None
+    connections: Connections,
+    genesis: GenesisDocument,
+    chain: Genesis | None,
+    store: Database,
+    app_version: int,
+    earlier: State | None,
 ) -> State:
     listed = in_order(genesis.validators) if genesis.validators else ()
     response = await connections.consensus.call(
@@ -90,6 +105,15 @@ async def _initialize(
         validators = updated_validators(None, response.validators) if response.validators else genesis.validators
     except ValueError as error:
         raise ApplicationError(f"the response to InitChain is invalid: {error}") from None
+    if (
+        chain is not None
+        and not chain.restarts
+        and (validators := validators or chain.validator_set) != chain.validator_set
+    ):
+        raise ConfigurationError(
+            "InitChain yields other validators than genesis.toml has; if the application chooses them, delete that "
+            "file before the chain's first start, and the node writes it from config/genesis.json"
+        )
     if validators is None:
         raise ConfigurationError("neither genesis.json nor the response to InitChain names a validator")
     parameters = replace(parameters, app_version=parameters.app_version or app_version)

@@ -8,17 +8,18 @@ from typing import BinaryIO
 
 import anyio
 
-from bftkit import ConfigurationError, NotReady, SigningKey, load_engine
+from bftkit import ConfigurationError, NotReady, load_engine
 from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.client import connected
-from bftkit.apps.abci.handshake import RESET_HINT
-from bftkit.apps.abci.home import Home, host_and_port
+from bftkit.apps.abci.handshake import RESET_HINT, shake_hands
+from bftkit.apps.abci.home import AbciHome, host_and_port
 from bftkit.apps.abci.rpc.connections import listen
 from bftkit.apps.abci.rpc.methods import Methods
 from bftkit.apps.abci.rpc.server import serve
 from bftkit.apps.abci.snapshots import Exporter, Importer
 from bftkit.apps.abci.store import Database, Reader, locked
-from bftkit.chain import DeferredExecution, Executed, StateSync, Validator, ValidatorSet
+from bftkit.chain import DeferredExecution, Executed, StateSync, Validator, write_genesis
+from bftkit.core.statement import PrivateKey
 
 LINGER_TIMEOUTS = 2
 """How long a node that has reached its halt height still serves that block to its peers, in leader timeouts."""
@@ -45,7 +46,7 @@ class _WithSnapshots:
 
 
 @asynccontextmanager
-async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator]:
+async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> AsyncIterator[Validator]:
     """Run a node with its RPC server, on asyncio. It executes no block after `halt_height`, unless that is 0.
 
     Raises:
@@ -53,11 +54,11 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
         ApplicationError: The application has failed, or does not belong to the node's data.
         StorageError: The data is damaged or in use, or the disk has failed.
     """
-    settings, document, key = home.settings(), home.genesis(), home.key()
-    # The application may name the first validators. Until then, a key that is the same on all nodes stands for them.
-    config = home.config(document.for_chain(ValidatorSet.of({SigningKey(bytes(32)).public_key: 1})))
-    for engine in filter(None, (config.engine, document.rules.engine)):
+    settings, config, (chain, document) = home.settings(), home.config(), home.geneses()
+    for engine in filter(None, (config.engine, None if chain else document.rules.engine)):
         load_engine(engine)  # fail before waiting for the application
+    if chain is None and config.state_sync and config.state_sync.trusted_height:
+        raise ConfigurationError(f"state_sync needs {home.genesis_file}; copy it from another node")
     with (
         locked(home.data_dir),
         closing(Database(home.data_dir)) as store,
@@ -65,26 +66,28 @@ async def open_node(home: Home, halt_height: int = 0) -> AsyncIterator[Validator
         ExitStack() as listening,
         _first_error(),
     ):
-        if not store.claim(config.genesis.hash):
-            raise ConfigurationError(
-                f"{home.data_dir} belongs to another genesis.json; to start a new chain, {RESET_HINT}"
-            )
-        async with connected(settings.application_address(), settings.abci_version) as connections:
-            application = AbciApplication(connections, settings.abci_version, document, store, halt_height)
-            first = await _first_validators(application, store, config.state_sync)
-            started, config = replace(document, validators=first), replace(config, genesis=document.for_chain(first))
+        if not (chain and chain.restarts) and not store.claim(document.digest()):
+            raise ConfigurationError(f"{home.data_dir} belongs to another genesis; to start a new chain, {RESET_HINT}")
+        async with connected(settings.application_address(home.path), settings.abci_version) as connections:
+            known = None
+            if chain is None:  # the application may name the first validators
+                known = await shake_hands(connections, settings.abci_version, document, None, store)
+                chain = document.for_chain(store.first_validators() or known.validators)
+                write_genesis(chain, home.genesis_file)
+            application = AbciApplication(connections, settings.abci_version, document, chain, store, halt_height)
+            application.known = known
             # ABCI offers a snapshot only to an application without a state.
-            config = replace(config, state_sync=replace(config.state_sync or StateSync(), automatic=False))
-            home.check_chain(started, config.genesis)
+            state_sync = replace(config.state_sync or StateSync(), automatic=False)
+            config = replace(config, genesis=chain, state_sync=state_sync)
             exporter = Exporter(application, store, home.data_dir)
-            calls = _WithSnapshots(application, exporter, Importer(application, store, first))
+            calls = _WithSnapshots(application, exporter, Importer(application, store))
             calls.validator = validator = Validator(config, key, DeferredExecution(calls), mempool=application.mempool)
+            started = replace(document, chain_id=chain.chain_id, validators=chain.validator_set)
             methods = Methods(application, validator, reader, started, settings.rpc)
             async with validator:
                 try:
                     async with anyio.create_task_group() as tasks:
                         _check_halt_height(halt_height, application, config.state_sync)
-                        home.note_chain(started, config.genesis)
                         tasks.start_soon(exporter.run)
                         tasks.start_soon(_prune, store)
                         if settings.rpc:
@@ -115,34 +118,25 @@ def _first_error() -> Iterator[None]:
         raise error from error.__cause__
 
 
-async def _first_validators(
-    application: AbciApplication, store: Database, state_sync: StateSync | None
-) -> ValidatorSet:
-    """Return the first validators, which the application may name in the handshake's `InitChain`.
-
-    With state sync, the handshake is left to the validator. Only the validator knows whether it has finished restoring
-    a snapshot, and until then the application's state may be a hostile peer's.
-    """
-    if not (state_sync and state_sync.trusted_height):
-        await application.tip()
-    if (first := store.first_validators() or application.genesis.validators) is None:
-        raise ConfigurationError(
-            "state_sync needs a genesis.json that lists the first validators: copy them from a node's RPC `genesis`"
-        )
-    return first
-
-
 def _check_halt_height(halt_height: int, application: AbciApplication, state_sync: StateSync | None) -> None:
     lowest = application.known.height if application.known else state_sync.trusted_height if state_sync else 0
     if 0 < halt_height < lowest:
         raise ConfigurationError(f"the halt height {halt_height} has passed: this node starts at height {lowest}")
 
 
-async def run_node(home: Home, halt_height: int = 0) -> None:
-    """Run a node until it is cancelled, fails as described for `open_node`, or has committed the halt height."""
-    async with open_node(home, halt_height) as validator:
-        if not halt_height:
-            await anyio.sleep_forever()
+@asynccontextmanager
+async def running_node(home: AbciHome, key: PrivateKey) -> AsyncIterator[Validator]:
+    """Run a node as `open_node` does, and end the body of ``async with`` after the halt height in its settings."""
+    halt_height = home.settings().halt_height
+
+    async def halt(validator: Validator, scope: anyio.CancelScope) -> None:
         await validator.wait_for_height(halt_height)
         _logger.info("halting after height %d", halt_height)
         await anyio.sleep(LINGER_TIMEOUTS * validator.config.leader_timeout_ms / 1_000)
+        scope.cancel()
+
+    async with open_node(home, key, halt_height) as validator, anyio.create_task_group() as tasks:
+        if halt_height:
+            tasks.start_soon(halt, validator, tasks.cancel_scope)
+        yield validator
+        tasks.cancel_scope.cancel()

@@ -82,8 +82,9 @@ class Exporter:
 
     def __init__(self, application: AbciApplication, store: Database, directory: Path) -> None:
         self._connection, self._store, self._directory = application.connections.snapshot, store, directory
+        self._first_height = application.chain.initial_height
         self._is_wanted = anyio.Event()
-        self._highest = self._copied = 0
+        self._highest, self._copied = 0, self._first_height - 1
         self._ready: tuple[int, BinaryIO] | None = None
 
     async def export(self, highest: int) -> tuple[int, BinaryIO] | None:
@@ -118,7 +119,9 @@ class Exporter:
         if state is None or state.app_hash is None or not following:
             return
         self._copied = height  # also if the copy fails, because any peer can ask for another attempt
-        history = await self._store.run(Database.history, height + 1 - EVIDENCE_MAX_AGE, height)
+        history = await self._store.run(
+            Database.history, max(self._first_height, height + 1 - EVIDENCE_MAX_AGE), height
+        )
         manifest = msgspec.msgpack.encode(Manifest(snapshot.SerializeToString(), state, history, following[0][0]))
         file = tempfile.TemporaryFile(dir=self._directory)  # noqa: SIM115  # the validator closes it
         try:
@@ -135,10 +138,10 @@ class Exporter:
 
 
 class Importer:
-    """Restores a snapshot from peers, for an application whose chain began with `first_validators`."""
+    """Restores a snapshot from peers."""
 
-    def __init__(self, application: AbciApplication, store: Database, first_validators: ValidatorSet) -> None:
-        self._application, self._store, self._first = application, store, first_validators
+    def __init__(self, application: AbciApplication, store: Database) -> None:
+        self._application, self._store = application, store
 
     async def restore(self, following: BlockResult, file: BinaryIO) -> Executed:
         """Verify a snapshot's manifest against the next block's result, and give the chunks to the application.
@@ -157,7 +160,7 @@ class Importer:
         if not snapshot.chunks:
             raise ApplicationError("the snapshot has no chunks")
         if snapshot.height != state.height or not is_certified(
-            manifest, following, self._application.genesis.initial_height
+            manifest, following, self._application.chain.initial_height
         ):
             raise ApplicationError("the snapshot's manifest does not match the certified result")
         self._application.known = None  # the validator may have refused an earlier result
@@ -166,7 +169,7 @@ class Importer:
             await self._apply(snapshot, state, file)
             if not await self._has(state):
                 raise ApplicationError("after the last chunk, Info does not return the certified height and app hash")
-        await self._store.run(Database.install, state, self._first, manifest.history)
+        await self._store.run(Database.install, state, self._application.chain.validator_set, manifest.history)
         self._application.known = state
         return state.executed()
 

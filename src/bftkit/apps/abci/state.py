@@ -1,7 +1,7 @@
 """What all nodes agree on after a block, besides the application's own state, and the rules that change it."""
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 from hashlib import sha256
 
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from bftkit import ApplicationError
 from bftkit.apps.abci.messages import Message, time_of
-from bftkit.chain import Executed, ValidatorSet
+from bftkit.chain import Executed, Genesis, ValidatorSet
 
 MAX_BLOCK_BYTES = 8 << 20
 """The size of the largest payload, even if the consensus parameters allow more."""
@@ -120,15 +120,26 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         change = None if self.next_validators == self.validators else self.next_validators.powers
         return Executed(self.height, self.commitment(), validators=change, retain_height=retain_height)
 
-    def after(self, app_hash: bytes | None, results: Sequence[Message], updates: Message) -> "State":
-        """Return the state after the next block, given its results and a message with its updates.
+    def restarted(self, chain: Genesis) -> "State":
+        """Return this state with the validators of the genesis that follows it. A pending update applies to them."""
+        now, later = self.validators.powers, self.next_validators.powers
+        changes = {key: later.get(key, 0) for key in now | later if later.get(key) != now.get(key)}
+        powers = chain.validator_set.powers | changes | dict.fromkeys(chain.excluded, 0)
+        following = ValidatorSet.of(powers) if any(powers.values()) else chain.validator_set
+        return replace(self, validators=chain.validator_set, next_validators=following)
+
+    def after(
+        self, app_hash: bytes | None, results: Sequence[Message], updates: Message, excluded: Collection[bytes] = ()
+    ) -> "State":
+        """Return the state after the next block, given its results and updates. Those for excluded keys are ignored.
 
         Raises:
             ApplicationError: An update is invalid or is not supported.
         """
         try:
             parameters = self.parameters.updated(updates.consensus_param_updates)
-            following = updated_validators(self.next_validators, updates.validator_updates)
+            changes = [each for each in updates.validator_updates if each.pub_key.ed25519 not in excluded]
+            following = updated_validators(self.next_validators, changes)
         except ValueError as error:
             raise ApplicationError(f"the updates of block {self.height + 1} are invalid: {error}") from None
         # As in CometBFT, logs and events need not be deterministic.

@@ -232,8 +232,10 @@ class Database:
             responses = _stored(opening), _stored(closing_response)
             self._rows("INSERT INTO blocks VALUES (?, ?, NULL, ?, ?)", height, _encode(header), *responses)
             self._put_state(state)
-            if state.next_validators != state.validators:
-                self._rows("INSERT INTO validators VALUES (?, ?)", height + 2, _encode(state.next_validators))
+            # The first two differ from the stored sets only in the first block after a restart of the chain.
+            for at, validators in enumerate((state.last_validators, state.validators, state.next_validators), height):
+                if self._stakes_at(at) != (stakes := _encode(validators)):
+                    self._rows("REPLACE INTO validators VALUES (?, ?)", at, stakes)
             self._connection.executemany("INSERT INTO transactions VALUES (?, ?, ?, ?, ?, ?)", rows)
             self._connection.executemany("INSERT OR IGNORE INTO attributes VALUES (?, ?, ?)", attributes)
             self._set("height", height)
@@ -300,8 +302,10 @@ class Database:
 
     def validators(self, height: int) -> ValidatorSet:
         """Return the validators of a height that has not been pruned."""
-        data = self._value("SELECT stakes FROM validators WHERE height <= ? ORDER BY height DESC LIMIT 1", height)
-        return self._decoded(data, ValidatorSet)
+        return self._decoded(self._stakes_at(height), ValidatorSet)
+
+    def _stakes_at(self, height: int) -> Any:
+        return self._value("SELECT stakes FROM validators WHERE height <= ? ORDER BY height DESC LIMIT 1", height)
 
     def state(self, height: int) -> State | None:
         """Return the state after a block, if it is stored."""

@@ -50,6 +50,8 @@ def read_private_key(path: str | os.PathLike[str]) -> PrivateKey:
     public key in hexadecimal, the token is not accessed until the first signature. `create_signer` writes the
     reference to a signer, which is not contacted until then either.
 
+    The line ``cometbft:FILE`` refers to a ``priv_validator_key.json``, relative to this file's directory.
+
     Args:
         path: A file that only its owner can read, as written by `write_private_key`.
 
@@ -62,6 +64,10 @@ def read_private_key(path: str | os.PathLike[str]) -> PrivateKey:
     text = read_private_file(Path(path)).decode("ascii", "replace")
     if match := _SEED_LINE.fullmatch(text):
         return SigningKey(bytes.fromhex(match[1]))
+    if text.startswith("cometbft:"):
+        from bftkit.chain.keys.cometbft import read_cometbft_key
+
+        return read_cometbft_key(Path(path).parent / text.removeprefix("cometbft:").strip())
     try:
         if match := _TOKEN_LINES.fullmatch(text):
             return TokenKey(match[1], bytes.fromhex(match[2] or ""))

@@ -1,7 +1,7 @@
 """Join the operators' tools to the kinds of application.
 
-Start with `kind_of`. One key of a home's `[application]` names its kind: `factory` (`own.py`) or `class`
-(`replicated.py`). `modules.py` imports the code that such a key names.
+Start with `kind_of`. One key of a home's `[application]` names its kind: `factory` (`own.py`), `class`
+(`replicated.py`) or `abci` (`abci.py`). `modules.py` imports the code that such a key names.
 """
 
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ from typing import Any
 from bftkit.errors import ConfigurationError
 from bftkit.ops import Home, Kind
 
-KINDS: Mapping[str, str] = {"class": "replicated:ClassKind", "factory": "own:FactoryKind"}
+KINDS: Mapping[str, str] = {"class": "replicated:ClassKind", "factory": "own:FactoryKind", "abci": "abci:AbciKind"}
 """The implementation of each kind, by the key that selects it. Only the one in use is imported."""
 
 

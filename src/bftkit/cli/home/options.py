@@ -2,6 +2,8 @@
 
 import tomllib
 from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +13,7 @@ from bftkit.cli.options import Decorator, F, Integer, add_options, named_values
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
+    from bftkit.chain import ScheduledSwap
     from bftkit.ops import Home
 
 DIRECTORY = click.Path(path_type=Path, file_okay=False)
@@ -48,6 +51,28 @@ def toml_values(context: click.Context, parameter: click.Parameter, texts: tuple
     return values
 
 
+def unix_ms(text: str) -> int:
+    """Parse a time in ISO 8601. It needs a time zone, so that it means the same at each organization."""
+    with suppress(ValueError, OverflowError):
+        if (time := datetime.fromisoformat(text)).tzinfo is not None:
+            return round(time.timestamp() * 1_000)
+    raise click.BadParameter(f"{text!r:.80} is not a time with its zone, such as 2030-01-31T12:00:00Z")
+
+
+def scheduled_swaps(
+    context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]
+) -> tuple["ScheduledSwap", ...]:
+    """Parse each WHEN=ENGINE, which ",NAME=VALUE" may follow for each option."""
+    swaps = []
+    for when, value in named_values(context, parameter, texts):
+        from bftkit.chain import ScheduledSwap
+
+        engine, *options = value.split(",")
+        point = {"height": int(when[:20])} if when.isdecimal() else {"time_ms": unix_ms(when)}
+        swaps.append(ScheduledSwap(engine, toml_values(context, parameter, tuple(options)), **point))
+    return tuple(swaps)
+
+
 def _by_name(convert: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, tuple[str, ...]], Any]:
     def parse(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
         try:
@@ -71,6 +96,12 @@ def application_options(function: F) -> F:
             help="Run your own node software: a function that takes the Home and returns a Validator.",
         ),
         click.option(
+            "--abci",
+            is_flag=True,
+            help="Run an ABCI application. Its settings are abci (its address, by default the node's third port), "
+            "abci_version, rpc, command and genesis_json.",
+        ),
+        click.option(
             "--set",
             "settings",
             multiple=True,
@@ -85,7 +116,7 @@ def application_options(function: F) -> F:
 
 def application_table(options: dict[str, Any]) -> dict[str, Any]:
     """Remove the values of `application_options` from a command's options, and return them as `[application]`."""
-    kinds = {"class": options.pop("class_name"), "factory": options.pop("factory")}
+    kinds = {"class": options.pop("class_name"), "factory": options.pop("factory"), "abci": "" if options.pop("abci") else None}
     if len(given := {key: value for key, value in kinds.items() if value is not None}) != 1:
         raise click.UsageError(f"Give exactly one of {', '.join(f'--{key}' for key in kinds)}.")
     return given | dict(options.pop("settings"))
@@ -113,6 +144,15 @@ def genesis_options(function: F) -> F:
             metavar="ENGINE",
             help="Let more than half of the power certify blocks under this crash-tolerant engine, such as raft. One "
             "Byzantine validator can then fork the chain. May be repeated.",
+        ),
+        click.option(
+            "--swap",
+            "swaps",
+            multiple=True,
+            metavar="WHEN=ENGINE",
+            callback=scheduled_swaps,
+            help="Schedule a hot swap after a height or at a time, such as 1000=raft or "
+            "2030-01-31T12:00:00Z=pbft,retransmit_ms=300. May be repeated, in ascending order.",
         ),
         pairs("--power", "powers", "NODE=N", _by_name(int), "A voting power other than 1. A full node has 0."),
         pairs("--account", "accounts", "NODE=NAME", _by_name(str), "A node's organization, if it has several nodes."),

@@ -161,6 +161,7 @@ def test_a_row_outlives_its_call_and_is_then_deleted(offset_ms):
     for step_ms in (1, PERIOD_MS - 2, 1, PERIOD_MS):
         chain.now_ms += step_ms
         chain.run(data)
+        assert step_ms != 1 or isinstance(chain.outcomes(data)[0], bytes)
     assert chain.entries == ["a"]
     assert [key for key, _ in chain.state._rows.library.items()] == [b"forgotten", b"header", b"origin"]
 
