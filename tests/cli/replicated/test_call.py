@@ -171,7 +171,8 @@ def test_the_operators_token_is_created_once_and_replaced_after_its_revocation(c
 
 
 def test_an_operator_trusts_only_the_nodes_own_certificate(cli, tmp_path):
-    (home,) = new_testnet(tmp_path / "net", *MARKET, "--set=http.tls_certificate=tls.pem", validators=1)
+    (home,) = new_testnet(tmp_path / "net", *MARKET, validators=1)
+    home.edit(application=(table := home.application()) | {"http": table["http"] | {"tls_certificate": "tls.pem"}})
     own = write_certificate(home.path / "tls.pem", "192.0.2.1")
     (home.path / "other.pem").write_text(write_certificate(home.path / "other.pem") + own)
     with in_thread([home]):
