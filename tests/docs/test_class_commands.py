@@ -19,6 +19,18 @@ def run_on_free_ports(page: Page) -> None:
             LocalNetwork(homes_at(network)).kill()
 
 
+@pytest.mark.slow
+@pytest.mark.page("docs/operate/change-the-members.md")
+def test_the_page_on_members_runs(page: Page) -> None:
+    run_on_free_ports(page)
+
+
+@pytest.mark.slow
+@pytest.mark.page("docs/library/upgrade-an-application.md")
+def test_the_page_on_upgrades_runs(page: Page) -> None:
+    run_on_free_ports(page)
+
+
 @pytest.mark.page("docs/operate/call.md")
 def test_the_page_on_calls_runs(page: Page) -> None:
     run_on_free_ports(page)

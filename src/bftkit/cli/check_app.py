@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import rich_click as click
 
-from bftkit.cli.main import CHECK_FAILED, FINE
+from bftkit.cli.main import CHECK_FAILED, FINE, printable
 from bftkit.cli.options import Integer, emit, encode_lines, genesis_argument_option, json_option, lines_of
+from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.apps.replicated.model.machine import TypedMachine
@@ -50,6 +51,12 @@ EFFECTS = {
     type=Integer(0),
     help="Seed for the generated commands.",
 )
+@click.option(
+    "--cluster",
+    metavar="PATH|URL",
+    help="First compare the class with the schema of a running chain: a home, a local network, or a node's URL with "
+    "the token in $BFTKIT_TOKEN.",
+)
 @genesis_argument_option
 @json_option
 def check_app(
@@ -58,22 +65,60 @@ def check_app(
     source: Path | None,
     count: int,
     seed: int,
+    cluster: str | None,
     genesis_arguments: dict[str, Any],
     as_json: bool,
 ) -> int:
     """Check that the state machine MODULE:CLASS is deterministic.
 
     Runs the same commands under different hash seeds, clocks, time zones and locales, with snapshots and restarts in
-    between.
+    between. With a home as --cluster, the genesis arguments default to those of that home.
     """
     from bftkit.apps.replicated.loading import load_application
     from bftkit.testing.determinism.check import check_application
 
     machine = load_application(application)
+    compared, lines = dict[str, Any](), list[str]()
+    if cluster is not None:
+        differences, changes, founding = _compare(machine, cluster)
+        compared = {"schema": {"differences": differences, "changes": changes}}
+        if differences:
+            text = "\n  ".join([f"{application} cannot run on this chain:", *differences])
+            emit({"ok": False} | compared, printable(text), as_json=as_json)
+            return CHECK_FAILED
+        verdict_line = "can upgrade this chain; the upgrade" if changes else "has the schema of this chain"
+        lines = [printable("\n  ".join([f"{application} {verdict_line}", *changes]))]
+        genesis_arguments = founding | genesis_arguments
     commands = [] if source is None else encode_lines(machine, lines_of(source), NUMBERS)
     verdict = check_application(application, commands, count=count, seed=seed, genesis_arguments=genesis_arguments)
-    emit(_document(verdict, machine), _text(verdict, machine), as_json=as_json)
+    emit(_document(verdict, machine) | compared, "\n".join([*lines, _text(verdict, machine)]), as_json=as_json)
     return FINE if verdict.ok else CHECK_FAILED
+
+
+def _compare(machine: "TypedMachine", place: str) -> tuple[list[str], list[str], dict[str, Any]]:
+    """Return why a node would refuse the class, what the next upgrade would change, and the genesis arguments."""
+    from bftkit.apps.replicated import Governance
+    from bftkit.apps.replicated.model.schema import changes, differences
+    from bftkit.cli.replicated.options import Target
+    from bftkit.ops import homes_at
+
+    target = Target(urls=(place,)) if "://" in place else Target(home=Path(place))
+    with target.client() as client:
+        client.call(Governance.status)  # its barrier brings the node to the active version
+        schema, name = client.schema(target.timeout), client.status(timeout=target.timeout)["application"]
+    given = homes_at(target.path)[0].application().get("genesis_arguments", {}) if target.path else {}
+    taken = {parameter for _, each in machine.interface.genesis for parameter in each.parameters}
+    founding = {key: value for key, value in given.items() if key in taken}
+    if name != machine.interface.program.name:
+        return [f"the chain's application is named {name}, not {machine.interface.program.name}"], [], founding
+    try:
+        machine.schema.program_for(schema)
+    except ConfigurationError as error:
+        return [str(error)], [], founding
+    if (following := machine.schema.programs.get(schema.version + 1)) is None:
+        return [], [], founding
+    found = [*differences(schema, following.schema)]
+    return found, [f"sets the version to {following.version}", *changes(schema, following.schema)], founding
 
 
 def _document(verdict: "ApplicationVerdict", machine: "TypedMachine") -> dict[str, Any]:

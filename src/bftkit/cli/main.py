@@ -207,6 +207,7 @@ TASKS: Mapping[str, Mapping[str, str]] = {
         "call": "replicated.call:call",
         "watch": "replicated.call:watch",
         "token": "replicated.token:token",
+        "cluster": "replicated.cluster:cluster",
         "abci": "abci:abci",
         "check-app": "check_app:check_app",
     },

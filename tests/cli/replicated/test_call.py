@@ -6,12 +6,13 @@ import socket
 import ssl
 import stat
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 
 import pytest
 
 from bftkit import ConfigurationError, OutcomeUnknown
 from bftkit.apps.replicated import Client, encode_call
-from bftkit.apps.replicated.client.described import REPEATABLE_MS, DescribedClient, Method
+from bftkit.apps.replicated.client.described import DescribedClient, Method, expiry_of
 from bftkit.apps.replicated.execution.lanes import PERIOD_MS
 from bftkit.apps.replicated.model.procedures import procedure_of
 from bftkit.cli.applications import kind_of
@@ -116,10 +117,14 @@ def test_a_command_with_an_unknown_outcome_is_repeated_safely(cli, home, monkeyp
     assert cli("call", "balance", name).out == "5\n"
 
 
+def test_no_repeat_of_a_generated_key_outlives_the_first_result():
+    for now_ms, timeout_s in product((1_000, PERIOD_MS // 2, PERIOD_MS, 9 * PERIOD_MS), (1, 1e9)):
+        assert 1_000 < expiry_of(f"{'a' * 24}@1000", now_ms, timeout_s) < PERIOD_MS
+
+
 def test_a_repeat_does_not_run_once_the_first_result_may_be_gone(cli, home):
     with client_of(home) as client:
         lane, _, now_ms = client.new_key().partition("@")
-    assert REPEATABLE_MS < PERIOD_MS
     late = cli("call", "deposit", "late", 5, "--id", f"{lane}@{int(now_ms) - PERIOD_MS}")
     assert late.code == 3
     assert "check with a query" in late.err

@@ -27,6 +27,17 @@ _KEY = re.compile(r"[!-~]{1,255}")
 _DATED_KEY = re.compile(r"[0-9a-f]{24}@([0-9]{1,15})")
 
 
+def expiry_of(key: str, now_ms: int, timeout_s: float) -> int:
+    """Return when a call with an idempotency key expires, in Unix milliseconds.
+
+    The chain drops a result after an hour, and would then run a repeat again. A call with a key of `new_key` therefore
+    expires before that, however late it is sent.
+    """
+    expires_ms = now_ms + int(min(max(DEFAULT_LIFETIME_MS, 1_000 * timeout_s), REPEATABLE_MS))
+    dated = _DATED_KEY.fullmatch(key)
+    return min(expires_ms, int(dated[1]) + REPEATABLE_MS) if dated else expires_ms
+
+
 class Method(NamedTuple):
     """A command or query, as the chain's schema describes it."""
 
@@ -95,18 +106,10 @@ class DescribedClient(BlockingClient):
         return f"{secrets.token_hex(12)}@{self._client.now_ms()}"
 
     def submit_once(self, command: bytes, key: str, *, is_repeat: bool, timeout: float) -> bytes:
-        """Submit a command under an idempotency key, with the errors of `submit`, or of `submit_call` for a repeat.
-
-        The chain drops a result after an hour, and would then run a repeat again. A call with a key of `new_key`
-        therefore expires before that, however late it is sent.
-        """
+        """Submit a command under an idempotency key, with the errors of `submit`, or of `submit_call` for a repeat."""
         if not _KEY.fullmatch(key):
             raise ConfigurationError("an idempotency key has 1 to 255 visible ASCII characters")
-        now_ms = self._client.now_ms()
-        expires_ms = now_ms + int(min(max(DEFAULT_LIFETIME_MS, 1_000 * timeout), REPEATABLE_MS))
-        if dated := _DATED_KEY.fullmatch(key):
-            expires_ms = min(expires_ms, int(dated[1]) + REPEATABLE_MS)
-        call = Call("", key, 1, expires_ms, command)
+        call = Call("", key, 1, expiry_of(key, self._client.now_ms(), timeout), command)
         return value_of(_finish(self._client._order(call, timeout, is_repeat=is_repeat)))
 
     def answers(self, request: bytes, *, stale: bool) -> Generator[bytes, None, None]:

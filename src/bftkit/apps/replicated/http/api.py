@@ -296,7 +296,13 @@ class Api:
             "key": node.validator.public_key,
             "now_ms": node.now_ms(),
             "engine": status.engine.name,
+            "engine_options": status.engine.options,
+            "trusts_validators": status.trusts_validators,
             "limits": node.limits,
+            "nodes": [
+                {"key": key, "power": power, "is_heard": key in status.peers or key == node.validator.public_key}
+                for key, power in status.validators.items()
+            ],
         }
         shown = "height", "time_ms", "app_hash", "first_block", "is_catching_up", "power", "validators", "waiting_for"
         document |= {name: getattr(status, name) for name in shown}

@@ -203,7 +203,7 @@ class Governance:
         if change is None:
             self._withdraw(account)
             return 0
-        is_pending = (digest := _digest_of(change)) == (charter.pending and _digest_of(charter.pending))
+        is_pending = (digest := digest_of_change(change)) == (charter.pending and digest_of_change(charter.pending))
         if is_pending or (digest == charter.adopted and self._alters_nothing(change)):
             return 0  # the approval is late, and must not linger
         self._require_valid(change)
@@ -390,7 +390,7 @@ def _options_of(change: Change) -> dict[str, str]:
     return {name: repr(value) for name, value in change.engine_options.items()}
 
 
-def _digest_of(change: Change) -> bytes:
+def digest_of_change(change: Change) -> bytes:
     """Return a digest that does not depend on the order of a dictionary."""
     values = (asdict(change) | {"engine_options": _options_of(change)}).values()
     return digest_of("change", [sorted(each.items()) if isinstance(each, dict) else each for each in values])

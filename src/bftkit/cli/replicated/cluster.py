@@ -1,0 +1,301 @@
+"""`bftkit cluster`: show and change the validators, accounts, limits, engine and version of a class's chain."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import rich_click as click
+
+from bftkit.cli.home.options import toml_values
+from bftkit.cli.main import CommandGroup
+from bftkit.cli.options import F, Integer, Number, add_options, emit, named_values, print_progress
+from bftkit.cli.replicated.options import Target, target_options
+from bftkit.errors import ConfigurationError, NotReady, Rejected
+
+if TYPE_CHECKING:
+    from bftkit.apps.replicated import Change
+    from bftkit.cli.replicated.approvals import Accounts
+    from bftkit.ops.identity import Identity
+
+_NODE = click.Path(path_type=Path, exists=True)
+_without = click.option(
+    "--without",
+    multiple=True,
+    metavar="VALIDATOR",
+    help="Do not wait for the confirmation of this validator, which is down. May be repeated.",
+)
+
+
+def _approval_options(function: F) -> F:
+    options = [
+        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        click.option(
+            "--wait",
+            type=Number(min=0),
+            default=120,
+            show_default=True,
+            help="How long to wait for an adopted change to take effect, in seconds. With 0, do not wait.",
+        ),
+        target_options,
+    ]
+    return add_options(function, options)
+
+
+@click.group(cls=CommandGroup)
+def cluster() -> None:
+    """Govern the chain of a replicated class.
+
+    Each organization runs a command at its own node, and a change is adopted once enough accounts have approved it. On
+    a local network, one command acts for all accounts. Each command is safe to interrupt and to repeat.
+    """
+
+
+@contextmanager
+def _accounts(target: Target, known: Sequence["Identity"] = ()) -> Iterator["Accounts"]:
+    from bftkit.cli.replicated.approvals import Accounts
+    from bftkit.ops import homes_at
+
+    names = {each.public_key: each.name for each in known}
+    for home in homes_at(path) if (path := target.path) else ():
+        with suppress(ConfigurationError):
+            names[home.public_key()] = home.name
+    with target.clients() as clients:
+        yield Accounts(clients, names, target.timeout)
+
+
+@cluster.command()
+@target_options
+def status(as_json: bool, **where: Any) -> None:
+    """Show the validators and the accounts, and for whom each change waits."""
+    from bftkit.apps.replicated.model.json_values import json_form
+    from bftkit.cli.replicated import changes
+
+    with _accounts(Target(**where)) as accounts:
+        found, node, names = accounts.status, accounts.node, accounts.names
+    silent = changes.silent_in(node)
+    rule = "the class governs" if found.application_governs else f"a change needs {found.threshold} approvals"
+    lines = [f"version {found.version} on {node['engine']}; {rule}", f"accounts: {', '.join(found.accounts)}"]
+    lines += ["the migration to this version has failed"] * found.has_failed_migration
+    for key, power in sorted(found.validators.items(), key=lambda item: (names.get(item[0], ""), item[0])):
+        lines.append(f"validator {changes.label(key, names)}: power {power}{', not heard' * (key in silent)}")
+    listed = []
+    for change in [each for each, _ in changes.proposals_in(found).values()] + [*filter(None, [found.pending])]:
+        document, progress = accounts.progress(change)
+        listed.append(document)
+        lines += [*_shown(accounts, change), *progress]
+    document = json_form(found) | {"engine": node["engine"], "not_heard": silent, "changes": listed}
+    emit(document, "\n".join(lines), as_json=as_json)
+
+
+def _shown(accounts: "Accounts", change: "Change") -> list[str]:
+    from bftkit.cli.replicated.changes import described, id_of
+
+    return [f"change {id_of(change)}:", *(f"  {each}" for each in described(change, accounts.status, accounts.names))]
+
+
+def _carry_out(accounts: "Accounts", change: "Change", *, ask: bool, yes: bool, wait: float, as_json: bool) -> None:
+    """Show a change, approve it unless it is adopted, and print how far it has come."""
+    from bftkit.cli.replicated import changes
+
+    name, pending, missing = changes.id_of(change), accounts.status.pending, 0
+    if not accounts.is_done(change):
+        lines = _shown(accounts, change)
+        if not accounts.is_pending(change):
+            changes.require_quorum(change, accounts.status, accounts.node)
+            ended = _shown(accounts, pending) if pending is not None and change.needs_validators else []
+            lines += [f"it replaces the pending {ended[0]}", *ended[1:]] if ended else []
+            print_progress("\n".join(lines))
+            if (ask or ended) and not yes:
+                click.confirm("Approve?", abort=True, err=True)
+            missing = accounts.approve(change)
+        if not missing and (wait or not accounts.is_pending(change)):
+            accounts.wait(change, wait)
+    if missing or accounts.is_pending(change):
+        document, lines = accounts.progress(change)
+        lines += [f"the others run the same command, or: bftkit cluster approve {name}"] * bool(missing)
+        return emit(document, "\n".join(lines), as_json=as_json)
+    if change.version and accounts.status.has_failed_migration:
+        raise Rejected(f"version {accounts.status.version} runs, but its migration has failed; see the nodes' logs")
+    return emit({"id": name, "state": "done"}, "the change is in effect", as_json=as_json)
+
+
+def _validator(accounts: "Accounts", text: str) -> bytes:
+    """Return the key in a public.toml or a home, a whole key, or that of the validator whose key begins with `text`."""
+    from bftkit.ops.identity import Identity
+
+    if len(found := [key for key in accounts.status.validators if key.hex().startswith(text)]) == 1 and len(text) >= 8:
+        return found[0]
+    with suppress(ValueError):
+        if len(key := bytes.fromhex(text)) == 32:
+            return key
+    try:
+        return Identity.verified(text).public_key
+    except (ConfigurationError, OSError) as error:
+        raise ConfigurationError(f"expected a key, 8 digits of a validator's key, or a public.toml: {error}") from None
+
+
+@cluster.command()
+@click.argument("name", metavar="[ID]", required=False)
+@click.option("--add", multiple=True, type=_NODE, metavar="PUBLIC.toml", help="Add a validator and its account.")
+@click.option("--remove", multiple=True, type=_NODE, metavar="PUBLIC.toml", help="Remove a validator and its call key.")
+@click.option("--power", multiple=True, metavar="VALIDATOR=N", callback=named_values, help="Set a power. 0 removes.")
+@click.option(
+    "--account",
+    multiple=True,
+    metavar="NAME=KEY,...",
+    callback=named_values,
+    help="Set all call keys of an account. NAME=none removes it.",
+)
+@click.option("--threshold", type=Integer(min=0), metavar="N", help="Set the number of approvals. 0 is the default.")
+@click.option("--limit", multiple=True, metavar="NAME=N", callback=toml_values, help="Set a limit of the class.")
+@click.option("--engine", help="Swap the engine.")
+@click.option("--engine-option", multiple=True, metavar="NAME=VALUE", callback=toml_values, help="An option of it.")
+@_without
+@click.option("--cancel", is_flag=True, help="Approve the cancellation of the pending change.")
+@click.option("--withdraw", is_flag=True, help="Withdraw this account's approval.")
+@_approval_options
+def approve(
+    name: str | None, cancel: bool, withdraw: bool, yes: bool, wait: float, as_json: bool, **given: Any
+) -> None:
+    """Approve the change ID that another account has proposed, or propose one with options.
+
+    Without either, show the only proposal and ask. An account approves one change at a time, so this replaces its
+    earlier approval. VALIDATOR is a key, 8 digits of it, or a public.toml.
+    """
+    from bftkit.apps.replicated import Change
+    from bftkit.ops.identity import Identity
+
+    target = Target(**{each: given.pop(each) for each in Target.__dataclass_fields__})
+    is_built = any(value not in (None, (), {}) for value in given.values())
+    if sum([name is not None, cancel, withdraw, is_built]) > 1:
+        raise click.UsageError("Give only one of ID, --cancel, --withdraw and the options of a change.")
+    if yes and not (name or cancel or withdraw or is_built):
+        raise click.UsageError("--yes needs the ID, or it would approve whatever another account has proposed.")
+    given |= {each: [*map(Identity.verified, given[each])] for each in ("add", "remove")}
+    with _accounts(target, given["add"] + given["remove"]) as accounts:
+        if withdraw:
+            accounts.approve(None)
+            return emit({"state": "withdrawn"}, "the approval is withdrawn", as_json=as_json)
+        change = Change() if cancel else _built(accounts, given) if is_built else _proposed(accounts, name)
+        if is_built and change == Change():  # which would cancel the pending change
+            return emit({"state": "done"}, "the change is in effect", as_json=as_json)
+        return _carry_out(accounts, change, ask=not (cancel or is_built), yes=yes, wait=wait, as_json=as_json)
+
+
+def _proposed(accounts: "Accounts", name: str | None) -> "Change":
+    from bftkit.cli.replicated.changes import id_of, proposals_in
+
+    known = {each: change for each, (change, _) in proposals_in(accounts.status).items()}
+    if name is None:
+        if len(known) != 1:
+            raise Rejected(f"there are {len(known)} proposals; `bftkit cluster status` shows each with its ID")
+        return next(iter(known.values()))
+    known |= {id_of(each): each for each in [accounts.status.pending] if each is not None}
+    if name not in known:
+        raise Rejected("no proposal has this ID: it may be in effect or withdrawn; see `bftkit cluster status`")
+    return known[name]
+
+
+def _built(accounts: "Accounts", given: Mapping[str, Any]) -> "Change":
+    import msgspec
+
+    from bftkit.apps.replicated import Change
+    from bftkit.cli.replicated.changes import membership
+
+    parts = membership(accounts.status, given["remove"], given["add"])
+    try:
+        parts["validators"] |= {_validator(accounts, who): int(power) for who, power in given["power"]}
+        for name, keys in given["account"]:
+            parts["accounts"][name] = [] if keys == "none" else sorted(map(bytes.fromhex, keys.split(",")))
+        parts |= {"threshold": given["threshold"], "limits": given["limit"], "engine": given["engine"]}
+        parts |= {"engine_options": given["engine_option"], "without": _keys(accounts, given["without"])}
+        change = msgspec.convert(parts, Change)
+    except (ValueError, msgspec.ValidationError) as error:
+        raise ConfigurationError(f"invalid change: {error}") from None
+    if change.engine_options and not change.engine:
+        raise click.UsageError("--engine-option needs --engine.")
+    if change.without and not (change.needs_validators or given["add"] or given["remove"]):
+        raise click.UsageError("--without needs a change of the validators or the engine.")
+    return change
+
+
+def _keys(accounts: "Accounts", texts: Sequence[str]) -> list[bytes]:
+    return sorted({_validator(accounts, each) for each in texts})
+
+
+@cluster.command()
+@click.argument("version", type=Integer(min=2))
+@_without
+@_approval_options
+def upgrade(version: int, without: tuple[str, ...], yes: bool, wait: float, as_json: bool, **where: Any) -> None:
+    """Approve the upgrade of the class to VERSION.
+
+    The upgrade takes effect once each validator runs a program with that version, and all have the same schema. Check
+    the program first with `bftkit check-app --cluster`. A chain cannot be downgraded.
+    """
+    from bftkit.apps.replicated import Change
+
+    with _accounts(Target(**where)) as accounts:
+        if version < accounts.status.version:
+            raise Rejected(f"the chain runs version {accounts.status.version}, and cannot be downgraded")
+        change = Change(version=version, without=_keys(accounts, without))
+        _carry_out(accounts, change, ask=False, yes=yes, wait=wait, as_json=as_json)
+
+
+@cluster.command()
+@click.argument("old", type=_NODE)
+@click.argument("new", type=click.Path(path_type=Path))
+@click.option("--address", metavar="HOST:PORT", help="The address of a new home. The default has the next free ports.")
+@_approval_options
+def replace(old: Path, new: Path, address: str | None, yes: bool, wait: float, as_json: bool, **where: Any) -> None:
+    """Move the power and the account of the member OLD to NEW, in one change. Each is a public.toml or a home.
+
+    NEW first follows the chain as a full node. The power moves only when it has caught up, and a quorum of the next
+    validators has confirmed. If NEW lies in the directory of a local network, this command creates and starts it.
+    """
+    from bftkit.cli.replicated.changes import replacement, silent_in
+    from bftkit.ops import Home, LocalNetwork
+    from bftkit.ops.identity import Identity
+
+    target, leaving = Target(**where), Identity.verified(old)
+    network = None if target.path is None else Home(target.path)
+    is_local = network is not None and not network.config_file.exists() and Home(new).path.parent == network.path
+    is_local = is_local and not new.is_file()
+    if address is not None and not is_local:
+        raise click.UsageError("--address is only for a new home in a local network.")
+    try:
+        with _accounts(target, [leaving]) as accounts:
+            if is_local and leaving.public_key in accounts.status.validators:
+                _create_sibling(new, address)
+            joining = Identity.verified(new)
+            accounts.names = {joining.public_key: joining.name, **accounts.names}
+            if (change := replacement(accounts.status, leaving, joining)) is None:
+                return emit({"state": "done"}, "the change is in effect", as_json=as_json)
+            silent = silent_in(accounts.node)
+            if is_doubtful := bool(silent) and leaving.public_key not in silent:
+                print_progress(f"warning: this node hears {leaving.name}, but not {silent[0].hex()}")
+            if is_local:
+                LocalNetwork([Home(new)], detach=True).start()
+            return _carry_out(accounts, change, ask=is_doubtful, yes=yes, wait=wait, as_json=as_json)
+    except NotReady as error:
+        error.add_note("a replacement needs a quorum of the present validators; without one, see `genesis restart`")
+        raise
+
+
+def _create_sibling(path: Path, address: str | None) -> None:
+    """Create a home like the others of its local network, unless it exists, and let it join their chain."""
+    from bftkit.cli.applications import kind_of
+    from bftkit.ops import Home, homes_at
+    from bftkit.ops.addresses import Address, Ports
+    from bftkit.ops.founding import adopt_genesis, create_home
+    from bftkit.ops.identity import Identity
+
+    home = Home(path)
+    others = [each for each in homes_at(home.path.parent) if each.path != home.path]
+    peers, model = [Identity.verified(each.path) for each in others], others[0]
+    if not home.config_file.exists():
+        port = max(Address.parse(each.address).port for each in peers) + len(Ports._fields)
+        table = {name: value for name, value in model.application().items() if name not in ("account", "http")}
+        create_home(home, kind_of(model), table, home.path.name, address or f"127.0.0.1:{port}")
+    adopt_genesis(home, model.config().genesis, peers)
