@@ -12,7 +12,8 @@ import pytest
 
 from bftkit import ConfigurationError, OutcomeUnknown
 from bftkit.apps.replicated import Client, encode_call
-from bftkit.apps.replicated.client.described import DescribedClient, Method, expiry_of
+from bftkit.apps.replicated.client import described
+from bftkit.apps.replicated.client.described import DescribedClient, Method
 from bftkit.apps.replicated.execution.lanes import PERIOD_MS
 from bftkit.apps.replicated.model.procedures import procedure_of
 from bftkit.cli.applications import kind_of
@@ -119,7 +120,7 @@ def test_a_command_with_an_unknown_outcome_is_repeated_safely(cli, home, monkeyp
 
 def test_no_repeat_of_a_generated_key_outlives_the_first_result():
     for now_ms, timeout_s in product((1_000, PERIOD_MS // 2, PERIOD_MS, 9 * PERIOD_MS), (1, 1e9)):
-        assert 1_000 < expiry_of(f"{'a' * 24}@1000", now_ms, timeout_s) < PERIOD_MS
+        assert 1_000 < described.expiry_of(f"{'a' * 24}@1000", now_ms, timeout_s) < PERIOD_MS
 
 
 def test_a_repeat_does_not_run_once_the_first_result_may_be_gone(cli, home):
