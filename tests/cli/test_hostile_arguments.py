@@ -49,6 +49,7 @@ VALID_FOR = {
     "cluster approve": {"home": "homes/n0"},
     "cluster upgrade": {"home": "homes/n0", "version": "2"},
     "cluster replace": {"home": "homes/n0", "old": "homes/n0", "new": "homes/n0"},
+    "engine swap": {"path": "homes/n0"},
     "engine new": {"name": "fresh"},
 }
 

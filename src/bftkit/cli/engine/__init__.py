@@ -1,4 +1,4 @@
-"""`bftkit engine`: list, create and test engines.
+"""`bftkit engine`: list, swap, create and test engines.
 
 Start with `Engine.verbs`, which maps each subcommand to its module.
 """
@@ -17,6 +17,7 @@ class Engine(LazyGroup):
 
     verbs: ClassVar[Mapping[str, str]] = {
         "list": "engine:list_engines",
+        "swap": "engine.swap:swap_engine",
         "new": "engine.new:new_engine",
         "test": "engine.conformance:test_engine",
     }
@@ -24,7 +25,7 @@ class Engine(LazyGroup):
 
 @click.group(cls=Engine)
 def engine() -> None:
-    """List, create and test engines."""
+    """List, swap, create and test engines."""
 
 
 @click.command("list")

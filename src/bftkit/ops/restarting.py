@@ -1,0 +1,162 @@
+"""Give the stopped nodes of a halted chain the genesis that continues it, or take that genesis back.
+
+Only the replacement of the genesis file changes a node's chain, and no data is ever deleted. Each genesis has its own
+subdirectory in the data directory, so a key keeps its record of signatures whichever genesis it returns to.
+"""
+
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from bftkit.chain import Genesis, read_genesis, restart_genesis, write_genesis
+from bftkit.errors import BftkitError, StorageError
+from bftkit.ops.home import Home
+from bftkit.plain_file import replace_file
+
+FUTURE_MS = 60_000
+"""How far the last block may be ahead of the clock before a restart needs a new time. The chain waits that long."""
+
+
+@dataclass(frozen=True)
+class Restart:
+    """The new genesis, and the nodes that get it."""
+
+    genesis: Genesis
+    homes: list[Home]
+
+
+def restart(
+    homes: Sequence[Home],
+    *,
+    without: Collection[bytes] = (),
+    expected: str | None = None,
+    is_dry_run: bool = False,
+    **changes: Any,
+) -> Restart:
+    """Replace the genesis of stopped nodes, and keep the old one beside it. Repeating the call completes it.
+
+    Args:
+        homes: The nodes. In a local network, the validators in `without` are left as they are.
+        without: The lost or faulty validators.
+        expected: The hash that the new genesis must have, in hexadecimal.
+        is_dry_run: Whether to write nothing.
+        **changes: The other arguments of `restart_genesis`.
+
+    Raises:
+        BftkitError: A node is running, the nodes have different last blocks, or the result is not the expected one.
+            Nothing was written.
+    """
+    if len(homes) > 1:
+        homes = [home for home in homes if home.public_key() not in without] or homes
+    with _stopped(homes):
+        olds = {home: _last_started(home) for home in homes}
+        made = {
+            home: restart_genesis(replace(home.config(), genesis=old), home.public_key(), without=without, **changes)
+            for home, old in olds.items()
+        }
+        genesis = _common(made)
+        _check_time(genesis, has_time=changes.get("time_ms") is not None)
+        if expected not in (None, genesis.hash.hex()):
+            raise BftkitError(
+                f"the genesis after block {genesis.initial_height - 1} has the hash {genesis.hash.hex()}, not "
+                f"{expected}; compare that height and the options with the others; nothing was written"
+            )
+        for home in () if is_dry_run else homes:
+            _write(olds[home], kept_file(home, olds[home].restarts))
+            _forget_old_chain(home)
+            _write(genesis, home.genesis_file)
+    return Restart(genesis, list(homes))
+
+
+def undo(homes: Sequence[Home]) -> Restart:
+    """Return the stopped nodes with the latest restart to the genesis before it.
+
+    Raises:
+        BftkitError: A node is running, or has a block of the new chain, or there is no restart. Nothing was written.
+    """
+    configs = {home: home.config() for home in homes}
+    if not (latest := max(config.genesis.restarts for config in configs.values())):
+        raise BftkitError("the chain has not been restarted")
+    homes = [home for home, config in configs.items() if config.genesis.restarts == latest]
+    with _stopped(homes):
+        olds = {home: read_genesis(kept_file(home, latest - 1)) for home in homes}
+        for home in homes:
+            if _has_started(home, genesis := configs[home].genesis):
+                same: dict[str, Any] = {name: getattr(genesis, name) for name in ("engine", "validators")}
+                following = restart_genesis(configs[home], home.public_key(), swaps=(), **same)
+                if following.initial_height > genesis.initial_height:
+                    raise BftkitError(f"{home.name} has final blocks of the new chain, so it cannot go back")
+        for home in homes:
+            _write(olds[home], home.genesis_file)
+    return Restart(olds[homes[0]], homes)
+
+
+def kept_file(home: Home, restarts: int) -> Path:
+    """Return where a home keeps an earlier genesis, such as genesis.0.toml for the first."""
+    return home.genesis_file.with_suffix(f".{restarts}{home.genesis_file.suffix}")
+
+
+@contextmanager
+def _stopped(homes: Sequence[Home]) -> Iterator[None]:
+    """Refuse running nodes, and keep the others from starting."""
+    if running := [home.name for home in homes if home.is_running()]:
+        raise BftkitError(f"stop {', '.join(running)} first; a running node may still sign under its genesis")
+    with ExitStack() as claims:
+        for home in homes:
+            claims.enter_context(home.claim())
+        yield
+
+
+def _has_started(home: Home, genesis: Genesis) -> bool:
+    """Return whether a node has run under the genesis of a restart."""
+    return any(home.data_dir.glob(f"*.{genesis.hash.hex()[:8]}/blocks.db"))
+
+
+def _last_started(home: Home) -> Genesis:
+    """Return a home's genesis, or the one before it if the node has not run since that was replaced."""
+    genesis = home.config().genesis
+    if genesis.restarts and not _has_started(home, genesis):
+        if not (file := kept_file(home, genesis.restarts - 1)).exists():
+            raise StorageError(f"{home.name} has never run on this chain, so it has no last block", str(home.data_dir))
+        return read_genesis(file)
+    return genesis
+
+
+def _common(made: dict[Home, Genesis]) -> Genesis:
+    if len({genesis.hash for genesis in made.values()}) > 1:
+        stops = ", ".join(
+            f"{home.name} at height {each.initial_height - 1} with {each.restarts - 1} restarts"
+            for home, each in made.items()
+        )
+        raise BftkitError(
+            f"the nodes have different last blocks ({stops}); start them until their heights are equal, stop them, and "
+            "repeat the command; nothing was written"
+        )
+    return next(iter(made.values()))
+
+
+def _check_time(genesis: Genesis, *, has_time: bool) -> None:
+    if not has_time and (ahead_ms := genesis.time_ms - int(time.time() * 1_000)) > FUTURE_MS:
+        raise BftkitError(
+            f"the last block is {ahead_ms // 1_000:,} s ahead of this machine's clock, so the chain would stay halted; "
+            f"if the clock is right, agree on a time such as --time {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
+        )
+
+
+def _forget_old_chain(home: Home) -> None:
+    """Remove the settings that name an engine that may be dead, or a block that the new chain does not have."""
+    edits: dict[str, Any] = {"engine": None, "engine_options": None}
+    if isinstance(table := home.settings().get("state_sync"), dict):
+        edits["state_sync"] = table | {"trusted_height": None, "trusted_hash": None}
+    home.edit(**edits)
+
+
+def _write(genesis: Genesis, path: Path) -> None:
+    with TemporaryDirectory() as directory:
+        write_genesis(genesis, file := Path(directory, "genesis.toml"))
+        replace_file(path, file.read_bytes())
