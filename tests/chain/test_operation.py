@@ -430,7 +430,7 @@ class Salted(AsyncNotary):
 
 async def test_split_votes_halt_the_chain_until_a_new_genesis_under_the_same_id(caplog):
     def is_split() -> bool:
-        text = "a new genesis from restart_genesis, because the results for block 2 differ"
+        text = "a new genesis from `bftkit genesis restart`, because the results for block 2 differ"
         return all(validator.status().waiting_for == text for validator in chain.validators.values())
 
     async with (chain := LocalChain([Salted() for _ in range(4)], leader_timeout_ms=200)):
@@ -439,7 +439,7 @@ async def test_split_votes_halt_the_chain_until_a_new_genesis_under_the_same_id(
             application.salt = bytes(node % 2)
             application.pool.append(b"split")
         chain.wake()
-        await until(lambda: is_split() and "repair the applications, and use restart_genesis" in caplog.text)
+        await until(lambda: is_split() and "repair the applications, and restart the chain" in caplog.text)
     for application in chain.applications:
         application.salt = b""
     async with chain:  # the repair alone is not enough, because no key signs a second result

@@ -109,6 +109,8 @@ class _Inspection:
         file = self.home.genesis_file
         with self._noting():
             if not file.exists():
+                if self.kind and self.kind.writes_genesis(self.home):
+                    return
                 self.home.config()  # raises an error with the next step
             self.genesis = read_genesis(file)
             stated = _STATED_HASH.match(file.read_text(encoding="utf-8"))

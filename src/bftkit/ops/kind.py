@@ -56,6 +56,17 @@ class Kind(ABC):
         """
         return dict(values)
 
+    def writes_genesis(self, home: Home) -> bool:
+        """Check whether a node can start without genesis.toml, because it writes that file itself.
+
+        Args:
+            home: The node's directory.
+
+        Returns:
+            Whether the application names the first validators.
+        """
+        return False
+
     def finish_testnet(self, home: Home) -> None:  # noqa: B027 - optional
         """Add the conveniences of a testnet to a complete home, such as a token.
 

@@ -12,6 +12,8 @@ import pytest
 from bftkit import SigningKey, StorageError
 from bftkit.apps.abci import Response, client
 from bftkit.apps.abci.client import frame
+from bftkit.ops import Home
+from bftkit.ops.restarting import restart
 from tests.apps.abci.parts import Recorded, example, members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -386,3 +388,32 @@ async def test_a_cancelled_check_ends_before_the_next_block_is_executed(tmp_path
         assert len(node.application.calls("finalize_block")) == executed
         release.set()
         await node.validator.wait_for_height(executed + 1)
+
+
+async def test_a_restarted_chain_continues_without_a_lost_validator_and_serves_snapshots(tmp_path):
+    async with members(tmp_path, 2) as (node, lost):
+        for each in (node, lost):
+            await each.start()
+        height, key = await node.commit(b"a=1"), lost.home.key().public_key
+        for each in (node, lost):
+            await each.stop()
+        genesis = restart([Home(node.home.path)], without=[key]).genesis
+        # The application still counts the lost validator, and may update it.
+        node.application.edits["finalize_block"] = updates(0, key=key)
+        await node.start()
+        for number in range(5):
+            await node.commit(b"b=%d" % number)
+        assert len(node.application.calls("finalize_block")[-1].decided_last_commit.votes) == 1
+        assert (await node.rpc("validators", height=height + 2))["total"] == "1"
+        assert (await node.rpc("genesis"))["genesis"]["initial_height"] == "1"
+
+        lost.home.genesis_file.write_bytes(node.home.genesis_file.read_bytes())
+        lost.restart_application(empty=True)
+        await lost.start()
+        assert "the chain was restarted after height" in await lost.failure()
+        block, _ = await node.validator.block(genesis.initial_height)
+        Home(lost.home.path).edit(state_sync={"trusted_height": block.height, "trusted_hash": block.hash.hex()})
+        Home(node.home.path).edit(allowed_peers=[key.hex()])
+        await lost.start()
+        await lost.validator.wait_for_height(node.validator.status().height)
+        assert lost.application.state["values"] == node.application.state["values"]

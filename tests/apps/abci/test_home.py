@@ -56,6 +56,11 @@ def test_a_testnet_gives_its_validators_and_a_document_to_the_application(tmp_pa
         home.geneses()
 
 
+def test_the_genesis_may_be_left_to_the_first_start(home):
+    assert not home.genesis_file.exists()
+    assert run(["config", "check", str(home.path)]) == 0
+
+
 def test_a_reset_leaves_the_files_of_the_application(home):
     for name in ("application.db/000001.log", "priv_validator_state.json", "chain.0/blocks.db", "results.db"):
         (home.data_dir / name).parent.mkdir(parents=True, exist_ok=True)

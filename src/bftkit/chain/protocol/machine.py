@@ -389,7 +389,7 @@ class Machine:
             context.outputs.append(Report("unusable-engine", self.schedule_problem))
         if self.votes.next.is_split:
             text = f"the validators have different results for block {state.height + 1}, so it cannot become final"
-            context.outputs.append(Report("split-votes", f"{text}; repair the applications, and use restart_genesis"))
+            context.outputs.append(Report("split-votes", f"{text}; repair the applications, and restart the chain"))
         if proposals is not None:
             proposals.repair()
             if receivers is not None:

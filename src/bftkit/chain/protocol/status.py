@@ -204,7 +204,7 @@ def _what_consensus_lacks(machine: Machine, proposals: Proposals) -> tuple[str, 
     ordering, votes, keys = proposals.ordering, machine.votes, machine.state.validators.keys
     height, leader = machine.state.height + 1, [ordering.leader] if ordering.leader else []
     if votes.next.is_split:
-        return f"a new genesis from restart_genesis, because the results for block {height} differ", []
+        return f"a new genesis from `bftkit genesis restart`, because the results for block {height} differ", []
     if (result := machine.execution.result) is not None:
         voters = votes.next.of(result.hash)
         return f"votes for block {height}", [key for key in keys if key not in voters]

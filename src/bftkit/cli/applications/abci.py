@@ -34,6 +34,8 @@ def abci_home(home: Home) -> "AbciHome":
 class AbciKind(Kind):
     """Connects to the application at the address `abci`, and serves CometBFT's RPC."""
 
+    shared_settings = ("abci_version",)
+
     def create(self, home: Home, settings: Mapping[str, Any], ports: Ports) -> dict[str, Any]:
         """Adopt the key and the genesis of a CometBFT node, or copy the file that `genesis_json` names."""
         files = abci_home(home)
@@ -68,6 +70,10 @@ class AbciKind(Kind):
             if values[name] != own[name]:
                 raise ConfigurationError(f"this ABCI application needs a genesis with {name} = {own[name] or '[]'}")
         return own | dict(values)
+
+    def writes_genesis(self, home: Home) -> bool:
+        """Return whether the home has a `genesis.json` for `InitChain`."""
+        return abci_home(home).document_file.exists()
 
     def check(self, home: Home) -> list[str]:
         """Check the settings, the program in `command`, and that the two geneses belong together."""

@@ -27,12 +27,13 @@ class GenesisCommands(LazyGroup):
         "new": "home.genesis:new",
         "join": "home.genesis:join",
         "show": "home.genesis:show",
+        "restart": "home.restart:restart",
     }
 
 
 @click.group(cls=GenesisCommands)
 def genesis() -> None:
-    """Found a chain, or join one."""
+    """Found a chain, join one, or restart a halted one."""
 
 
 def _hash(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
@@ -41,9 +42,10 @@ def _hash(_: click.Context, __: click.Parameter, text: str | None) -> str | None
     return text and text.lower()
 
 
-_expect_option: Decorator = click.option(
+expect_option: Decorator = click.option(
     "--expect", metavar="HASH", callback=_hash, help="Write nothing unless the genesis has this hash."
 )
+"""The option with which an operator compares a genesis with that of the others."""
 
 
 def _require_hash(made: "Genesis", expected: str | None) -> None:
@@ -78,7 +80,7 @@ def _report(home: "Home", founders: Sequence["Identity"], warnings: list[str], *
 @click.argument("path", metavar="HOME", type=DIRECTORY)
 @click.argument("files", metavar="PUBLIC.toml...", nargs=-1, required=True, type=click.Path(path_type=Path))
 @genesis_options
-@_expect_option
+@expect_option
 @json_option
 def new(path: Path, files: tuple[Path, ...], expect: str | None, as_json: bool, **options: Any) -> int:
     """Write the genesis of a new chain into HOME, from the public.toml of all founders, including this one.
@@ -108,7 +110,7 @@ def new(path: Path, files: tuple[Path, ...], expect: str | None, as_json: bool, 
     metavar="HOST:PORT",
     help="A node that admits this one. May be repeated.",
 )
-@_expect_option
+@expect_option
 @click.option(
     "--trusted-height", type=Integer(min=1), help="Start from a snapshot, and trust the block at this height."
 )

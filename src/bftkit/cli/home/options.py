@@ -116,7 +116,11 @@ def application_options(function: F) -> F:
 
 def application_table(options: dict[str, Any]) -> dict[str, Any]:
     """Remove the values of `application_options` from a command's options, and return them as `[application]`."""
-    kinds = {"class": options.pop("class_name"), "factory": options.pop("factory"), "abci": "" if options.pop("abci") else None}
+    kinds = {
+        "class": options.pop("class_name"),
+        "factory": options.pop("factory"),
+        "abci": "" if options.pop("abci") else None,
+    }
     if len(given := {key: value for key, value in kinds.items() if value is not None}) != 1:
         raise click.UsageError(f"Give exactly one of {', '.join(f'--{key}' for key in kinds)}.")
     return given | dict(options.pop("settings"))

@@ -199,7 +199,7 @@ def test_split_votes_are_reported_and_not_cast_again():
     assert not lone.reports, "the others may still agree with this validator"
     lone.cast(lone.result(block, app_hash=b"other"), 2)
     lone.wait(2 * TIMEOUT)
-    assert "split-votes" in lone.codes and "restart_genesis" in status_of(lone.machine).waiting_for
+    assert "split-votes" in lone.codes and "genesis restart" in status_of(lone.machine).waiting_for
     assert (lone.sent(Vote), lone.height) == ([lone.vote(0, block)], 0)
 
 

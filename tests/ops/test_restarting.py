@@ -1,0 +1,202 @@
+"""`genesis restart` continues a chain that a plugin, a clock, the application or lost validators have halted."""
+
+import time
+from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import UTC, datetime
+
+import anyio
+import pytest
+from msgspec.structs import replace
+
+from bftkit import ApplicationError, SigningKey
+from bftkit.apps.replicated import Node
+from bftkit.apps.replicated.batteries import Counter
+from bftkit.chain import Executed, Validator, read_genesis
+from bftkit.cli.applications.replicated import call_key_of
+from bftkit.errors import ConfigurationError
+from bftkit.ops import restarting
+from bftkit.plugins import load_engine
+from tests.ops.commands import bftkit
+from tests.ops.networks import CLASS, FACTORY, new_testnet
+
+pytestmark = pytest.mark.anyio
+
+YEAR_S = 365 * 86_400
+DEAD_KEY = SigningKey(bytes(range(32))).public_key
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+class Steps:
+    """Makes blocks up to `limit`. `changes` has the further arguments of `Executed` by height, or an exception."""
+
+    def __init__(self):
+        self.height, self.limit, self.changes = 0, 0, {}
+
+    def tip(self):
+        return self.height
+
+    def propose(self, context):
+        return b"step" if context.height <= self.limit else None
+
+    def validate(self, block, pending):
+        return True
+
+    def execute(self, block):
+        if isinstance(changes := self.changes.get(block.height, {}), Exception):
+            raise changes
+        return Executed(block.height, **changes)
+
+    def commit(self, block, certificate):
+        self.height = block.height
+
+
+class Chain:
+    def __init__(self, directory, validators=1, full_nodes=0):
+        self.path = directory / "net"
+        self.homes = new_testnet(self.path, *FACTORY, validators=validators, full_nodes=full_nodes)
+        self.applications = [Steps() for _ in self.homes]
+
+    @asynccontextmanager
+    async def running(self, limit, nodes=None, **options):
+        async with AsyncExitStack() as stack:
+            validators = []
+            for node in nodes or range(len(self.homes)):
+                home, application = self.homes[node], self.applications[node]
+                application.limit = limit
+                validator = Validator(home.config(), home.key(), application, **options)
+                validators.append(await stack.enter_async_context(validator))
+            yield validators
+
+    async def reach(self, height, nodes=None, **options):
+        async with self.running(height, nodes, **options) as validators:
+            for validator in validators:
+                await validator.wait_for_height(height)
+            return validators[0].status()
+
+    def restart(self, *options, node=None, code=0):
+        return bftkit("genesis", "restart", self.path if node is None else self.homes[node].path, *options, code=code)
+
+    def files(self):
+        return {path: path.read_bytes() for path in self.path.glob("*/*.toml")}
+
+
+async def until(condition):
+    while not condition():
+        await anyio.sleep(0.01)
+
+
+async def test_another_engine_replaces_a_dead_plugin(tmp_path, monkeypatch):
+    chain = Chain(tmp_path)
+    chain.homes[0].edit(engine="hotstuff")
+    async with chain.running(0) as [validator]:
+        await validator.wait_for_height(1)
+    dead = replace(load_engine("hotstuff"), build=lambda *_: 1 / 0)
+    for module in ("validator", "restart"):
+        monkeypatch.setattr(
+            f"bftkit.chain.{module}.load_engine", lambda name: dead if name == "hotstuff" else load_engine(name)
+        )
+    chain.homes[0].edit(state_sync={"max_bytes": 9, "trusted_height": 1, "trusted_hash": "ab" * 32})
+    assert "hotstuff cannot run" in str(chain.restart(code=2))
+    chain.restart("--engine", "raft")
+    assert "engine" not in (settings := chain.homes[0].settings()) and settings["state_sync"] == {"max_bytes": 9}
+    chain.homes[0].edit(state_sync=None)
+    assert (await chain.reach(3)).engine.name == "raft"
+
+
+async def test_a_block_that_crashes_the_application_is_dropped(tmp_path):
+    chain = Chain(tmp_path)
+    chain.applications[0].changes[2] = ZeroDivisionError()
+    with pytest.raises(ApplicationError):
+        await chain.reach(2)
+    assert chain.restart()["initial_height"] == 2
+    async with chain.running(0) as [validator]:
+        await validator.barrier()
+        chain.applications[0].changes.clear()
+        chain.applications[0].limit = 2
+        validator.wake()
+        assert (await validator.block(2))[0].header.parent_hash == validator.config.genesis.hash
+
+
+async def test_organizations_with_split_results_each_restart_alone(tmp_path):
+    chain = Chain(tmp_path, 2)
+    chain.applications[1].changes[2] = {"app_hash": b"other"}
+    async with chain.running(2) as validators:
+        await until(lambda: all("genesis restart" in each.status().waiting_for for each in validators))
+        assert "stop n0 first" in str(chain.restart(node=0, code=1))
+    chain.applications[1].changes.clear()
+    old, before = chain.homes[0].genesis_file.read_bytes(), chain.files()
+    agreed = chain.restart("--dry-run", node=0)["hash"]
+    chain.restart("--expect", agreed, "--engine", "raft", node=1, code=1)
+    assert chain.files() == before
+    for node in range(2):
+        chain.restart("--expect", agreed, node=node)
+    assert (chain.homes[1].path / "genesis.0.toml").read_bytes() == old
+    await chain.reach(3)
+
+
+async def test_a_dead_set_of_validators_is_replaced(tmp_path):
+    chain = Chain(tmp_path)
+    chain.applications[0].changes[1] = {"validators": {DEAD_KEY: 1}}
+    await chain.reach(1)
+    chain.restart("--without", DEAD_KEY.hex(), code=2)
+    chain.restart("--without", DEAD_KEY.hex(), "--validator", "n0=5")
+    assert (await chain.reach(2)).power == 5
+
+
+async def test_lost_validators_are_left_out(tmp_path):
+    chain = Chain(tmp_path, 2)
+    await chain.reach(1)
+    assert chain.restart("--without", "n1")["written"] == ["n0"]
+    assert len((await chain.reach(2, [0])).validators) == 1
+
+
+async def test_a_node_that_is_behind_goes_back_and_catches_up(tmp_path):
+    chain = Chain(tmp_path, full_nodes=1)
+    await chain.reach(1)
+    await chain.reach(2, [0])
+    assert "n0 at height 2 with 0 restarts, n1 at height 1" in str(chain.restart(code=1))
+    assert chain.restart(node=0)["hash"] != chain.restart(node=1)["hash"]
+    async with chain.running(0):
+        pass
+    chain.restart("--undo")
+    await chain.reach(2)
+    chain.restart()
+    await chain.reach(3)
+    assert "cannot go back" in str(chain.restart("--undo", code=1))
+
+
+async def test_an_interrupted_restart_is_completed_by_the_same_command(tmp_path, monkeypatch):
+    chain = Chain(tmp_path, 2)
+    await chain.reach(1)
+    agreed, write = chain.restart("--dry-run")["hash"], restarting.replace_file
+    for count in range(4):
+        allowed = iter(range(count))
+
+        def fail_later(path, content, allowed=allowed):
+            if next(allowed, None) is None:
+                raise ConfigurationError("the disk is full")
+            write(path, content)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(restarting, "replace_file", fail_later)
+            chain.restart(code=2)
+    assert chain.restart()["hash"] == chain.restart()["hash"] == agreed
+    assert {read_genesis(home.path / "genesis.0.toml").restarts for home in chain.homes} == {0}
+
+
+async def test_a_class_whose_time_is_in_the_future_gets_the_true_time(tmp_path):
+    [home] = new_testnet(tmp_path / "net", *CLASS, validators=1)
+
+    async def count(ahead_s):
+        options = {"call_key": call_key_of(home), "clock": lambda: time.time() + ahead_s}
+        async with Node(home.config(), home.key(), Counter(), **options) as node:
+            return await node.within(120).call(Counter.add, 1)
+
+    assert [await count(0), await count(YEAR_S)] == [1, 2]
+    assert "--time 2" in str(bftkit("genesis", "restart", home.path, code=1))
+    bftkit("genesis", "restart", home.path, "--time", datetime.now(UTC).isoformat())
+    assert await count(0) == 3
