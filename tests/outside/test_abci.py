@@ -142,4 +142,4 @@ def test_the_page(page):
     page.replacements["PORT=26656"] = f"PORT={base_port()}"
     page.run()
     assert page.shell("grep -c 'executed again' again.log").strip() == "1"
-    assert "Traceback" not in page.shell("cat *.log")
+    assert "Traceback" not in page.shell("cat *.log net/*/node.log")
