@@ -34,6 +34,7 @@ EXEMPT = {
         "chain.protocol.consensus.engines",
         "spec.options_type",
     ): "the options have a bounded length, and the kit checks their ranges",
+    ("ops.swapping", "load_engine(name).options_type"): "the same options, in a response of a bounded length",
     ("chain.protocol.light_client", "kind"): "it checks a header or certificate that the caller has already decoded",
     ("ops.status", "kind"): "a response of a bounded length, to which a newer node may add",
     ("chain.validator", "Any"): "the details of an event, which it has just encoded",

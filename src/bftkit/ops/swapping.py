@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from bftkit.chain import EngineChoice, StatusDocument, check_genesis
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.ops.home import Home
 from bftkit.ops.status import fetch_events, fetch_status
@@ -115,7 +116,7 @@ class Swap:
         """Compare an engine's name and options with the choice. An option with its default counts as missing."""
         name, _, options = text.partition(" ")
         if name == self.choice.name:
-            with suppress(ValueError, RecursionError):
+            with suppress(*DECODE_ERRORS):
                 decode = msgspec.json.Decoder(load_engine(name).options_type).decode
                 return bool(decode(options or "{}") == decode(self.choice.options))
         return False
