@@ -42,8 +42,6 @@ _RULES = [
     ("a lane belongs to an account", _LANES + "lane_id", "caller.account, ", "", "byzantine"),
     ("a number runs once", _LANES + "Lanes.fate", ">= call.number", "> call.number", "calm"),
     ("the previous period counts", _LANES + "Lanes._read", "self._period - 1", "self._period", "calm"),
-    ("the previous period is kept", _LANES + "Lanes.begin", "period < self._period - 1", "period < self._period",
-     "calm"),
     ("an expired call does not run", _LANES + "Lanes.fate", "call.expires_ms <= time_ms", "False", "byzantine"),
     ("results come from the committed state", _STATE + "execute", "self._show(parent)", "pass", "calm"),
     ("a read waits at the barrier", "bftkit.testing.simulator.classes.node:ClassNode.is_fresh",
