@@ -9,6 +9,7 @@ EXTRAS = {
     "google": "abci",
     "httptools": "http",
     "matplotlib": "plots",
+    "opentelemetry": "otel",
     "pkcs11": "hsm",
     "psutil": "cli",
     "py_arkworks_bls12381": "bls",

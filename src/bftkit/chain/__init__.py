@@ -10,6 +10,7 @@ state machine. `validator.py` drives it with a transport and a store. `__init__.
 * `monitoring/`: the log lines, the events, and the HTTP port for the status and the probes.
 * `deferred.py`: the adapter for applications that apply only final blocks.
 * `mempool.py`, `metrics.py`, `verification.py`, `restart.py`: the mempool, metrics, the light client, hard restarts.
+* `durations.py`: the histogram with which the runtime and the store measure.
 * `event_loop.py`, `forks.py`: callbacks in the event loop; descriptors that forked children must close.
 """
 

@@ -6,6 +6,7 @@ from .keys.hsm import create_token_key as create_token_key
 from .mempool import Mempool as Mempool, Receipt as Receipt
 from .monitoring.document import StatusDocument as StatusDocument
 from .monitoring.event_log import ValidatorEvent as ValidatorEvent
+from .monitoring.traces import BlockTraces as BlockTraces
 from .network.memory import MemoryNetwork as MemoryNetwork
 from .network.transport import Transport as Transport
 from .protocol.application import (

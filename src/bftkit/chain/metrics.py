@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from copy import copy
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -75,12 +76,17 @@ class ValidatorCollector(Collector):
         chain_id: The value of the label `chain_id`.
         read: Returns the status, or None if the validator is stopped or its event loop is blocked.
         gives_way: Returns whether the validator with a public key may take this one's place.
+        measured: Further metrics, which do not depend on the status.
     """
 
     def __init__(
-        self, chain_id: str, read: Callable[[], ValidatorStatus | None], gives_way: Callable[[bytes], bool]
+        self,
+        chain_id: str,
+        read: Callable[[], ValidatorStatus | None],
+        gives_way: Callable[[bytes], bool],
+        measured: Collector,
     ) -> None:
-        self._chain_id, self._read = chain_id, read
+        self._chain_id, self._read, self._measured = chain_id, read, measured
         self.gives_way: Callable[[bytes], bool] = gives_way
 
     def register(self, registry: CollectorRegistry, key: bytes) -> None:
@@ -97,7 +103,12 @@ class ValidatorCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
-        return self._families(self._read())
+        yield from self._families(self._read())
+        for family in map(copy, self._measured.collect()):
+            labels = {"chain_id": self._chain_id}
+            samples = (each for each in family.samples if each.name != f"{family.name}_created")
+            family.samples = [each._replace(labels=labels | each.labels) for each in samples]
+            yield family
 
     def _families(self, status: ValidatorStatus | None) -> Iterator[Metric]:
         live = GaugeMetricFamily("bftkit_chain_live", "1 if the validator runs and answers.", labels=["chain_id"])

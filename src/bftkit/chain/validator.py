@@ -38,6 +38,7 @@ from bftkit.chain.protocol.state_sync import lacks_state
 from bftkit.chain.protocol.status import ValidatorStatus
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.chain.runtime.driver import Caller, Driver, Notice, WorkerThread, clocks
+from bftkit.chain.runtime.measurements import Measurements
 from bftkit.chain.runtime.work import work
 from bftkit.chain.runtime.workers import Workers, workers_for
 from bftkit.chain.storage.interface import Storage
@@ -51,9 +52,12 @@ from bftkit.plugins import load_engine
 from bftkit.signatures import SignatureVerifier, SigningKey, check_signature_rules
 
 if TYPE_CHECKING:
+    from opentelemetry.trace import TracerProvider
     from prometheus_client import CollectorRegistry
+    from prometheus_client.registry import Collector
 
     from bftkit.chain.monitoring.document import StatusDocument
+    from bftkit.chain.monitoring.traces import BlockTraces
     from bftkit.chain.network.tls import TlsTransport
 
 MAX_DETAILS_BYTES = 4_096
@@ -157,6 +161,9 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._log, self._report = self._reporter.log, self._reporter.report
         self._monitor_address: str | None = None
         self._mempool = mempool
+        self._measurements, self._collectors = Measurements(self._reporter.faults), list["Collector"]()
+        self.traces: BlockTraces | None = None
+        """The tracer and the spans of recent blocks, after `export_traces`."""
         self._link: MempoolLink | None = None
         self._find_engine: Callable[[str], EngineSpec] = cache(load_engine)
         self._machine: Machine | None = None
@@ -414,9 +421,35 @@ class Validator(anyio.AsyncContextManagerMixin):
         from prometheus_client import REGISTRY
 
         from bftkit.chain.metrics import ValidatorCollector
+        from bftkit.chain.monitoring.measured_metrics import MeasuredMetrics
 
-        collector = ValidatorCollector(self._config.genesis.chain_id, self._status_for_any_thread, self._gives_way)
+        measured = MeasuredMetrics(self._measurements, self.public_key, self._config.data_dir, self._collectors)
+        chain_id = self._config.genesis.chain_id
+        collector = ValidatorCollector(chain_id, self._status_for_any_thread, self._gives_way, measured)
         collector.register(REGISTRY if registry is None else registry, self.public_key)
+
+    def add_metrics(self, *collectors: "Collector") -> None:
+        """Serve the application's metrics with this node's, at the monitor port and in `export_metrics`.
+
+        Args:
+            *collectors: Such as `prometheus_client.Counter(..., registry=None)`. Each name must be new. The samples
+                get the label `chain_id`, and are read in the thread of the scrape.
+        """
+        self._collectors.extend(collectors)
+
+    def export_traces(self, provider: "TracerProvider | None" = None) -> None:
+        """Make an OpenTelemetry span for each block from now on, with its stages and the application's calls.
+
+        Args:
+            provider: By default, OpenTelemetry's global one. Its span processor must not block.
+
+        Raises:
+            ConfigurationError: The package `opentelemetry-api` is missing.
+        """
+        from bftkit.chain.monitoring.traces import BlockTraces
+
+        self.traces = BlockTraces(provider)
+        self._measurements.on_block = self.traces._record  # noqa: SLF001 - it is not for applications
 
     def _gives_way(self, key: bytes) -> bool:
         """Return whether this validator has stopped, or has a successor although it has never run."""
@@ -583,15 +616,19 @@ class Validator(anyio.AsyncContextManagerMixin):
     def _start(
         self, machine: Machine, verifier: SignatureVerifier, disk: WorkerThread, caller: Caller, tasks: TaskGroup
     ) -> None:
-        store, config, self._tasks = self._store, self._config, tasks
-        self._outboxes = outboxes = Outboxes(self._transport, store, tasks, self._report)
+        store, config, measurements = self._store, self._config, self._measurements
+        measurements.syncs = store.syncs
+        self._outboxes = outboxes = Outboxes(self._transport, store, tasks, self._report, measurements.count)
+        self._tasks = tasks
         self._announce(machine)
         self._reporter.start(machine)
         count = workers_for(cores()) if config.workers == "auto" else config.workers
         self._workers = Workers(count, partial(self._report, "worker-failed"))
         ingress = Ingress(machine, count, verifier.add)
         after_turn = partial(self._after_turn, machine)
-        self._driver = Driver(ingress, store, disk, caller, outboxes, self._clocks, self._perform, after_turn)
+        self._driver = Driver(
+            ingress, store, disk, caller, outboxes, self._clocks, self._perform, after_turn, measurements
+        )
         if self._mempool is not None and machine.intake is not None:
             self._link = MempoolLink(self._mempool, machine.intake, self._workers, self._driver.submit)
             caller.admit = self._link.admitter()
@@ -601,6 +638,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         tasks.start_soon(self._driver.receive, self._transport)
         tasks.start_soon(self._reporter.watch, machine, self._watcher.check if self._watcher else None)
         tasks.start_soon(self._workers.run)
+        tasks.start_soon(measurements.sample_lag)
 
     def _perform(self, output: Notice) -> None:
         if isinstance(output, events.Report):

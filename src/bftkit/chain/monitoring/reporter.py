@@ -3,6 +3,7 @@
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -59,6 +60,8 @@ class Reporter:
     ) -> None:
         self._config, self._key, self._clock, self._surroundings = config, key, clock, surroundings
         self.events: EventLog = EventLog()
+        self.faults: Counter[str] = Counter()
+        """The reported faults by kind. The kinds are constants in the code, so no peer can add one."""
         self.reading_s: float = 0.0
         """The CPU time that the event loop has spent on statuses for other threads."""
         self._machine: Machine | None = None
@@ -115,6 +118,7 @@ class Reporter:
 
     def report(self, code: str, text: str, peer: bytes | None = None, level: int = logging.WARNING) -> None:
         """Log a fault unless one of its kind was logged recently. Each validator's faults count separately."""
+        self.faults[code] += 1
         is_validator = peer is not None and self._machine is not None and peer in self._machine.state.validators
         now, topic = time.monotonic(), (code, peer if is_validator else None)
         if now >= self._reported.get(topic, now):

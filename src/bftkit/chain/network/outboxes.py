@@ -52,9 +52,16 @@ class Outboxes:
     """The queues in front of a transport."""
 
     def __init__(
-        self, transport: Transport, store: ChainStore, tasks: TaskGroup, report: Callable[[str, str], None]
+        self,
+        transport: Transport,
+        store: ChainStore,
+        tasks: TaskGroup,
+        report: Callable[[str, str], None],
+        count: Callable[[str, int], None],
     ) -> None:
         self._transport = transport
+        self._count = count
+        """Counts a message, given whether it is "sent" or "unsent", and its size."""
         self._try_send: Callable[[bytes, bytes], bool] = getattr(transport, "try_send", lambda peer, data: False)
         """Sends without a task, if the transport can."""
         self.charge: Callable[[bytes, float], None] = getattr(transport, "charge", lambda *_: None)
@@ -78,6 +85,8 @@ class Outboxes:
         for peer in list(self._transport.peers()) if peers is None else peers:
             if peer in self._outboxes or not self._try_send(peer, data):
                 self._enqueue(peer, data)
+            else:
+                self._count("sent", len(data))
 
     def _enqueue(self, peer: bytes, data: bytes) -> None:
         outbox = self._outbox_of(peer)
@@ -86,6 +95,9 @@ class Outboxes:
                 self._tasks.start_soon(self._send, peer, outbox)
             outbox.messages.append(data)
             outbox.size += len(data)
+            self._count("sent", len(data))
+        else:
+            self._count("unsent", len(data))
 
     def serve(self, serve: Serve) -> None:
         """Queue a peer's request, unless the peer has too many."""
@@ -110,6 +122,7 @@ class Outboxes:
             serve = next(iter(outbox.requests.values()))
             with self._losing(peer):
                 if peer in self._transport.peers() and (data := await self._reply(serve)):
+                    self._count("sent", len(data))
                     async with outbox.sending:
                         await self._transport.send(peer, data)
             del outbox.requests[serve.request]

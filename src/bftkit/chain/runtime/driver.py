@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
 from queue import SimpleQueue
+from time import monotonic
 from typing import Any, cast
 
 import anyio
@@ -20,6 +21,7 @@ from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Application
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.mempool.intake import describe
+from bftkit.chain.runtime.measurements import Measurements
 from bftkit.chain.runtime.scheduled_call import ScheduledCall
 from bftkit.chain.storage.store import ChainStore
 from bftkit.core.ids import PUBLIC_KEY_BYTES
@@ -238,9 +240,10 @@ class Driver:
         read_clocks: Returns the monotonic time and the Unix time, in milliseconds.
         perform: Performs the outputs for workers, the key, submitters, readers and operators.
         after_turn: Is called when a turn's outputs have been performed.
+        measurements: Receives the times of the turns, the flushes and the application's calls.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913, PLR0917 - the driver exists to join these parts
         self,
         ingress: Ingress,
         store: ChainStore,
@@ -250,7 +253,9 @@ class Driver:
         read_clocks: Callable[[], tuple[int, int]],
         perform: Callable[[Notice], None],
         after_turn: Callable[[], None],
+        measurements: Measurements,
     ) -> None:
+        self._measurements, self._flush_began = measurements, 0.0
         self._ingress, self._store, self._disk, self._caller = ingress, store, disk, caller
         self._read_clocks = read_clocks
         self._outboxes, self._perform, self._after_turn = outboxes, perform, after_turn
@@ -284,6 +289,7 @@ class Driver:
                 raise ConfigurationError(f"receive must return the sender's public key as 32 bytes, not {peer!r:.200}")
             self.submit(events.Received(peer, bytes(data)))
             self._input_bytes += len(data)
+            self._measurements.count("received", len(data))
             while len(self._inputs) >= MAX_TURN_MESSAGES or self._input_bytes >= ingress.most_bytes or ingress.is_full:
                 await self._has_room.wait()
 
@@ -302,10 +308,12 @@ class Driver:
             if peers != self._peers:
                 self._peers = peers
                 inputs.insert(0, events.Connected(peers))
-        self._charged_at = time.thread_time()
-        self._held = self._store.stage(self._ingress.turn(inputs, *now))
+        self._charged_at, began = time.thread_time(), monotonic()
+        outputs = self._ingress.turn(inputs, *now)
+        self._measurements.on_turn(self._ingress.machine, outputs, began)
+        self._held = self._store.stage(outputs)
         if self._store.needs_flush:
-            self._is_flushing = True
+            self._is_flushing, self._flush_began = True, monotonic()
             self._disk.submit(self._store.flush, self._on_flushed)
         else:
             self._perform_held()
@@ -326,7 +334,9 @@ class Driver:
             if isinstance(output, events.Send):
                 self._outboxes.send(output.peers, output.data)
             elif isinstance(output, events.Call):
-                self._caller.call(str(output.__struct_config__.tag), self._store.arguments_of(output), self._on_answer)
+                name, arguments = str(output.__struct_config__.tag), self._store.arguments_of(output)
+                self._measurements.on_call(name, arguments)
+                self._caller.call(name, arguments, self._on_answer)
             elif isinstance(output, events.Cancel):
                 self._caller.cancel(output.answer)
             elif isinstance(output, events.Serve):
@@ -343,6 +353,7 @@ class Driver:
 
     def _on_flushed(self, _: None, error: BaseException | None) -> None:
         self._is_flushing = False
+        self._measurements.flushes.add(monotonic() - self._flush_began)
         self._resume(None, error)
 
     def _on_answer(self, value: object, error: BaseException | None) -> None:
@@ -350,6 +361,7 @@ class Driver:
             self._resume(events.Answered(None, error), None)
         else:
             self._resume(events.Answered(value), error)
+        self._measurements.on_answer(has_failed=error is not None)
 
     def _resume(self, event: events.Input | None, error: BaseException | None) -> None:
         self._failure = self._failure or error

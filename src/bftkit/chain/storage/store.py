@@ -2,6 +2,7 @@
 
 import os
 import re
+import time
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -12,6 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import astuple, replace
 
+from bftkit.chain.durations import Durations
 from bftkit.chain.protocol.block import PIECE_BYTES, Block, Certificate, FinalBlock, Header, is_detached, piece_offset
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.events import (
@@ -155,6 +157,8 @@ class ChainStore:
         """The snapshot that is being downloaded."""
         self._downloaded: list[Downloaded] = []
         self._key = key
+        self.syncs: dict[str, Durations] = {"log": Durations(), "blocks": Durations()}
+        """How long it has taken to write and sync each file."""
         if not create and not storage.exists(join(self.directory, BLOCKS_FILE)):
             raise StorageError(f"no blocks found in {self.directory!r}", self.directory)
         make_durable_directory(storage, self.directory)
@@ -323,8 +327,10 @@ class ChainStore:
     def _commit(self, blobs: dict[int, bytes], first_block: int, deleted_bytes: int) -> None:
         """Store blobs durably, and delete about `deleted_bytes` of the blocks below `first_block`."""
         self._signers = signers_after(self._signers, self._key, self.state, self._log.durable_index)
+        began = time.monotonic()
         blocks = self._delete(blobs | {_SIGNERS: _encoded(self._signers)}, first_block, deleted_bytes)
         self._database.sync()
+        self.syncs["blocks"].add(time.monotonic() - began)
         self._files.prune(blocks)
 
     def _delete(self, blobs: dict[int, bytes], first_block: int, deleted_bytes: int) -> list[Block]:
@@ -352,9 +358,12 @@ class ChainStore:
         self._growth, self._growth_limit = 0, max(self._least_growth, sum(map(len, payloads)))
 
     def _write(self, payloads: list[bytes]) -> None:
+        began = time.monotonic()
         for payload in payloads:
             self._log.append(_RECORD_KIND, 0, payload)
         self._log.flush_and_sync()
+        if payloads:
+            self.syncs["log"].add(time.monotonic() - began)
 
     @property
     def log_bytes(self) -> int:

@@ -200,7 +200,11 @@ async def test_the_status_the_schema_and_the_metrics():
         assert decode_schema((await site.get("/schema")).content) == site.node.program.schema
         await site.get("/status", "wrong")
         metrics = (await site.get("/metrics")).text
-        for line in ("bftkit_chain_height{", 'responses_total{code="unauthorized"} 1', "bftkit_http_connections 1"):
+        for line in (
+            "bftkit_chain_height{",
+            ',code="unauthorized"} 1',
+            f'connections{{chain_id="{genesis.chain_id}"}} 1',
+        ):
             assert line in metrics
 
 

@@ -86,7 +86,8 @@ async def test_silent_connections_displace_neither_a_websocket_nor_a_new_caller(
             await rest_of(reader)
         assert result_of(await site.call("deposit", name="al", amount=1)) == 1
         assert (await message_of(socket))["events"]
-        assert "bftkit_http_connections 8.0" in (await site.get("/metrics")).text
+        line = f'bftkit_http_connections{{chain_id="{site.cluster.genesis.chain_id}"}} 8.0'
+        assert line in (await site.get("/metrics")).text
 
 
 async def test_a_new_connection_displaces_the_oldest_idle_one_of_the_larger_group():

@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl
 
 import anyio
 import msgspec
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Gauge, generate_latest
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
@@ -21,12 +21,14 @@ from bftkit.apps.replicated.http.config import HttpConfig
 from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES, connection_of
 from bftkit.apps.replicated.http.description import JSON, KEY_PATTERN, MSGPACK, describe
 from bftkit.apps.replicated.http.documents import Version, failure_in, result_json
+from bftkit.apps.replicated.http.metrics import HttpMetrics, metrics_of
 from bftkit.apps.replicated.http.problems import PROBLEM_JSON, Problem, ProblemCode, problem_of
 from bftkit.apps.replicated.http.streams import Stream, Streams
 from bftkit.apps.replicated.http.tokens import READ, RELAY
 from bftkit.apps.replicated.http.users import User, Users
 from bftkit.apps.replicated.model.json_values import json_form
 from bftkit.apps.replicated.model.procedures import BUILT_IN, Procedure
+from bftkit.apps.replicated.node.call_meter import decode_method
 from bftkit.apps.replicated.node.node import Node
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import CommandFailed, NotReady, Rejected, TransactionRejected
@@ -50,15 +52,6 @@ Route = Callable[[Request, User, str], Awaitable[Response]]
 """Answers a request. The string is the part of the path after the route's name."""
 
 
-class _Method(msgspec.Struct, array_like=True):
-    """The start of an encoded call."""
-
-    name: str
-
-
-_decode_method = msgspec.msgpack.Decoder(_Method).decode
-
-
 class Api:
     """Serves one node."""
 
@@ -80,11 +73,9 @@ class Api:
             "schema": (("GET",), (), self._schema),
             "openapi.json": (("GET",), (), self._openapi),
         }
-        self.registry: CollectorRegistry = CollectorRegistry()
-        node.validator.export_metrics(self.registry)
-        self._responses = Counter("bftkit_http_responses", "The responses, by code.", ["code"], registry=self.registry)
-        streams = Gauge("bftkit_http_websockets", "The open WebSockets.", registry=self.registry)
-        streams.set_function(lambda: len(self.streams.open))
+        self._registry, self._scrapes = CollectorRegistry(), anyio.CapacityLimiter(1)
+        node.validator.export_metrics(self._registry)
+        self.metrics: HttpMetrics = metrics_of(node.validator)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request or one WebSocket."""
@@ -108,7 +99,7 @@ class Api:
 
     def _problem(self, request: HTTPConnection, error: Exception) -> Problem:
         problem = problem_of(error)
-        self._responses.labels(problem.code.name.lower()).inc()
+        self.metrics.responses.labels(problem.code.name.lower()).inc()
         if offence := _OFFENCES.get(problem.code):
             connection_of(request.scope).report(offence, f"{str(problem)!r:.200}")
         elif problem.code is ProblemCode.DEFECT:
@@ -123,9 +114,11 @@ class Api:
                     response = self._probe(request.scope["path"])
                 else:
                     user = admission.enter_context(self._admitted(request))
+                    if self._node.validator.traces is not None:
+                        admission.enter_context(_callers_trace(request))
                     response = await self._route(request, user)
                     admission.enter_context(user.holding(len(response.body)))
-                self._responses.labels("ok").inc()
+                self.metrics.responses.labels("ok").inc()
             except ClientDisconnect:
                 raise
             except Exception as error:
@@ -318,7 +311,8 @@ class Api:
         return Response(self._description[1], media_type=JSON)
 
     async def _metrics(self, *_: object) -> Response:
-        return Response(generate_latest(self.registry), media_type=CONTENT_TYPE_LATEST)
+        text = await anyio.to_thread.run_sync(generate_latest, self._registry, limiter=self._scrapes)  # reads the disk
+        return Response(text, media_type=CONTENT_TYPE_LATEST)
 
     def _probe(self, path: str) -> Response:
         """Answer without a token, and therefore without any detail."""
@@ -373,10 +367,24 @@ class Api:
         await self.streams.follow(stream, partial(user.require_method, procedure), send)
 
 
+@contextmanager
+def _callers_trace(request: Request) -> Iterator[None]:
+    """Make the span in the header `traceparent` the current one. The caller's `tracestate` and baggage are ignored."""
+    from opentelemetry import context
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    headers = {"traceparent": request.headers.get("traceparent", "")[:128]}
+    token = context.attach(TraceContextTextMapPropagator().extract(headers, context.Context()))
+    try:
+        yield
+    finally:
+        context.detach(token)
+
+
 def _authorize(user: User, procedure: Procedure, call: bytes) -> None:
     """Raise a Problem unless the user may make an encoded call. The node runs the method in these bytes."""
     try:
-        name = _decode_method(call).name
+        name = decode_method(call).name
     except DECODE_ERRORS:
         raise Problem(ProblemCode.MALFORMED, "a call is a msgpack array that starts with the method's name") from None
     if name != procedure.name:

@@ -74,7 +74,7 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
             "pass `call_key` to the Node, or `account` if the key was added later"
         )
     api, connections = _parts(node, config)
-    with _listen(config) as listener, single_error():
+    with _listen(config) as listener, single_error(), api.metrics.counting(connections.open, api.streams.open):
         host, port = split_address(config.listen)[0], listener.getsockname()[1]
         try:
             async with anyio.create_task_group() as sockets:
@@ -96,20 +96,17 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
 
 def _parts(node: Node, config: HttpConfig) -> "tuple[Api, Connections]":
     """Build the parts that need the extra."""
-    from prometheus_client import Gauge
     from starlette.middleware.cors import CORSMiddleware
 
     from bftkit.apps.replicated.http.api import Api
     from bftkit.apps.replicated.http.connections import Connections
 
     api = Api(node, config)
-    headers = "Authorization", "Idempotency-Key", "Bftkit-Number", "Bftkit-Expires"
+    headers = "Authorization", "Idempotency-Key", "Bftkit-Number", "Bftkit-Expires", "traceparent"
     application = CORSMiddleware(api, [*config.origins], ("GET", "POST"), headers) if config.origins else api
     paths = [Path(each) for each in (config.tls_certificate, config.tls_key, config.tls_client_ca) if each is not None]
     tls = WatchedFiles(paths, partial(_tls_context, config)) if paths else None
     connections = Connections(application, config.max_connections, tls)
-    gauge = Gauge("bftkit_http_connections", "The open connections.", registry=api.registry)
-    gauge.set_function(lambda: len(connections.open))
     return api, connections
 
 

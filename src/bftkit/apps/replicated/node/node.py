@@ -26,6 +26,7 @@ from bftkit.apps.replicated.model.machine import state_machine_of
 from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.application import ClassApplication
+from bftkit.apps.replicated.node.call_meter import CallMeter
 from bftkit.apps.replicated.node.events import EventBlock, EventFeed, TypedEvents
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import first_change, parse_skip
@@ -168,6 +169,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             config, key, served, transport=transport, mempool=served.mempool, clock=clock
         )
         """The validator, for its status, its blocks, its metrics and hot swaps."""
+        self._meter = CallMeter(self.validator, lambda: self.procedures)
         self._lanes = LanePool()
         self._sender: Sender | None = None
 
@@ -217,9 +219,11 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             TransactionRejected: This node's key may not sign the call.
         """
         self._require_short(command, ErrorCode.COMMAND_TOO_LARGE)
-        result = await self._running().order(call := self._lanes.new_call(command, self.now_ms(), timeout), timeout)
-        self._lanes.release(call)
-        return value_of(result)
+        with self._meter.measure("command", command) as measured:
+            order = partial(self._running().order, timeout=timeout, on_block=measured.link)
+            result = await order(call := self._lanes.new_call(command, self.now_ms(), timeout))
+            self._lanes.release(call)
+            return value_of(result)
 
     async def submit_call(self, call: Call, *, timeout: float = 10.0) -> bytes:
         """Sign a call for a name in this node's account, and wait for its result. A repetition gets the first result.
@@ -251,7 +255,8 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             raise TransactionRejected("this node has no account, so it cannot sign for a name")
         sender = self._running()
         try:
-            return value_of(await sender.order(call, timeout))
+            with self._meter.measure("command", call.command) as measured:
+                return value_of(await sender.order(call, timeout, measured.link))
         except NotReady:
             raise OutcomeUnknown("the call has no result yet, and this node could not send it in time", call) from None
 
@@ -278,14 +283,15 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         (transaction,) = await self._application.mempool.check([data])  # it keeps the verdict for the submission
         if len(transaction.calls) > self.limits.max_calls_per_block:
             raise TransactionRejected("the transaction has more calls than max_calls_per_block")
-        with anyio.move_on_after(timeout), suppress(NotReady):
-            if not self._has_signer(transaction):
-                with suppress(NoQuorum):
-                    await self.validator.barrier()  # this node may lack the block that has added the key
+        with self._meter.measure("transaction") as measured:
+            with anyio.move_on_after(timeout), suppress(NotReady):
                 if not self._has_signer(transaction):
-                    raise TransactionRejected(not_a_signer(transaction))
-            return await sender.relay(data, transaction)
-        raise OutcomeUnknown("the transaction has no result yet; its calls may still be executed, at most once")
+                    with suppress(NoQuorum):
+                        await self.validator.barrier()  # this node may lack the block that has added the key
+                    if not self._has_signer(transaction):
+                        raise TransactionRejected(not_a_signer(transaction))
+                return await sender.relay(data, transaction, measured.link)
+            raise OutcomeUnknown("the transaction has no result yet; its calls may still be executed, at most once")
 
     def _has_signer(self, transaction: Transaction) -> bool:
         return transaction.account in ("", self._state.committed.share_of(transaction))
@@ -326,8 +332,9 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             NotReady: The timeout has expired, the query was interrupted, or the node is not running.
         """
         self._require_short(request, ErrorCode.QUERY_TOO_LARGE)
-        await self._catch_up(timeout, stale=stale)
-        return await self._read(request, name)
+        with self._meter.measure("query", request):
+            await self._catch_up(timeout, stale=stale)
+            return await self._read(request, name)
 
     async def answers(self, request: bytes, *, stale: bool = False, name: str = "") -> AsyncGenerator[bytes, None]:
         """Follow an encoded query, with the errors of `query`. The node runs equal queries once for each block.

@@ -47,6 +47,7 @@ _logger = logging.getLogger("bftkit.application")
 @dataclass(eq=False)
 class _Waiter:
     call: Call
+    on_block: Callable[[int], None] | None
     outcome: Outcome = None
     is_sent: bool = False
     has_ended: anyio.Event = field(default_factory=anyio.Event)
@@ -82,15 +83,17 @@ class Sender:
         self._flights, self._has_news, self._is_closed = 0, anyio.Event(), False
         self._has_landed = anyio.Event()
 
-    async def order(self, call: Call, timeout: float) -> Result:
+    async def order(self, call: Call, timeout: float, on_block: Callable[[int], None] | None = None) -> Result:
         """Send a call, and return its result once this node has committed it.
+
+        `on_block` gets the height of each committed block in which this node's transaction has carried the call.
 
         Raises:
             OutcomeUnknown: The call has been sent, and then the timeout has expired or the node has stopped.
             NotReady: Likewise, but this attempt has not sent it.
             CallConflict, CallExpired, QuotaExceeded, TransactionRejected: The call does not run.
         """
-        waiter = _Waiter(call)
+        waiter = _Waiter(call, on_block)
         try:
             if not self._is_closed:
                 self._waiters[waiter] = self._queue[waiter] = None
@@ -109,7 +112,7 @@ class Sender:
             raise OutcomeUnknown(f"the command has no result: {reason}; it may still be executed, at most once", call)
         raise NotReady(f"the command was not executed: {reason}", is_final=self._is_closed)
 
-    async def relay(self, data: bytes, transaction: Transaction) -> list[Result]:
+    async def relay(self, data: bytes, transaction: Transaction, on_block: Callable[[int], None]) -> list[Result]:
         """Submit a signed transaction until all its calls have results.
 
         Raises:
@@ -118,7 +121,7 @@ class Sender:
             NotReady: The node has stopped.
         """
         while True:
-            outcomes = await self._deliver(data, transaction)
+            outcomes = await self._deliver(data, transaction, [on_block])
             if error := next((each for each in outcomes if isinstance(each, Exception)), None):
                 if all(type(each) is type(error) for each in outcomes):
                     raise error
@@ -130,12 +133,17 @@ class Sender:
                 return [each for each in outcomes if each is not None and not isinstance(each, Exception)]
             await anyio.sleep(RETRY_S)
 
-    async def _deliver(self, data: bytes, transaction: Transaction) -> list[Outcome]:
+    async def _deliver(
+        self, data: bytes, transaction: Transaction, listeners: list[Callable[[int], None]]
+    ) -> list[Outcome]:
         """Wait until a transaction has left the mempool, or one of its calls has an outcome. Return all outcomes."""
         receipt = await self._chain.mempool.submit(data)
         while True:  # a block may run only some of the calls, whose callers must not wait for the others
             with anyio.move_on_after(LOOKUP_S) as waiting, suppress(TransactionRejected):
-                await receipt.finalized()  # after a rejection another mempool may have it, so only the state decides
+                # After a rejection another mempool may have the transaction, so only the state decides.
+                height = await receipt.finalized()
+                for on_block in listeners:
+                    on_block(height)
             outcomes = await self._chain.outcomes(transaction)
             if not waiting.cancelled_caught or any(each is not None for each in outcomes):
                 break
@@ -201,7 +209,8 @@ class Sender:
 
     async def _fly(self, data: bytes, transaction: Transaction, waiters: list[_Waiter]) -> None:
         with suppress(NotReady):  # the node is stopping, and `close` ends the calls
-            for waiter, outcome in zip(waiters, await self._deliver(data, transaction), strict=True):
+            outcomes = await self._deliver(data, transaction, [each.on_block for each in waiters if each.on_block])
+            for waiter, outcome in zip(waiters, outcomes, strict=True):
                 if outcome is not None and type(outcome) is not OutcomeUnknown:  # which only a lookup's length causes
                     waiter.outcome = outcome
                     waiter.has_ended.set()

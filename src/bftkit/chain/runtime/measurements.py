@@ -1,0 +1,150 @@
+"""Time the blocks and the application's calls from outside the state machine, which has no clock of its own."""
+
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from time import monotonic
+from typing import Any, NamedTuple
+
+import anyio
+
+from bftkit.chain.durations import Durations
+from bftkit.chain.protocol import events
+from bftkit.chain.protocol.block import Block
+from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.protocol.messages import Proposal
+
+STAGES = ("accept", "order", "execute", "certify", "commit")
+"""The stages of a block. Each begins when the one before it has ended, and the first when a proposal arrives."""
+
+CALLS = ("propose", "validate", "execute", "commit", "admit", "export", "restore")
+
+DIRECTIONS = ("sent", "received", "unsent")
+
+MAX_CALLS = 16
+"""Number of calls that are kept for one height. A faulty leader can cause any number."""
+
+LAG_INTERVAL_S = 0.5
+"""Interval at which the delay of the event loop is sampled."""
+
+
+class Interval(NamedTuple):
+    """A stage or a call, with its monotonic times in seconds."""
+
+    name: str
+    began: float
+    ended: float
+
+
+class Timeline:
+    """What has happened at one height, from its first proposal on. So it includes the time that a failed leader costs.
+
+    A block that this node has fetched with its certificate has only the stages `execute` and `commit`.
+    """
+
+    def __init__(self, began: float) -> None:
+        self.began: float = began
+        self.ended: float = began
+        self.stages: dict[str, Interval] = {}
+        self.calls: deque[Interval] = deque(maxlen=MAX_CALLS)
+
+
+class Measurements:
+    """The durations and counts since a validator's start."""
+
+    def __init__(self, faults: Mapping[str, int]) -> None:
+        self.stages: dict[str, Durations] = {name: Durations() for name in STAGES}
+        self.calls: dict[str, Durations] = {name: Durations() for name in CALLS}
+        self.blocks: Durations = Durations()
+        self.flushes: Durations = Durations()
+        self.syncs: dict[str, Durations] = {}
+        """The store's histograms, once it is open."""
+        self.lag: Durations = Durations()
+        self.messages: dict[str, int] = dict.fromkeys(DIRECTIONS, 0)
+        self.message_bytes: dict[str, int] = dict.fromkeys(DIRECTIONS, 0)
+        self.faults: Mapping[str, int] = faults
+        self.payload_bytes: int = 0
+        self.leader_changes: int = 0
+        self.on_block: Callable[[Block, Timeline], None] | None = None
+        """Is called when the application has committed a block."""
+        self._timelines: dict[int, Timeline] = {}
+        """The heights above the last committed one, of which a validator opens at most `depth`."""
+        self._leader: bytes | None = None
+        self._call: tuple[str, Any, float] = "", None, 0.0
+        """The outstanding call's method, its first argument, and when it began."""
+        self._proposed: dict[int, Interval] = {}
+        """The last call of `propose`, by its height. It belongs to a block only if this node proposes one."""
+
+    def count(self, direction: str, size: int) -> None:
+        """Count a message."""
+        self.messages[direction] += 1
+        self.message_bytes[direction] += size
+
+    def on_turn(self, machine: Machine, outputs: Sequence[events.Output], began: float) -> None:
+        """Note the stages that a turn has ended."""
+        now, final = monotonic(), range(0)
+        for output in outputs:
+            if type(output) is events.Validate:
+                self._open(machine, output.block, began)
+            elif type(output) is events.Write and type(output.record) is Proposal:
+                self._end("accept", self._open(machine, output.record.block, began), now)
+            elif type(output) is events.Store:
+                final = range(final.start or output.blocks[0].block.height, output.state.height + 1)
+        ordering = machine.ordering
+        for height, timeline in self._timelines.items():
+            if ordering and height <= ordering.ordered[0] and len(timeline.stages) == 1 and "accept" in timeline.stages:
+                self._end("order", timeline, now)
+            if height in final:
+                self._end("certify", timeline, now)
+        if ordering and (leader := ordering.leader) and leader != self._leader:
+            self.leader_changes += self._leader is not None
+            self._leader = leader
+
+    def _open(self, machine: Machine, block: Block, turn_began: float) -> Timeline:
+        if (timeline := self._timelines.get(block.height)) is None:
+            candidate = machine.proposals.candidates.get(block.hash) if machine.proposals else None
+            has_waited = candidate is not None and candidate.arrived_at < machine.context.now
+            began = candidate.arrived_at / 1_000 if candidate and has_waited else turn_began
+            timeline = self._timelines[block.height] = Timeline(began)
+        if block.proposer == machine.context.key and (call := self._proposed.pop(block.height, None)):
+            timeline.calls.append(call)
+        return timeline
+
+    def _end(self, stage: str, timeline: Timeline, now: float) -> None:
+        if stage not in timeline.stages:
+            timeline.stages[stage] = Interval(stage, timeline.ended, now)
+            self.stages[stage].add(now - timeline.ended)
+            timeline.ended = now
+
+    def on_call(self, name: str, arguments: tuple[Any, ...]) -> None:
+        """Note that a call of the application begins."""
+        self._call = name, arguments[0], monotonic()
+
+    def on_answer(self, *, has_failed: bool) -> None:
+        """Note that the call has ended."""
+        (name, subject, began), now = self._call, monotonic()
+        self._call = "", None, 0.0  # the argument may be a large block
+        self.calls[name].add(now - began)
+        if name == "propose":
+            self._proposed = {subject.height: Interval(name, began, now)}
+        elif name == "restore":
+            self._timelines.clear()
+        elif isinstance(subject, Block) and not has_failed:
+            timeline = self._timelines.get(subject.height) or self._timelines.setdefault(
+                subject.height, Timeline(began)
+            )
+            timeline.calls.append(Interval(name, began, now))
+            if name != "validate":
+                self._end(name, timeline, now)
+            if name == "commit":
+                self._timelines = {height: each for height, each in self._timelines.items() if height > subject.height}
+                self.blocks.add(now - timeline.began)
+                self.payload_bytes += len(subject.payload)
+                if self.on_block is not None:
+                    self.on_block(subject, timeline)
+
+    async def sample_lag(self) -> None:
+        """Measure how late the event loop wakes a task, until cancelled."""
+        while True:
+            due = anyio.current_time() + LAG_INTERVAL_S
+            await anyio.sleep_until(due)
+            self.lag.add(max(0.0, anyio.current_time() - due))
