@@ -376,7 +376,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         """
         return self._reporter.document(self.status())
 
-    def events(self, after: int = 0) -> AsyncIterator[ValidatorEvent]:
+    def events(self, after: int = 0) -> AsyncGenerator[ValidatorEvent, None]:
         """Follow what this validator logs. It keeps 1,024 events, and drops those of the most frequent kind first.
 
         Args:
@@ -558,7 +558,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         config = self._config
         storage = await finish_in_thread(storage_at, config.data_dir)
         disk, opened, failure = WorkerThread(), ExitStack(), None
-        caller = Caller(self._application, partial(self._log, logging.WARNING))
+        self._caller = caller = Caller(self._application, partial(self._log, logging.WARNING))
 
         def open_store() -> None:
             self._store = opened.enter_context(closing(ChainStore(storage, config.genesis, self.public_key)))
@@ -634,8 +634,8 @@ class Validator(anyio.AsyncContextManagerMixin):
             caller.admit = self._link.admitter()
         self._is_running = True
         self._driver.submit(events.Configured(self._config.engine_choice))
-        tasks.start_soon(self._driver.turns.run)
-        tasks.start_soon(self._driver.receive, self._transport)
+        tasks.start_soon(self._reporter.noting_failure, self._driver.turns.run)
+        tasks.start_soon(self._reporter.noting_failure, partial(self._driver.receive, self._transport))
         tasks.start_soon(self._reporter.watch, machine, self._watcher.check if self._watcher else None)
         tasks.start_soon(self._workers.run)
         tasks.start_soon(measurements.sample_lag)
@@ -643,6 +643,8 @@ class Validator(anyio.AsyncContextManagerMixin):
     def _perform(self, output: Notice) -> None:
         if isinstance(output, events.Report):
             self._report(output.code, output.text, output.peer)
+            if output.code == "slow-call" and (stack := self._caller.take_stack()):
+                self._reporter.log_stack(f"the application is in:\n{stack}")
         elif isinstance(output, events.Fresh):
             self._fresh = output
             self._has_passed.notify()

@@ -4,7 +4,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
@@ -93,6 +93,16 @@ class Reporter:
         self.log(logging.INFO, "start", text, details={"genesis_hash": genesis.hash.hex()})
         self.after_turn(machine)
 
+    async def noting_failure(self, task: Callable[[], Awaitable[object]]) -> None:
+        """Run a task whose error stops the validator. The event comes before the program's block is cancelled."""
+        try:
+            await task()
+        except Exception as error:
+            self.log(
+                logging.INFO, "failure", f"stopping after {(kind := type(error).__name__)}", details={"error": kind}
+            )
+            raise
+
     def stop(self, error: Exception | None) -> None:
         """Log the last event. The error is raised to the program, which logs it if it wants to."""
         if self._machine is not None:
@@ -116,6 +126,10 @@ class Reporter:
             with suppress(RuntimeError):  # the event loop has ended
                 self._call_soon(self._has_logged.notify)
 
+    def log_stack(self, text: str) -> None:
+        """Log lines of source code. They are not an event, because the monitor port serves those to anyone."""
+        log_event(_logger, logging.WARNING, short(self._key), "stack", text)
+
     def report(self, code: str, text: str, peer: bytes | None = None, level: int = logging.WARNING) -> None:
         """Log a fault unless one of its kind was logged recently. Each validator's faults count separately."""
         self.faults[code] += 1
@@ -126,7 +140,7 @@ class Reporter:
             self._reported = recent | {topic: now + REPORT_INTERVAL_S}
             self.log(level, code, text, peer)
 
-    async def follow(self, after: int) -> AsyncIterator[ValidatorEvent]:
+    async def follow(self, after: int) -> AsyncGenerator[ValidatorEvent, None]:
         """Yield the kept events with a higher number, and then each new one, until the validator has stopped."""
         while after < self.events.last or not self._has_stopped:
             if after >= self.events.last:
@@ -187,7 +201,8 @@ class Reporter:
     def after_turn(self, machine: Machine) -> None:
         """Log a restored snapshot, and new validators and engines."""
         if self._was_syncing and machine.syncing is None:
-            self.log(logging.INFO, "state-sync", f"restored the snapshot at height {machine.first_block - 1}")
+            text = f"restored the snapshot at height {machine.first_block - 1}"
+            self.log(logging.INFO, "state-sync", text, details={"snapshot_height": machine.first_block - 1})
         self._was_syncing = machine.syncing is not None
         validators, engine = machine.state.validators, machine.state.engine
         before, self._epoch = self._epoch, (validators, engine)

@@ -4,6 +4,8 @@ A turn is a callback of the event loop, not a task, because a task switch costs 
 """
 
 import inspect
+import sys
+import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable
@@ -36,6 +38,8 @@ PEERS_INTERVAL_MS = 20
 STOP_TIMEOUT_S = 10.0
 """How long a stop waits for `execute`, `commit` or `restore` before it cancels the call."""
 
+_STACK_FRAMES = 12
+
 Notice = events.Work | events.Sign | events.Outcome | events.Fresh | events.Unanswered | events.Report
 """The outputs for workers, the key, submitters, readers and operators."""
 
@@ -66,12 +70,15 @@ class WorkerThread:
     def __init__(self) -> None:
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Done] | None] = SimpleQueue()
         self._call_soon = partial(thread_safe_caller(), callback_context().run)
+        self.ident: int = 0
+        """The thread's identifier, once it runs."""
 
     async def run(self) -> None:
         """Run jobs until `stop`. Cancellation waits for that."""
         await anyio.to_thread.run_sync(self._work, limiter=anyio.CapacityLimiter(1))
 
     def _work(self) -> None:
+        self.ident = threading.get_ident()
         while job := self._jobs.get():
             try:
                 self._call_soon(job[1], job[0](), None)
@@ -108,6 +115,9 @@ class Caller:
         """The method that was called last."""
         self._scope = anyio.CancelScope()
         """Encloses that call, as far as it is a coroutine."""
+        self._awaited: Any = None
+        """That coroutine, while it runs."""
+        self._has_shown_stack = False
         self._answer: object = None
         self._error: BaseException | None = None
         """What `execute` or `commit` has raised. The validator may stop before its machine has seen that."""
@@ -133,13 +143,25 @@ class Caller:
         if self._thread is not None and not self._stopping.is_set():
             method = self.admit if name == "admit" and self.admit else getattr(self._application, name)
             start = self._start if inspect.iscoroutinefunction(method) else self._thread.submit
-            self._name, self._scope = name, anyio.CancelScope()
+            self._name, self._scope, self._has_shown_stack = name, anyio.CancelScope(), False
             start(partial(method, *arguments), finish)
 
     def cancel(self, answer: object) -> None:
         """Cancel the running call, which then has this answer. A plain method cannot be interrupted."""
         self._answer = answer
         self._scope.cancel()
+
+    def take_stack(self) -> str:
+        """Return the lines at which the running call is. After the first time for a call, return an empty string."""
+        if self._has_shown_stack or self._thread is None:
+            return ""
+        self._has_shown_stack, awaited, frames = True, self._awaited, []
+        while frame := getattr(awaited, "cr_frame", None):
+            frames.append((frame, frame.f_lineno))
+            awaited = awaited.cr_await
+        if self._awaited is None and (frame := sys._current_frames().get(self._thread.ident)):  # noqa: SLF001
+            frames = [*traceback.walk_stack(frame)][::-1]
+        return "".join(traceback.StackSummary.extract(iter(frames[-_STACK_FRAMES:])).format()).rstrip()
 
     def _start(self, function: Callable[[], Any], done: Done) -> None:
         self._pending = function, done
@@ -205,12 +227,14 @@ class Caller:
             with self._scope, foreign_cancellation():
                 result: object = function()
                 while inspect.isawaitable(result):
+                    self._awaited = result
                     result = await result
                 value = result
         except Exception as error:
             done(None, error)
         else:
             done(self._answer if value is None and self._scope.cancel_called else value, None)
+        self._awaited = None
 
     async def _limit_stop(self) -> None:
         """Cancel the last call: at once, unless it changes the application's state. Then report what still runs."""
