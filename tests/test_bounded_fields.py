@@ -19,7 +19,7 @@ TRUSTED = {
     "the node's own files": (
         *("chain.storage.store", "apps.abci.genesis", "apps.abci.home", "apps.abci.store"),
         *("apps.replicated.node.state", "apps.replicated.state.store", "apps.replicated.model.indexes.backfill"),
-        "apps.replicated.http.tokens",
+        *("apps.replicated.http.tokens", "ops.audit.entry"),
     ),
     "types of the application, within the limits on commands and rows": tuple(
         f"apps.replicated.{name}"

@@ -4,6 +4,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from bftkit.chain import Validator
+from bftkit.ops.audit.recorder import audit_log
+from bftkit.ops.health.process import process_health
 from bftkit.ops.home import Home
 
 
@@ -20,4 +22,5 @@ async def operate(validator: Validator, home: Home) -> AsyncIterator[None]:
     Yields:
         Nothing, once the tools have started.
     """
-    yield
+    async with audit_log(validator, home), process_health(validator):
+        yield

@@ -4,6 +4,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from typing import Any
 from urllib.parse import parse_qsl
 
 import anyio
@@ -18,7 +19,7 @@ from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result
 from bftkit.apps.replicated.http.config import HttpConfig
-from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES, connection_of
+from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES, STRANGER, connection_of
 from bftkit.apps.replicated.http.description import JSON, KEY_PATTERN, MSGPACK, describe
 from bftkit.apps.replicated.http.documents import Version, failure_in, result_json
 from bftkit.apps.replicated.http.metrics import HttpMetrics, metrics_of
@@ -47,6 +48,9 @@ _OFFENCES = {
     ProblemCode.TRANSACTION_REJECTED: "has sent an invalid transaction",
 }
 """The problems for which the log names the user."""
+
+_REFUSALS = ProblemCode.UNAUTHORIZED, ProblemCode.FORBIDDEN
+"""Those that are also events of the validator, for the audit log."""
 
 Route = Callable[[Request, User, str], Awaitable[Response]]
 """Answers a request. The string is the part of the path after the route's name."""
@@ -101,7 +105,12 @@ class Api:
         problem = problem_of(error)
         self.metrics.responses.labels(problem.code.name.lower()).inc()
         if offence := _OFFENCES.get(problem.code):
-            connection_of(request.scope).report(offence, f"{str(problem)!r:.200}")
+            connection = connection_of(request.scope)
+            if connection.report(offence, f"{str(problem)!r:.200}") and problem.code in _REFUSALS:
+                details: dict[str, Any] = {"address": connection.address, "code": problem.code.name.lower()}
+                if problem.code is ProblemCode.FORBIDDEN and connection.user != STRANGER:
+                    details["account"] = self._node.account
+                self._node.validator.record("token-refused", f"{connection.user} {offence}", **details)
         elif problem.code is ProblemCode.DEFECT:
             connection_of(request.scope).report("has met an internal error", error=error)
         return problem

@@ -60,7 +60,9 @@ class Connection:
     """
 
     def __init__(self, owner: "Connections", address: str) -> None:
-        self._owner, self._address = owner, address
+        self._owner = owner
+        self.address: str = address
+        """The peer's IP address."""
         self.user: str = STRANGER
         """The user of the last admitted request."""
         self.deadline: float = math.inf
@@ -75,9 +77,9 @@ class Connection:
         self.transport: asyncio.WriteTransport | None = None
         self._posted = bytearray()
 
-    def report(self, offence: str, detail: str = "", error: Exception | None = None) -> None:
-        """Name this connection's user in the log."""
-        self._owner.report(self.user, offence, f"from {self._address}{detail and ': '}{detail}", error)
+    def report(self, offence: str, detail: str = "", error: Exception | None = None) -> bool:
+        """Name this connection's user in the log, and return True, unless the offence has been logged recently."""
+        return self._owner.report(self.user, offence, f"from {self.address}{detail and ': '}{detail}", error)
 
     def abort(self, offence: str) -> None:
         """Report an offence, and close the connection."""
@@ -246,11 +248,12 @@ class Connections:
             connection.lifetime.cancel()
         self._reported = {key: until for key, until in self._reported.items() if until > now}
 
-    def report(self, offender: str, offence: str, detail: str, error: Exception | None = None) -> None:
+    def report(self, offender: str, offence: str, detail: str, error: Exception | None = None) -> bool:
         """Log an offence, unless it has been logged recently. Only `detail` may depend on what a stranger has sent."""
-        if (offender, offence) not in self._reported:
+        if is_new := (offender, offence) not in self._reported:
             self._reported[offender, offence] = time.monotonic() + REPORT_INTERVAL_S
             _logger.warning("%s %s (%s)", offender, offence, detail, exc_info=error)
+        return is_new
 
     async def end_requests(self, grace_s: float) -> None:
         """Wait for the requests in flight, and cancel those that take longer than `grace_s`."""

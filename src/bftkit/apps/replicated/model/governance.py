@@ -416,6 +416,12 @@ BUILT_IN_PROCEDURES: Final[Mapping[str, Procedure]] = {each.name: each for each 
 _COMMANDS, _QUERIES = (Calls(BUILT_IN_PROCEDURES.values(), kind) for kind in ("command", "query"))
 
 
+def approval_in(call: bytes) -> tuple[Change | None] | None:
+    """Return the argument of a valid call of a built-in command, if that command is `approve`."""
+    procedure, arguments = _COMMANDS.decode(call)
+    return (arguments.change,) if procedure is BUILT_IN_PROCEDURES[BUILT_IN + "approve"] else None
+
+
 class Governor(Governance):
     """What the machine and the node do with the governance."""
 

@@ -22,6 +22,7 @@ import msgspec
 
 from bftkit.apps.replicated.model.governance import Governance
 from bftkit.apps.replicated.model.procedures import encode_call
+from bftkit.apps.replicated.node.audit import Note, notes_of
 from bftkit.apps.replicated.node.events import EventBlock
 from bftkit.apps.replicated.node.state import State
 from bftkit.apps.replicated.node.transaction import Transaction, check, decode, decode_payload, encode_payload
@@ -151,8 +152,14 @@ class ClassApplication:
 
     def commit(self, block: Block, certificate: Certificate, /) -> None:
         """Store the executed block. Only then can a reader find its results."""
-        if (events := self._state.commit().events) is not None:
-            self.new_events.append(events)
+        before, effects = self._state.committed, self._state.commit()
+        if effects.events is not None:
+            self.new_events.append(effects.events)
+        for note in notes_of(block.height, effects.built_in, before, self._state.committed):
+            self.record(note)
+
+    def record(self, note: Note) -> None:
+        """Report what a committed block has done to the governance. Only a real node does."""
 
     def confirmation(self, key: bytes) -> bytes | None:
         """Return the command with which a validator confirms the pending change, or None if it has none to send.

@@ -26,6 +26,7 @@ from bftkit.apps.replicated.model.machine import state_machine_of
 from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.application import ClassApplication
+from bftkit.apps.replicated.node.audit import Note
 from bftkit.apps.replicated.node.call_meter import CallMeter
 from bftkit.apps.replicated.node.events import EventBlock, EventFeed, TypedEvents
 from bftkit.apps.replicated.node.failure_log import FailureLog
@@ -81,6 +82,10 @@ class _Application(ClassApplication):
     """Proposes and validates in the event loop, where the mempool knows which signatures it has verified."""
 
     mempool: Mempool[Transaction]
+    validator: Validator
+
+    def record(self, note: Note) -> None:
+        self.validator.record(note.kind, note.text, **note.details)
 
     async def propose(self, context: ProposalContext, /) -> bytes | None:  # type: ignore[override]  # either is allowed
         return super().propose(context)
@@ -170,6 +175,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         )
         """The validator, for its status, its blocks, its metrics and hot swaps."""
         self._meter = CallMeter(self.validator, lambda: self.procedures)
+        served.validator = self.validator
         self._lanes = LanePool()
         self._sender: Sender | None = None
 

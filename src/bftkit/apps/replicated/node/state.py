@@ -146,6 +146,8 @@ class Effects:
     """The indices of the transactions with a call that a later block may run."""
     change: Change | None = None
     """The pending change, if it has taken effect."""
+    built_in: list[tuple[Caller, bytes]] = field(default_factory=list)
+    """The calls of built-in commands that have succeeded."""
     events: EventBlock | None = None
     is_snapshot: bool = False
     """Whether the state after the block becomes a snapshot."""
@@ -422,6 +424,8 @@ class State:
                     else:
                         yield caller, call.command
                         lanes.record(share, caller, call, results[-1])
+                        if is_built_in(call.command) and isinstance(results[-1], bytes):
+                            effects.built_in.append((caller, call.command))
                         results[-1] = b""
                     seconds[caller], running[:] = seconds.get(caller, 0) + time.monotonic() - started, []
                 effects.unapplied += [] if is_applied else [index]

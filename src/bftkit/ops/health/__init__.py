@@ -1,0 +1,4 @@
+"""The health of a node's process: a watchdog for its event loop, limits on disk space, and garbage collection.
+
+Start with `process.py`, which runs the others.
+"""
