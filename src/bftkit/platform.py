@@ -38,6 +38,7 @@ UNKNOWN = "unknown"
 """The result of `file_system` for a path that is not on any listed mount."""
 
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
+_TIME_ERROR = 5  # sys/timex.h
 _MACOS_OPEN_MAX = 10_240  # sys/syslimits.h
 
 
@@ -294,6 +295,15 @@ def memory_and_load() -> tuple[int, float]:
     return psutil.virtual_memory().total, psutil.getloadavg()[0]
 
 
+def is_clock_synchronized() -> bool | None:
+    """Return whether a time service keeps the kernel's clock right, or None if the system does not say."""
+    import ctypes
+
+    query = None if _WINDOWS else getattr(ctypes.CDLL(None), "ntp_adjtime", None)
+    state = -1 if query is None else int(query(ctypes.create_string_buffer(1024)))  # a zeroed `timex` changes nothing
+    return None if state < 0 else state != _TIME_ERROR
+
+
 def allowed_cores() -> int:
     """Return the number of cores that this process may run on."""
     return len(os.sched_getaffinity(0)) if _LINUX else os.cpu_count() or 1
@@ -309,14 +319,20 @@ def cpu_limit(groups: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/sel
 
     A container may see 64 cores and have a quota of one. The quotas of all enclosing groups apply.
     """
-    limits: list[float] = []
-    for line in _kernel_file(own).splitlines():
-        if line.startswith("0::/"):
-            inner = Path(line.removeprefix("0::/"))
-            for group in (inner, *inner.parents):
-                quota, _, period = _kernel_file(groups / group / "cpu.max").partition(" ")
-                limits += [int(quota) / int(period)] if quota.isdecimal() else []
-    return min(limits, default=None)
+    quotas = [text.partition(" ") for text in _group_settings("cpu.max", groups, own)]
+    return min((int(quota) / int(period) for quota, _, period in quotas if quota.isdecimal()), default=None)
+
+
+def memory_limit(groups: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/self/cgroup")) -> int:
+    """Return the bytes of memory that this process may use: the machine's, or less in a container (cgroup v2)."""
+    limits = [int(text) for text in _group_settings("memory.max", groups, own) if text.strip().isdecimal()]
+    return min([memory_and_load()[0], *limits])
+
+
+def _group_settings(name: str, groups: Path, own: Path) -> list[str]:
+    """Read a setting of this process's control group, and of each group that encloses it."""
+    inner = [Path(line.removeprefix("0::/")) for line in _kernel_file(own).splitlines() if line.startswith("0::/")]
+    return [_kernel_file(groups / group / name) for each in inner for group in (each, *each.parents)]
 
 
 def _kernel_file(path: Path) -> str:

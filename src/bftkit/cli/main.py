@@ -201,7 +201,10 @@ TASKS: Mapping[str, Mapping[str, str]] = {
         "down": "home.up:down",
         "node": "home.node:node",
     },
-    "Watch and diagnose": {},
+    "Watch and diagnose": {
+        "doctor": "diagnosis.doctor:doctor",
+        "audit": "diagnosis.audit:audit",
+    },
     "Keep keys and data safe": {},
     "Use and check an application": {
         "call": "replicated.call:call",

@@ -214,6 +214,11 @@ def _as_text(value: Any) -> str:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
+def printable(text: str) -> str:
+    """Replace the control characters in a line that another party may have written, so that no terminal obeys them."""
+    return "".join(each if each.isprintable() else "?" for each in text)
+
+
 def print_progress(text: str) -> None:
     """Print a progress message to standard error."""
     click.echo(text, err=True)

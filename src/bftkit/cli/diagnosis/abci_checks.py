@@ -1,0 +1,52 @@
+"""The doctor's checks of a node that runs an ABCI application."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from bftkit.chain import StatusDocument
+from bftkit.cli.applications.abci import abci_home
+from bftkit.errors import ConfigurationError
+from bftkit.ops.doctor.findings import CannotCheck, Finding
+from bftkit.ops.doctor.machine import dial
+from bftkit.ops.doctor.node import ExaminedNode, address_of, is_in_use
+
+if TYPE_CHECKING:
+    from bftkit.apps.abci.home import Settings
+
+
+def _settings(node: ExaminedNode) -> "Settings":
+    try:
+        return abci_home(node.home).settings()
+    except ConfigurationError:
+        raise CannotCheck("the application's settings are invalid") from None
+
+
+def abci_socket(node: ExaminedNode) -> Iterator[Finding]:
+    """The application listens. On this machine it is not dialed, because some exit when a connection closes."""
+    settings = _settings(node)
+    if isinstance(node.answer, StatusDocument):
+        yield Finding("PASS", f"the node is connected to {settings.address}")
+        return
+    if settings.arguments() and not node.is_running:
+        raise CannotCheck("`bftkit up` starts the application with the node")
+    if (path := settings.address.removeprefix("unix://")) != settings.address:
+        problem = "" if (node.home.path / path).is_socket() else "there is no such socket"
+    elif address_of(address := settings.address.removeprefix("tcp://")).is_loopback:
+        problem = "" if is_in_use(address) else "no program listens there"
+    else:
+        problem = dial(address)
+    if problem:
+        advice = "Start the application, or correct `abci` in node.toml. The node waits for it."
+        yield Finding("WARN", f"the application is not at {settings.address}: {problem}", advice)
+    yield Finding("PASS", f"a program listens at {settings.address}")
+
+
+def rpc_port(node: ExaminedNode) -> Iterator[Finding]:
+    """The RPC server can listen."""
+    if not (address := _settings(node).rpc):
+        raise CannotCheck("the node serves no RPC")
+    yield node.can_listen("rpc", address.removeprefix("tcp://"))
+
+
+CHECKS = {"abci-socket": abci_socket, "rpc-port": rpc_port}
+"""The checks by name."""

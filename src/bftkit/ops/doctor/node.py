@@ -1,0 +1,177 @@
+"""What the checks know about one node. Each fact is read once, and a check that lacks one is skipped."""
+
+import errno
+import socket
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from bftkit.chain import StatusDocument, ValidatorConfig, ValidatorEvent
+from bftkit.errors import BftkitError, ConfigurationError, NotReady
+from bftkit.ops.addresses import Address
+from bftkit.ops.doctor.findings import CannotCheck, Finding
+from bftkit.ops.home import Home
+from bftkit.ops.status import fetch_events, fetch_status
+
+SAMPLES, SAMPLE_PAUSE_S = 20, 0.25
+"""How often the status is read while it shows trouble. Only trouble that lasts through all samples is reported."""
+
+NO_ANSWER_S = 5.0
+"""Time after which a monitor port that has not answered is not asked again."""
+
+_EVENT_PAGES = 8
+
+
+def address_of(text: str) -> Address:
+    """Parse "host:port", in which "*" stands for all interfaces, or raise ConfigurationError."""
+    return Address.parse(f"0.0.0.0{text[1:]}" if text.startswith("*:") else text)
+
+
+def socket_address(text: str) -> tuple[str, int]:
+    """Return "host:port" in the form of the `socket` module, or raise ConfigurationError."""
+    host, port = address_of(text)
+    return host.strip("[]"), port
+
+
+def is_in_use(address: str) -> bool:
+    """Return whether a program listens at an address of this machine, or raise OSError if none can.
+
+    The probe binds the address and does not listen, so it keeps no server from starting.
+    """
+    family, kind, _, _, where = socket.getaddrinfo(*socket_address(address), type=socket.SOCK_STREAM)[0]
+    with socket.socket(family, kind) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(where)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            return True
+    return False
+
+
+class ExaminedNode:
+    """A node under examination, which may be stopped or damaged.
+
+    Args:
+        home: Its directory.
+    """
+
+    def __init__(self, home: Home) -> None:
+        self.home: Home = home
+        """The node's directory."""
+
+    @cached_property
+    def config(self) -> ValidatorConfig:
+        """The settings in the node's files."""
+        try:
+            return self.home.config()
+        except ConfigurationError:
+            raise CannotCheck("the configuration is invalid") from None
+
+    @cached_property
+    def public_key(self) -> bytes:
+        """The node's key, according to its files or else to its status."""
+        with suppress(ConfigurationError):
+            return self.home.public_key()
+        if isinstance(self.answer, StatusDocument):
+            return bytes.fromhex(self.answer.key)
+        raise CannotCheck("the node's key is unknown")
+
+    @cached_property
+    def is_running(self) -> bool:
+        """Whether a process uses the node's directory."""
+        return self.home.is_running()
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the node listens on, and dials, only this machine."""
+        config = self.config
+        addresses = [each for each in (config.listen, config.advertise, *config.seeds) if each]
+        with suppress(ConfigurationError):
+            return bool(addresses) and all(address_of(each).is_loopback for each in addresses)
+        return False
+
+    @property
+    def has_power(self) -> bool:
+        """Whether the key is a validator's: now if the node answers, and otherwise in the genesis."""
+        if isinstance(self.answer, StatusDocument):
+            return self.answer.power > 0
+        return self.public_key in self.config.genesis.validators
+
+    @property
+    def disk(self) -> Path:
+        """The data directory, or the nearest of its parents that exists."""
+        return next(each for each in (self.home.data_dir, *self.home.data_dir.parents) if each.exists())
+
+    @cached_property
+    def answer(self) -> StatusDocument | BftkitError | None:
+        """The status, or why there is none. It is None if the node is stopped or has no monitor port."""
+        with suppress(ConfigurationError):
+            if self.is_running and (url := self.home.monitor_url()):
+                return self._settled_status(url)
+        return None
+
+    def _settled_status(self, url: str) -> StatusDocument | BftkitError:
+        latest: StatusDocument | BftkitError = NotReady()
+        deadline = time.monotonic() + NO_ANSWER_S
+        for sample in range(SAMPLES):
+            time.sleep(SAMPLE_PAUSE_S if sample else 0)
+            try:
+                status = fetch_status(url)
+            except BftkitError as error:
+                latest = latest if isinstance(latest, StatusDocument) else error
+                if time.monotonic() > deadline:
+                    break
+                continue
+            if isinstance(latest, StatusDocument):
+                lasting = {(each.code, each.peer) for each in latest.troubles}
+                status = replace(status, troubles=tuple(e for e in status.troubles if (e.code, e.peer) in lasting))
+            latest = status
+            if status.is_ready and not status.troubles and status.crash_margin in (None, status.tolerated_crashes):
+                break
+        return latest
+
+    @property
+    def status(self) -> StatusDocument:
+        """The status of the running node."""
+        if not isinstance(self.answer, StatusDocument):
+            raise CannotCheck("the node has given no status" if self.is_running else "the node is not running")
+        return self.answer
+
+    @cached_property
+    def events(self) -> list[ValidatorEvent]:
+        """The events that the running node keeps."""
+        events = list[ValidatorEvent]()
+        with suppress(BftkitError):
+            for _ in range(_EVENT_PAGES if isinstance(self.answer, StatusDocument) else 0):
+                if not (page := fetch_events(self.home, events[-1].number if events else 0)):
+                    break
+                events += page
+        return events
+
+    def can_listen(self, setting: str, address: str) -> Finding:
+        """Test whether the node can bind an address.
+
+        Args:
+            setting: The name of the setting, for the advice.
+            address: Its value, as "host:port".
+
+        Returns:
+            The finding.
+        """
+        try:
+            if is_in_use(address) and not self.home.is_running():
+                return Finding("FAIL", f"another program listens at {address}", f"Stop it, or change {setting}.")
+        except (OSError, UnicodeError, ConfigurationError) as error:
+            advice = f"Set {setting} to an address of this machine. Behind NAT or in a container, use 0.0.0.0."
+            return Finding("FAIL", f"the node cannot listen at {address}: {error}", advice)
+        return Finding("PASS", "the node runs" if self.is_running else "the ports are free")
+
+
+Check = Callable[[ExaminedNode], Iterable[Finding]]
+"""Yields what is wrong with a node. A finding that passes counts only if no other is more severe."""

@@ -1,0 +1,159 @@
+"""Checks of what a running node reports about itself, its peers and its chain."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+from bftkit.chain import StatusDocument, TroubleCode, ValidatorSet
+from bftkit.ops.doctor.findings import CannotCheck, Finding, Severity
+from bftkit.ops.doctor.node import Check, ExaminedNode
+
+_T = TroubleCode
+
+ADVICE: Mapping[str, Mapping[TroubleCode, str]] = {
+    "ready": {
+        _T.JOINING: "Wait for it. If this lasts, see the checks `links` and `seeds`.",
+        _T.CUT_OFF: "Start the other validators, and see the checks `links` and `seeds`.",
+    },
+    "lag": {_T.BEHIND: "Watch its height rise. If it does not, read its log; if peers have pruned, use state sync."},
+    "progress": {
+        _T.STALLED: "Run `bftkit doctor` at the nodes that it is waiting on.",
+        _T.BACKED_OFF: "Repair the leaders that fail, or raise leader_timeout_ms on all validators.",
+    },
+    "links": {
+        _T.SILENT: "Start that validator, or repair the network between the two.",
+        _T.ONE_WAY: "Check the firewalls in both directions, and that peer's load.",
+        _T.SLOW_LINK: "Repair the link or relieve that peer, or raise leader_timeout_ms on all validators.",
+        _T.UNREACHABLE: "Start that node, open its port in the firewall, or correct its address.",
+        _T.REFUSED: "Compare the hashes of the geneses, and list a full node's key in the peer's allowed_peers.",
+    },
+    "peer-clocks": {_T.CLOCK: "Run a time service such as chrony on that machine."},
+    "peer-timeouts": {_T.OTHER_TIMEOUT: "Set the same leader_timeout_ms on all validators, and restart them in turn."},
+    "votes": {
+        _T.MISSES_VOTES: "Run `bftkit doctor` at that validator, and read its log.",
+        _T.REFUSES_BLOCKS: "That validator's log says why. Compare its application and its clock with the others'.",
+        _T.NO_ENGINE: "Install the engine's plugin at that validator, and restart it.",
+    },
+    "signer": {_T.CANNOT_SIGN: "Start that validator's signer or HSM, and read the signer's log."},
+    "speed": {
+        _T.SLOW_DISK: "Put data_dir on a local SSD that nothing else loads.",
+        _T.SLOW_APPLICATION: "The node's log shows where the call is. Make it faster, or the blocks smaller.",
+    },
+}
+"""For each check, the kinds of trouble that it reports, and what to do about them."""
+
+
+def _troubles(node: ExaminedNode, check: str) -> Iterator[Finding]:
+    """Yield a check's troubles. Only a fault of this node that does not depend on timing is a failure."""
+    status = node.status
+    for each in status.troubles:
+        if advice := ADVICE[check].get(each.code):
+            is_own = each.peer in (None, status.key)
+            yield Finding(
+                "FAIL" if is_own and each.code in (_T.CANNOT_SIGN, _T.NO_ENGINE) else "WARN", each.text, advice
+            )
+
+
+def of_troubles(check: str, passing: str) -> Check:
+    """Return the check that reports some kinds of trouble, and otherwise passes with a sentence."""
+    return lambda node: [*_troubles(node, check), Finding("PASS", passing)]
+
+
+def live(node: ExaminedNode) -> Iterator[Finding]:
+    """The running node answers at its monitor port."""
+    if not node.is_running:
+        raise CannotCheck("the node is not running")
+    if node.answer is None:
+        yield Finding("WARN", "the node has no monitor port", 'Set monitor = "127.0.0.1:26660", and restart it.')
+    elif not isinstance(node.answer, StatusDocument):
+        advice = "Read its log: it may still be starting, or the log shows where its event loop is blocked."
+        yield Finding("WARN", f"the node runs, but gives no status: {node.answer}", advice)
+    else:
+        yield Finding("PASS", f"bftkit {node.answer.version} answers")
+
+
+def running_config(node: ExaminedNode) -> Iterator[Finding]:
+    """The node runs with the genesis, the key and the timeouts that are in its files."""
+    status, config = node.status, node.config
+    if (status.genesis_hash, status.key) != (config.genesis.hash.hex(), node.public_key.hex()):
+        text = f"the key {status.key[:16]} answers, with the genesis {status.genesis_hash[:16]}, unlike the files"
+        yield Finding("FAIL", text, "Undo the edit before the next restart, or give each node its own monitor port.")
+    if (status.configured_timeout_ms, status.clock_drift_ms) != (config.leader_timeout_ms, config.clock_drift_ms):
+        yield Finding("WARN", "leader_timeout_ms or clock_drift_ms was edited after the start", "Restart the node.")
+    yield Finding("PASS", "the node runs with the genesis, the key and the timeouts of its files")
+
+
+def ready(node: ExaminedNode) -> Iterator[Finding]:
+    """The node follows its chain."""
+    if node.status.is_ready:
+        yield Finding("PASS", f"it follows the chain, at height {node.status.height:,}")
+    else:
+        reason = node.status.waiting_for and f"; it is waiting for {node.status.waiting_for}"
+        unexplained = Finding("WARN", f"the node is not ready{reason}", "See the other warnings, and its log.")
+        yield from list(_troubles(node, "ready")) or [unexplained]
+
+
+def margin(node: ExaminedNode) -> Iterator[Finding]:
+    """As many validators vote as the chain has."""
+    status = node.status
+    if status.crash_margin is None:
+        raise CannotCheck("a full node need not hear the validators")
+    missing = ", ".join(each.key[:8] for each in status.nodes if each.power and not each.is_voting)
+    text = f"{status.voting_power:,} of {sum(status.validators.values()):,} of the power can vote"
+    advice = f"Bring back {missing}, before you restart or upgrade another validator."
+    if status.crash_margin < 0:
+        is_lasting = any(each.code in (_T.NO_MARGIN, _T.CUT_OFF) for each in status.troubles)
+        yield Finding("FAIL" if is_lasting else "WARN", f"{text}, which is too little to commit", advice)
+    else:
+        severity: Severity = "WARN" if status.crash_margin < status.tolerated_crashes else "PASS"
+        yield Finding(severity, f"{text}; validators that may still crash: {status.crash_margin}", advice)
+
+
+def swap_requests(node: ExaminedNode) -> Iterator[Finding]:
+    """The validators that ask for a hot swap ask for the same one."""
+    powers = Counter[str]()
+    for each in node.status.nodes:
+        if each.requested_engine is not None:
+            powers[each.requested_engine] += each.power
+    total = sum(node.status.validators.values())
+    text = "; ".join(f"{power:,} of {total:,} of the power asks for {engine}" for engine, power in powers.items())
+    advice = "Only equal requests add up: set the same engine and engine_options on all validators."
+    yield Finding("WARN" if len(powers) > 1 else "PASS", text or "no validator asks for a swap", advice)
+
+
+def evidence(node: ExaminedNode) -> Iterator[Finding]:
+    """No validator has signed conflicting messages, and no other node uses this key."""
+    since = f"since its start, as of height {node.status.height:,}"
+    for each in {(each.kind, each.peer): each for each in node.events}.values():
+        if each.kind == "equivocation":
+            advice = "That key is stolen, runs twice or has lost its data. Tell its operator, and replace it."
+            yield Finding("WARN", each.text, advice)
+        elif each.kind == "own-key":
+            yield Finding("WARN", each.text, "Find the other node with this key, and stop it at once.")
+    yield Finding("PASS", f"the node has seen no equivocation {since}")
+
+
+def _validators(node: ExaminedNode) -> ValidatorSet:
+    if not isinstance(status := node.answer, StatusDocument):
+        return node.config.genesis.validator_set
+    stakes = ValidatorSet.of({bytes.fromhex(key): power for key, power in status.validators.items()}).stakes
+    return ValidatorSet(stakes, status.trusts_validators)
+
+
+def fault_tolerance(node: ExaminedNode) -> Iterator[Finding]:
+    """The chain survives the crash of any one validator."""
+    validators = _validators(node)
+    heaviest = max(validators.keys, key=validators.powers.__getitem__)
+    if validators.is_quorum(each for each in validators.keys if each != heaviest):
+        yield Finding("PASS", f"the {len(validators.keys)} validators survive the crash of any one")
+    else:
+        advice = "Use four or more validators, each with less than a third of the power."
+        yield Finding("WARN", f"the chain halts while the validator {heaviest.hex()[:8]} is down", advice)
+
+
+def majority_engine(node: ExaminedNode) -> Iterator[Finding]:
+    """No single validator can fork the chain under the current engine."""
+    if _validators(node).majority:
+        advice = "If the validators do not trust each other, swap to a Byzantine engine such as pbft."
+        yield Finding("WARN", "a majority certifies blocks, so one validator that lies can fork the chain", advice)
+    else:
+        yield Finding("PASS", "more than two thirds of the power certify each block")
