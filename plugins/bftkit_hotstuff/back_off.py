@@ -24,6 +24,12 @@ def is_backing_off(state: State) -> bool:
     return (periods + 1).bit_length() <= doublings  # periods < 2 ** doublings - 1, without computing a huge power
 
 
+def back_off_ms(state: State) -> int:
+    """Return the length of the running back-off for an operator, or 0 if none is running."""
+    doublings = min(uncommitted_bound(state) // BLOCKS_PER_DOUBLING, 32)
+    return BACK_OFF_MS * (2**doublings - 1) if is_backing_off(state) and not state.has_timed_out else 0
+
+
 def uncommitted_bound(state: State) -> int:
     """Return an upper bound on the number of blocks that the newest QC's branch leaves undecided.
 

@@ -25,6 +25,7 @@ from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import MemberSignature
 from bftkit.core.timers import Handler, dispatch_timer
+from bftkit_hotstuff.back_off import back_off_ms
 from bftkit_hotstuff.block_sync import on_blocks, on_fetch_blocks
 from bftkit_hotstuff.commit import commit_problem, decide
 from bftkit_hotstuff.config import HotStuffOptions
@@ -133,7 +134,8 @@ class HotStuffEngine:
 
     def status(self) -> EngineStatus:
         """Return what this member is waiting for."""
-        return status(self.state)
+        waiting = status(self.state)
+        return EngineStatus(waiting.waiting_for, waiting.waiting_on, back_off_ms(self.state))
 
 
 def settle(state: State, out: list[EngineOutput]) -> None:

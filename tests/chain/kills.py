@@ -67,8 +67,7 @@ LIMIT_S = 120
 
 FORBIDDEN_EVENTS = {"equivocation", "invalid-message", "peer-malformed", "refused-block", "refused-own-block"}
 FORBIDDEN_EVENTS |= {"result-changed", "split-votes"}
-EXPECTED_REFUSALS = ("its leader's term is over", "its proposer is not known to have led")
-"""A kill can make a leader late, and a restarted node has not seen the leaders of the epoch's earlier views."""
+EXPECTED_REFUSALS = ("its leader's term is over",)
 """The one reason to refuse a correct validator's block: a leader that was down or slow has misjudged the time."""
 
 

@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector, CollectorRegistry
 
+from bftkit.chain.protocol.health.trouble import PeerStatus, TroubleCode
 from bftkit.chain.protocol.status import ValidatorStatus
 
 
@@ -23,6 +24,10 @@ class ChainMetric(NamedTuple):
 
 def _by_key(values: Mapping[bytes, int]) -> dict[str, float]:
     return {key.hex(): value for key, value in values.items()}
+
+
+def _of_links(status: ValidatorStatus, read_ms: Callable[[PeerStatus], int | None]) -> dict[str, float]:
+    return {key.hex(): ms / 1_000 for key in status.validators if (ms := read_ms(status.nodes[key])) is not None}
 
 
 def _requested_power(status: ValidatorStatus) -> dict[str, float]:
@@ -42,6 +47,44 @@ METRICS = (
     ChainMetric("peers", "The peers that have recently sent their status.", lambda status: len(status.peers)),
     ChainMetric("power", "This node's voting power.", lambda status: status.power),
     ChainMetric("tolerated_crashes", "The validators that may be down.", lambda status: status.tolerated_crashes),
+    ChainMetric("ready", "1 while this node follows the chain.", lambda status: status.is_ready),
+    ChainMetric("blocks_behind", "The final blocks that the application lacks.", lambda status: status.blocks_behind),
+    ChainMetric("heard_power", "The power that this node hears, with its own.", lambda status: status.heard_power),
+    ChainMetric("voting_power", "The heard power that keeps up and can vote.", lambda status: status.voting_power),
+    ChainMetric(
+        "crash_margin",
+        "How many more validators may crash, or -1 if too few can vote. A full node lacks this metric.",
+        lambda status: {} if status.crash_margin is None else status.crash_margin,
+    ),
+    ChainMetric(
+        "power_margin",
+        "How much more power may fail. A full node lacks this metric.",
+        lambda status: {} if status.power_margin is None else status.power_margin,
+    ),
+    ChainMetric(
+        "troubles",
+        "How many nodes have each kind of trouble, as this node sees it.",
+        lambda status: {code.value: sum(each.code is code for each in status.troubles) for code in TroubleCode},
+        "code",
+    ),
+    ChainMetric(
+        "validator_voting",
+        "1 if the validator is heard, keeps up and can vote.",
+        lambda status: _by_key({key: status.nodes[key].is_voting for key in status.validators}),
+        "validator",
+    ),
+    ChainMetric(
+        "round_trip_seconds",
+        "The round trip to a validator, with both nodes' queues.",
+        lambda status: _of_links(status, lambda node: node.round_trip_ms),
+        "validator",
+    ),
+    ChainMetric(
+        "clock_offset_seconds",
+        "A validator's clock minus this node's.",
+        lambda status: _of_links(status, lambda node: node.clock_offset_ms),
+        "validator",
+    ),
     ChainMetric("dropped_messages_total", "The messages that came too fast.", lambda status: status.dropped_messages),
     ChainMetric("mempool_transactions", "The transactions in the mempool.", lambda status: status.mempool_transactions),
     ChainMetric("mempool_bytes", "What they count towards the mempool's limit.", lambda status: status.mempool_bytes),

@@ -639,6 +639,8 @@ class Validator(anyio.AsyncContextManagerMixin):
         tasks.start_soon(self._reporter.watch, machine, self._watcher.check if self._watcher else None)
         tasks.start_soon(self._workers.run)
         tasks.start_soon(measurements.sample_lag)
+        if config.monitor is not None:
+            tasks.start_soon(self._reporter.read_blocks, machine, store.read)
 
     def _perform(self, output: Notice) -> None:
         if isinstance(output, events.Report):
@@ -732,4 +734,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             yield
 
     def _surroundings(self) -> list[Trouble]:
-        return []
+        """List the trouble with the disk and the addresses of peers."""
+        if not self._is_running:
+            return []
+        return self._driver.disk_watch.troubles() + (self._tls.troubles() if self._tls else [])

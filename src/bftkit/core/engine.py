@@ -35,6 +35,8 @@ class EngineStatus(msgspec.Struct, frozen=True):
     """A description of the awaited event, such as "prepares for position 7", or empty if nothing is pending."""
     waiting_on: tuple[MemberIndex, ...] = ()
     """The members whose messages are missing. Omit checkpoint votes, which the host tracks itself."""
+    back_off_ms: int = 0
+    """How long the engine stays in this view although the host suspects the leader, or 0 if it would leave now."""
 
 
 class ConsensusEngine(Protocol):

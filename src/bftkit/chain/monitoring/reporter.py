@@ -4,7 +4,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
@@ -16,11 +16,13 @@ import anyio
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.event_loop import Signal, callback_context, thread_safe_caller
 from bftkit.chain.monitoring.event_log import EventLog, Level, ValidatorEvent
-from bftkit.chain.protocol.block import EngineChoice, SwapRequest
-from bftkit.chain.protocol.health.trouble import Trouble, TroubleCode
+from bftkit.chain.protocol.block import EngineChoice, FinalBlock, SwapRequest
+from bftkit.chain.protocol.health.health import RECENT_BLOCKS
+from bftkit.chain.protocol.health.trouble import BlockSummary, Trouble, TroubleCode
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.status import ValidatorStatus, status_of
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
+from bftkit.errors import StorageError
 from bftkit.log_lines import log_event
 
 if TYPE_CHECKING:
@@ -66,7 +68,8 @@ class Reporter:
         """The CPU time that the event loop has spent on statuses for other threads."""
         self._machine: Machine | None = None
         self._call_soon: Callable[..., object] | None = None
-        self._loop_thread = self._started_ms = 0
+        self._loop_thread = self._started_ms = self._first_height = 0
+        self._earlier_blocks: list[BlockSummary] = []
         self._has_stopped, self._has_logged = False, Signal()
         self._reading: tuple[Future[ValidatorStatus | None], float] | None = None
         """The last request of another thread for the status, and its deadline."""
@@ -88,7 +91,7 @@ class Reporter:
 
     def start(self, machine: Machine) -> None:
         """Begin to report on a state machine."""
-        self._machine, genesis = machine, self._config.genesis
+        self._machine, self._first_height, genesis = machine, machine.state.height, self._config.genesis
         text = f"started on {genesis.chain_id} at height {machine.state.height}"
         self.log(logging.INFO, "start", text, details={"genesis_hash": genesis.hash.hex()})
         self.after_turn(machine)
@@ -158,10 +161,17 @@ class Reporter:
         """Return the machine's status, with the trouble that only the runtime can see."""
         status = status_of(machine)
         stall = [self._stall[1]] if self._stall and self._stall[0] == status.height and status.waiting_for else []
-        if not (others := (*self._surroundings(), *stall)):
-            return status
-        is_ready = status.is_ready and not any(each.prevents_readiness for each in others)
-        return replace(status, troubles=status.troubles + others, is_ready=is_ready)
+        troubles = (*status.troubles, *self._surroundings(), *stall)
+        is_ready = not self._has_stopped and not any(each.prevents_readiness for each in troubles)
+        blocks = (*self._earlier_blocks, *status.recent_blocks)[-RECENT_BLOCKS:]
+        return replace(status, troubles=troubles, is_ready=is_ready, recent_blocks=blocks)
+
+    async def read_blocks(self, machine: Machine, read: Callable[[int, int], Sequence[FinalBlock]]) -> None:
+        """Summarize the last blocks of earlier runs, which an idle chain would otherwise never show."""
+        heights = range(machine.first_block, self._first_height + 1)[-RECENT_BLOCKS:]
+        with suppress(StorageError):  # whatever needs a damaged block reports it
+            for height in reversed(heights):
+                self._earlier_blocks[:0] = map(BlockSummary.of, await anyio.to_thread.run_sync(read, height, 1))
 
     def status_from_thread(self) -> ValidatorStatus | None:
         """Return the status to any thread, or None unless the validator runs.
@@ -246,7 +256,7 @@ class Reporter:
                     self.log(logging.INFO, "stall-ended", f"height {height + 1} is no longer waiting")
                 height, since, self._stall = status.height, time.monotonic(), None
             elif time.monotonic() - since >= REPORT_INTERVAL_S:
-                keys = f"; it is waiting on {', '.join(map(short, status.waiting_on))}" if status.waiting_on else ""
+                keys = f" (needed from: {', '.join(map(short, status.waiting_on))})" if status.waiting_on else ""
                 text = f"height {height + 1} is waiting for {status.waiting_for}{keys}"
                 self._stall = height, Trouble(TroubleCode.STALLED, text)
                 self.report("stalled", text)
@@ -257,12 +267,12 @@ class Reporter:
         before = self._troubles
         self._troubles = {(each.code, each.peer): each for each in status.troubles if each.code not in unlogged}
         for topic, each in self._troubles.items():
-            if topic not in before:
+            if topic not in before or each.costs_votes > before[topic].costs_votes:
                 details = {"code": each.code.value, "costs_votes": each.costs_votes}
                 self.log(logging.WARNING, "trouble", each.text, each.peer, details)
         for topic, each in before.items():
             if topic not in self._troubles:
-                text = f"no longer true: {each.text}"
+                text = f"ended: {each.text}"
                 self.log(logging.INFO, "trouble-ended", text, each.peer, {"code": each.code.value})
 
     def _log_requests(self, status: ValidatorStatus) -> None:

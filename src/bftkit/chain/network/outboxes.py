@@ -77,6 +77,10 @@ class Outboxes:
         """List the connected peers."""
         return tuple(self._transport.peers())
 
+    def strangers(self) -> frozenset[bytes]:
+        """Return the connected peers that the default transport knows only because the node is public."""
+        return frozenset(getattr(self._transport, "strangers", tuple)())
+
     def _outbox_of(self, peer: bytes) -> _Outbox:
         return self._outboxes.get(peer) or self._outboxes.setdefault(peer, _Outbox())
 

@@ -29,6 +29,8 @@ from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK, Identity,
 from bftkit.chain.network.listener import accept_knocks
 from bftkit.chain.network.sockets import connect, join_address, open_listener, resolve
 from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, MAX_CONTROL_BYTES, MESSAGE, SHORT_READ_BYTES, WANTED
+from bftkit.chain.protocol.health.trouble import Trouble, TroubleCode
+from bftkit.chain.protocol.validator_set import short
 from bftkit.chain.storage.atomic_write import join, replace_file
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.ids import PUBLIC_KEY_BYTES
@@ -72,6 +74,9 @@ FORMER_TICKS: Final = 20
 
 ALONE_TICKS: Final = 5
 """Number of ticks after its start from which a node takes missing connections for a problem."""
+
+FAILING_TICKS: Final = 3
+"""Number of ticks for which dials must fail before the status shows that."""
 
 RESOLVE_TIMEOUT_S: Final = 60.0
 """How long the start waits for the IP address of the advertised host, in seconds."""
@@ -148,6 +153,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """At most one connection for each key, in the order of `peers`."""
         self._backoff: dict[_Target, tuple[float, float]] = {}
         """When a target may be dialled again, which is never during a dial, and its last delay."""
+        self._failures: dict[_Target, tuple[int, Trouble]] = {}
+        """The tick since which the dials of a target have failed, and the last reason."""
         self._listen, self._report, self._inbox, self._ticks = listen, report, Inbox(), 0
 
     def set_validators(self, powers: Mapping[bytes, int]) -> None:
@@ -171,6 +178,15 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     def peers(self) -> list[bytes]:
         """List the connected peers: those that this node has dialled, other known peers, and strangers by age."""
         return list(self._connections)
+
+    def strangers(self) -> list[bytes]:
+        """List the connected peers that are not known."""
+        return [key for key in self._connections if key not in self._budgets]
+
+    def troubles(self) -> list[Trouble]:
+        """List the needed validators and seeds at which the last dials have failed."""
+        failures = (self._failures.get(target) for target in self._targets())
+        return [each[1] for each in failures if each and each[0] + FAILING_TICKS <= self._ticks]
 
     async def send(self, peer: bytes, data: bytes, /) -> None:
         """Send one message, or drop it if the peer is not connected."""
@@ -305,6 +321,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             self._records[key] = connection.session.record  # a handshake outranks any serial
         self._records = {key: record for key, record in self._records.items() if key in self._validators}
         self._backoff = {key: each for key, each in self._backoff.items() if key in self._records or key in self._seeds}
+        self._failures = {key: self._failures[key] for key in self._backoff if key in self._failures}
         strangers = [key for key in reversed(self._connections) if key not in known]
         for key in strangers[self._strangers.places if self._is_public else 0 :]:
             self._connections.pop(key).close()
@@ -364,11 +381,12 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         budget, longest_s = self._budgets.get(target) or Budget(SHARE), MAX_BACKOFF_S
         with self._reporting(address, is_needed=is_needed), ExitStack() as stack:
             try:
-                host, port = split_address(address)
-                client, dialled = await connect([str(ip_address(host))] if expected else await resolve(host), port)
-                stack.enter_context(_owned(client))
-                with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
-                    session = await self._identity.connect(client, budget, dialled, expected)
+                with self._noting_failure(target, address, is_needed=is_needed):
+                    host, port = split_address(address)
+                    client, dialled = await connect([str(ip_address(host))] if expected else await resolve(host), port)
+                    stack.enter_context(_owned(client))
+                    with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
+                        session = await self._identity.connect(client, budget, dialled, expected)
             except (ValueError, ConfigurationError) as error:
                 raise OSError(f"the address is unusable: {error}") from error
             except (ConnectionResetError, BrokenPipeError):
@@ -381,6 +399,25 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 if isinstance(target, str):
                     self._seeds[target] = session.record.key
                 await self._run(session)
+
+    @contextmanager
+    def _noting_failure(self, target: _Target, address: str, *, is_needed: bool) -> Iterator[None]:
+        """Keep why a dial has failed for `troubles`, until another succeeds."""
+        try:
+            yield
+        except (OSError, ValueError, ConfigurationError, WireError) as error:
+            if isinstance(error, ConnectionResetError | BrokenPipeError):
+                code, text = TroubleCode.REFUSED, "does not admit this key, or has another genesis"
+            elif isinstance(error, WireError):
+                code, text = TroubleCode.REFUSED, f"fails the handshake: {error}"
+            else:
+                code, text = TroubleCode.UNREACHABLE, f"cannot be reached: {str(error) or 'timed out'}"
+            key, since = target if isinstance(target, bytes) else None, self._failures.pop(target, (self._ticks,))[0]
+            if is_needed:
+                name = f"the address {address} of {short(key)}" if key else f"the seed {address}"
+                self._failures[target] = since, Trouble(code, f"{name} {text}", key)
+            raise
+        self._failures.pop(target, None)
 
     # --- Connections -------------------------------------------------------------------------------------------------
 

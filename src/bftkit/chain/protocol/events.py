@@ -61,6 +61,8 @@ class Connected(msgspec.Struct, frozen=True):
     """These are now the peers to which the transport is connected."""
 
     peers: tuple[bytes, ...]
+    strangers: frozenset[bytes] = frozenset()
+    """Those that neither the chain nor the operator has named. Their claims say nothing about this node's health."""
 
 
 class Barrier(msgspec.Struct, frozen=True):

@@ -22,7 +22,7 @@ Invariants, each with its check in `bftkit.testing.simulator.checks`:
 * `bounded`: blocks, messages and records in memory and in the log do not grow with the chain, or with what peers send.
 """
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable
 from typing import Any, cast
 
@@ -33,7 +33,7 @@ from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBl
 from bftkit.chain.protocol.catch_up import CatchUp
 from bftkit.chain.protocol.consensus.engines import check_changes, schedule_problem
 from bftkit.chain.protocol.consensus.ordering import Ordering
-from bftkit.chain.protocol.consensus.proposals import Proposals
+from bftkit.chain.protocol.consensus.proposals import UNKNOWN_LEADER, Proposals
 from bftkit.chain.protocol.consensus.proposer import Proposer
 from bftkit.chain.protocol.consensus.votes import EvidencePool, Votes
 from bftkit.chain.protocol.consensus.watchdog import Watchdog
@@ -41,6 +41,7 @@ from bftkit.chain.protocol.context import TICKS_PER_TIMEOUT, Context
 from bftkit.chain.protocol.events import Call, Gather, Input, Load, Output, Report
 from bftkit.chain.protocol.execution import Execution
 from bftkit.chain.protocol.fetching import Fetcher
+from bftkit.chain.protocol.health.health import Health, Observation
 from bftkit.chain.protocol.mempool.gossip import Gossip
 from bftkit.chain.protocol.mempool.intake import Intake
 from bftkit.chain.protocol.mempool.pool import Admission
@@ -148,8 +149,7 @@ class Machine:
         mempool = (self.intake, self._gossip) if self.intake and self._gossip else None
         self.proposer: Proposer = Proposer(context, state, self.peers, self.votes, self.evidence, self.swaps, mempool)
         self.watchdog: Watchdog = Watchdog(context)
-        self.missed_votes: Counter[bytes] = Counter()
-        self._counted_height = state.height - 1
+        self.health: Health = Health(context, self.peers, self.watchdog, state)
         self.early: dict[bytes, list[tuple[int, int, Message]]] = {}
         """Each validator's newest messages for a later height or epoch, each after the height it needs and its size."""
         self._replays: deque[tuple[bytes, int, Message]] = deque()
@@ -186,6 +186,10 @@ class Machine:
     def syncing(self) -> Download | None:
         """That download, while the application has no usable state. The node then does nothing else."""
         return download if (download := self.catch_up.download) and download.is_needed else None
+
+    def observe(self) -> Observation:
+        """Return what `health` needs to know about this node."""
+        return Observation(self.state, self.execution.height, self.call, self.download is not None, self.proposals)
 
     def step(self, event: Input, now: int, wall_ms: int) -> list[Output]:
         """Handle one input, given the monotonic and the wall clock in milliseconds, and return the outputs.
@@ -228,7 +232,7 @@ class Machine:
                 self._readers.pop()  # the new request stands for it
             self._readers.append((self.barriers.request(), event.number))
         elif isinstance(event, events.Connected):
-            self.fetcher.forget(new := self.peers.on_connected(event.peers))
+            self.fetcher.forget(new := self.peers.on_connected(event.peers, event.strangers))
             self.context.send(new, self._status())
         elif isinstance(event, events.Configured):
             self.swaps.configure(event.engine)
@@ -366,6 +370,7 @@ class Machine:
             self._term_without_collector = state.handoff.serial
         is_stuck = self._waiting_ticks > TICKS_PER_TIMEOUT or self.watchdog.is_stalled
         receivers = None if is_stuck else self.peers.status_receivers()
+        self.health.tick(self.observe(), receivers)
         context.outputs.append(events.Send(receivers, CODEC.encode(self._status())))
         self.catch_up.tick(state, self.execution.height, self.first_block)
         if self.syncing is not None:
@@ -409,8 +414,8 @@ class Machine:
     def _status(self) -> Status:
         state, context = self.state, self.context
         position, stable = self.ordering.progress if self.ordering else (0, 0)
-        request = self.swaps.requests.get(context.key)
-        return Status(state.height, state.epoch, position, stable, request, context.wall_ms, self.first_block)
+        request, vitals = self.swaps.requests.get(context.key), self.health.vitals
+        return Status(state.height, state.epoch, position, stable, request, context.wall_ms, self.first_block, vitals)
 
     # --- Messages --------------------------------------------------------------------------------------------------
 
@@ -469,6 +474,7 @@ class Machine:
             if message.height > state.height + 1:
                 self._keep_early(peer, size, message, message.height - 1)
             elif isinstance(message, Vote):
+                self.health.on_vote(peer)
                 self.votes.on_vote(peer, message)
             elif is_validator:
                 self.votes.on_certificate(peer, message.certificate)
@@ -577,8 +583,7 @@ class Machine:
         context = self.context
         context.outputs.append(events.Store(tuple(blocks), state))
         self.execution.on_stored(blocks)
-        if len(blocks) == 1:
-            self._count_absences(blocks[0].block.last_certificate)
+        self.health.on_final(blocks, self.state, self.proposals)
         self._move_to(state)
         early, self.early = self.early, {}
         for peer, kept in early.items():
@@ -591,12 +596,6 @@ class Machine:
             receivers += state.last_validators.keys
         if receivers:
             context.send(receivers, self._status())
-
-    def _count_absences(self, certificate: Certificate) -> None:
-        if certificate.votes and certificate.height > self._counted_height:
-            self._counted_height, signers = certificate.height, dict(certificate.votes)
-            validators = self.state.handoff.signers_of(certificate.height)
-            self.missed_votes.update(key for key in validators.keys if key not in signers)
 
     def _move_to(self, state: ChainState) -> None:
         before, self.state = self.state, state
@@ -614,7 +613,7 @@ class Machine:
         context, state = self.context, self.state
         context.max_payload_bytes = state.parameters.max_payload_bytes
         self.peers.set_validators(state.validators)
-        for counts in (self.missed_votes, self.watchdog.suspected):
+        for counts in (self.health.missed_votes, self.watchdog.suspected):
             for key in [key for key in counts if key not in state.validators]:
                 del counts[key]
         if self._term[0] != state.handoff.serial:
@@ -696,7 +695,7 @@ class Machine:
         if is_vouched:
             return None
         if block.proposer not in proposals.ordering.leaders:
-            return "its proposer is not known to have led a view of this epoch"
+            return UNKNOWN_LEADER
         if not header.ends_term and proposals.is_term_over(self._grace_ms()):
             return "its leader's term is over, but it does not end the term"
         return (

@@ -1,5 +1,6 @@
 """The messages between the nodes of a chain. The transport authenticates each sender by its public key."""
 
+from enum import IntEnum
 from functools import cache
 from typing import Annotated
 
@@ -50,11 +51,45 @@ MAX_TRANSACTIONS = 1_024
 BATCH_BYTES = 1 << 20
 """Maximum total length of the transactions in one batch."""
 
+FAR = 16
+"""The distance of a node that is cut off. Full nodes that hear only each other count up to it, as routers do in RIP."""
+
+MAX_LAGS, MAX_LAG_MS, KEY_PREFIX_BYTES = 32, 1 << 50, 8
+"""The number of peers in `Vitals`, the largest lag of one, and the part of its key that names it."""
+
+_KeyPrefix = Annotated[bytes, Meta(min_length=KEY_PREFIX_BYTES, max_length=KEY_PREFIX_BYTES)]
+_Lag = Annotated[int, Meta(ge=-MAX_LAG_MS, le=MAX_LAG_MS)]
+
 SMALL_BYTES = 4_096
 """The longest message that is decoded from a peer without power, unless this node has requested it."""
 
 
 _SHORT_ARRAY = 0x9  # the first four bits of a msgpack array with at most 15 items, the first of which is the tag
+
+
+class Handicap(IntEnum):
+    """Why a validator cannot vote, by its own account."""
+
+    NONE = 0
+    KEY = 1
+    ENGINE = 2
+    REFUSALS = 3
+    APPLICATION = 4
+    CUT_OFF = 5
+
+
+class Vitals(WireStruct, frozen=True):
+    """What a node says about its own health. It is for operators, and consensus never reads it."""
+
+    timeout_ms: Number = 0
+    """The sender's configured leader timeout."""
+    distance: Annotated[int, Meta(ge=0, le=FAR)] = 0
+    """The number of links from the sender to a validator, or `FAR` if the sender is not ready."""
+    backlog: Number = 0
+    """The final blocks that the sender's application lacks."""
+    handicap: Handicap = Handicap.NONE
+    lags: Annotated[tuple[tuple[_KeyPrefix, _Lag], ...], Meta(max_length=MAX_LAGS)] | None = None
+    """For each peer that the sender hears, its own wall clock at the arrival of a status minus that in the status."""
 
 
 class Status(WireStruct, frozen=True, tag=1):
@@ -72,6 +107,7 @@ class Status(WireStruct, frozen=True, tag=1):
     """The sender's wall clock."""
     first_block: Number = 0
     """The lowest height that the sender has not pruned."""
+    vitals: Vitals = Vitals()
 
 
 class Proposal(WireStruct, frozen=True, tag=2):

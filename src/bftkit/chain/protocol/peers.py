@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.messages import Status
+from bftkit.chain.protocol.messages import KEY_PREFIX_BYTES, MAX_LAG_MS, Status
 from bftkit.chain.protocol.validator_set import ValidatorSet
 
 AWAY_AFTER_TICKS = 3
@@ -27,6 +27,16 @@ class Peer:
     status: Status | None = None
     clock_offset_ms: int | None = None
     """The peer's wall clock in that status, minus this node's monotonic clock."""
+    echo_ms: int | None = None
+    """The lag that the peer has measured for this node's statuses."""
+    expected_height: int = 0
+    """The height that a peer which keeps up had reached when it sent that status."""
+
+    def lag_ms(self, context: Context) -> int | None:
+        """Return the delay of the peer's last status, minus the lead of its clock."""
+        if self.clock_offset_ms is None:
+            return None
+        return max(-MAX_LAG_MS, min(MAX_LAG_MS, context.wall_ms - context.now - self.clock_offset_ms))
 
 
 class Peers:
@@ -38,6 +48,10 @@ class Peers:
         self._tick = 0
         self.connected: dict[bytes, None] = {}
         """The peers to which the transport is connected."""
+        self.named: frozenset[bytes] = frozenset()
+        """Those that are not strangers."""
+        self.expected_height: int = 0
+        """A height that this node has had for long enough that its peers should have it."""
         self.is_isolated: bool = False
         """Whether they are known to be too few for a certificate. No leader can then be judged, or succeed."""
         self.reconnected_at: int | None = None
@@ -68,7 +82,11 @@ class Peers:
         self._tick += 1
         self._quorum_ticks += bool(self.connected) and not self.is_isolated
         oldest = self._tick - FORGOTTEN_AFTER_TICKS
-        self._peers = {key: each for key, each in self._peers.items() if each.heard > oldest or key in self._validators}
+        self._peers = {
+            key: each
+            for key, each in self._peers.items()
+            if each.heard > oldest or key in self._validators or self._is_on_time(key, each)
+        }
         self.highest = max((peer.status.height for peer in self._peers.values() if peer.status), default=0)
 
     def on_status(self, key: bytes, status: Status) -> None:
@@ -79,15 +97,20 @@ class Peers:
         peer = peers.setdefault(key, Peer(self._tick))
         peer.status, peer.heard, self.highest = status, self._tick, max(self.highest, status.height)
         peer.clock_offset_ms = status.time_ms - self._context.now if status.time_ms else None
+        echo_ms = dict(status.vitals.lags or ()).get(self._context.key[:KEY_PREFIX_BYTES])
+        if echo_ms is not None or not self._context.is_large(self._validators):  # or it lists only the next in turn
+            peer.echo_ms = echo_ms
+        peer.expected_height = self.expected_height
 
     def on_height(self, key: bytes, height: int) -> None:
         """Note that another message shows a peer to have reached a height, so that catch-up need not await a status."""
         if (peer := self._peers.get(key)) and peer.status and peer.status.height < height:
             peer.status, self.highest = replace(peer.status, height=height), max(self.highest, height)
 
-    def on_connected(self, keys: tuple[bytes, ...]) -> list[bytes]:
+    def on_connected(self, keys: tuple[bytes, ...], strangers: frozenset[bytes] = frozenset()) -> list[bytes]:
         """Note the connected peers, and return the new ones."""
         before, self.connected = self.connected, dict.fromkeys(keys)
+        self.named = frozenset(keys) - strangers
         self._note_quorum()
         return [key for key in self.connected if key not in before]
 
@@ -153,6 +176,27 @@ class Peers:
             for key, peer in self._peers.items()
             if (peer.status and peer.heard > oldest) or (key in rare and key in validators)
         )
+
+    def talking(self) -> dict[bytes, Peer]:
+        """Return the heard peers, and the connected ones whose longer leader timeouts make their statuses rarer."""
+        heard = dict.fromkeys(self.heard())
+        return {key: peer for key, peer in self._peers.items() if key in heard or self._is_on_time(key, peer)}
+
+    def _is_on_time(self, key: bytes, peer: Peer) -> bool:
+        timeout_ms = peer.status.vitals.timeout_ms if peer.status and key in self.named else 0
+        return (self._tick - peer.heard) * self._context.timeout_ms < AWAY_AFTER_TICKS * timeout_ms
+
+    def get(self, key: bytes) -> Peer | None:
+        """Return what is known about a peer."""
+        return self._peers.get(key)
+
+    def lag_ms(self, key: bytes) -> int | None:
+        """Return the lag of a peer's last status, if there is one."""
+        return self._peers[key].lag_ms(self._context) if key in self._peers else None
+
+    def heights(self) -> dict[bytes, int]:
+        """Return the height that each validator has last claimed."""
+        return {key: each.status.height for key, each in self._peers.items() if each.status and key in self._validators}
 
     def outside(self, validators: ValidatorSet) -> list[bytes]:
         """List the known peers that are not among these validators."""

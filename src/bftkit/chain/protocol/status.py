@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from bftkit.chain.protocol.block import BlockParameters, BlockResult, EngineChoice, SwapRequest
 from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.events import Call
-from bftkit.chain.protocol.health.trouble import BlockSummary, PeerStatus, Trouble
+from bftkit.chain.protocol.health.symptoms import link_of
+from bftkit.chain.protocol.health.trouble import BlockSummary, PeerStatus, Trouble, TroubleCode
 from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.protocol.peers import Peer
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import EngineError
@@ -43,7 +45,7 @@ class ValidatorStatus:
     snapshot_result: BlockResult | None
     """During state sync, the certified result of the block after that snapshot."""
     is_catching_up: bool
-    """Whether this node needs a snapshot, or its application is more than `depth` blocks behind the chain."""
+    """Whether this node needs a snapshot, or its application does not keep up with the chain."""
     engine: EngineChoice
     """The engine that orders the next block."""
     leader: bytes | None
@@ -93,7 +95,7 @@ class ValidatorStatus:
     nodes: dict[bytes, PeerStatus]
     """All validators, and then the full nodes other than strangers, by public key. This node is among them."""
     recent_blocks: tuple[BlockSummary, ...]
-    """The last 16 final blocks, oldest first."""
+    """The last 16 final blocks, oldest first. Those of earlier runs are read only if `monitor` is set."""
 
 
 def tolerated_crashes(validators: ValidatorSet, running: Iterable[bytes]) -> int:
@@ -109,37 +111,39 @@ def status_of(machine: Machine) -> ValidatorStatus:
     waiting_for, waiting_on = _what_is_missing(machine)
     download, execution = machine.download, machine.execution
     snapshot = download.current if download else None
-    within = execution.height + machine.context.genesis.depth
-    ahead = set(machine.peers.reaching(within + 1))
-    is_behind = machine.state.height > within or not validators.is_quorum(
-        key for key in validators.keys if key not in ahead
-    )
-    heard, powers = {machine.context.key, *machine.peers.heard()}, validators.powers
-    voting = [key for key in powers if key in heard]
-    power, has_power = sum(powers[key] for key in voting), machine.context.key in powers
+    own, node, health, powers = machine.context.key, machine.observe(), machine.health, validators.powers
+    heard = health.heard(machine.state)
+    troubles, is_catching_up = health.diagnose(node, heard)
+    nodes = _nodes(machine, heard, troubles)
+    voting = [key for key, each in nodes.items() if each.is_voting]
+    voting_power, margin = sum(powers[key] for key in voting), tolerated_crashes(validators, voting)
+    if own in powers and margin < min(1, crashes) and any(each.costs_votes for each in troubles):
+        code, state = (TroubleCode.NO_QUORUM, "halted") if margin else (TroubleCode.NO_MARGIN, "one crash from a halt")
+        text = f"the chain is {state}: validators with {voting_power:,} of the power {sum(powers.values()):,} can vote"
+        troubles.append(Trouble(code, text))
     return ValidatorStatus(
-        is_ready=download is None and not is_behind and (validators.is_quorum(heard) if has_power else len(heard) > 1),
-        troubles=(),
-        blocks_behind=machine.state.height - execution.height,
-        heard_power=power,
-        voting_power=power,
-        crash_margin=tolerated_crashes(validators, voting) if has_power else None,
-        power_margin=power - sum(powers.values()) + validators.quorum.faults if has_power else None,
-        nodes={key: PeerStatus(key in heard, key in heard, None, None, None) for key in powers},
-        recent_blocks=(),
+        is_ready=not any(each.prevents_readiness for each in troubles),
+        troubles=tuple(troubles),
+        blocks_behind=max(0, health.chain_height(node, heard) - execution.height),
+        heard_power=sum(power for key, power in powers.items() if nodes[key].is_heard),
+        voting_power=voting_power,
+        crash_margin=margin if own in powers else None,
+        power_margin=voting_power - sum(powers.values()) + validators.quorum.faults if own in powers else None,
+        nodes=nodes,
+        recent_blocks=tuple(health.blocks),
         height=execution.height,
         app_hash=execution.state.app_hash if execution.state.height == execution.height else b"",
         time_ms=machine.state.time_ms,
         first_block=machine.first_block,
         peers=machine.peers.heard(),
-        missed_votes={key: machine.missed_votes[key] for key in validators.keys},
+        missed_votes={key: health.missed_votes[key] for key in validators.keys},
         missed_proposals={key: machine.watchdog.suspected[key] for key in validators.keys},
         dropped_messages=machine.context.dropped_messages,
         mempool_transactions=len(machine.intake.pool.entries) if machine.intake else 0,
         mempool_bytes=machine.intake.pool.size if machine.intake else 0,
         snapshot_progress=download.progress() if download and (snapshot or download.is_needed) else None,
         snapshot_result=snapshot.offer.certificate.result if snapshot else None,
-        is_catching_up=download is not None or is_behind,
+        is_catching_up=is_catching_up,
         engine=engine,
         leader=machine.ordering.leader if machine.ordering else None,
         leader_timeout_ms=machine.watchdog.timeout_ms,
@@ -158,6 +162,23 @@ def status_of(machine: Machine) -> ValidatorStatus:
         waiting_for=waiting_for,
         waiting_on=tuple(key for key in waiting_on if key != machine.context.key),
     )
+
+
+def _nodes(machine: Machine, heard: dict[bytes, Peer], troubles: list[Trouble]) -> dict[bytes, PeerStatus]:
+    """Describe each node. A validator that was heard once counts as heard until its silence has lasted."""
+    context, validators, nodes = machine.context, machine.state.validators, {}
+    failing = {each.peer or context.key for each in troubles if each.costs_votes}
+    silent = {each.peer for each in troubles if each.code is TroubleCode.SILENT}
+    for key in dict.fromkeys((*validators.keys, context.key, *heard)):
+        height: int | None = machine.state.height
+        is_heard, link = True, None
+        if peer := machine.peers.get(key):
+            is_heard = key not in silent and (key in heard or (context.key in validators and peer.status is not None))
+            height = peer.status.height if peer.status else None
+            link = link_of(context, peer) if is_heard else None
+        is_voting = is_heard and key in validators and key not in failing
+        nodes[key] = PeerStatus(is_heard, is_voting, height, *(link or (None, None)))
+    return nodes
 
 
 def _is_byzantine(machine: Machine, engine: EngineChoice) -> bool:

@@ -23,6 +23,7 @@ from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Application
 from bftkit.chain.protocol.ingress import Ingress
 from bftkit.chain.protocol.mempool.intake import describe
+from bftkit.chain.runtime.disk_watch import DiskWatch
 from bftkit.chain.runtime.measurements import Measurements
 from bftkit.chain.runtime.scheduled_call import ScheduledCall
 from bftkit.chain.storage.store import ChainStore
@@ -293,8 +294,9 @@ class Driver:
         self._is_flushing = False
         self._failure: BaseException | None = None
         self._alarm = self._peers_at = 0
-        self._peers: tuple[bytes, ...] | None = None
+        self._peers: tuple[tuple[bytes, ...], frozenset[bytes]] | None = None
         self._charged_at = 0.0
+        self.disk_watch: DiskWatch = DiskWatch(ingress.machine.context.timeout_ms)
         ingress.machine.context.charge, ingress.machine.context.spend = self._charge, outboxes.charge
 
     def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
@@ -328,17 +330,17 @@ class Driver:
         inputs, self._inputs, self._input_bytes = self._inputs, [], 0
         self._has_room.notify()
         if now[0] >= self._peers_at:
-            self._peers_at, peers = now[0] + PEERS_INTERVAL_MS, self._outboxes.peers()
+            self._peers_at, peers = now[0] + PEERS_INTERVAL_MS, (self._outboxes.peers(), self._outboxes.strangers())
             if peers != self._peers:
                 self._peers = peers
-                inputs.insert(0, events.Connected(peers))
+                inputs.insert(0, events.Connected(*peers))
         self._charged_at, began = time.thread_time(), monotonic()
         outputs = self._ingress.turn(inputs, *now)
         self._measurements.on_turn(self._ingress.machine, outputs, began)
         self._held = self._store.stage(outputs)
         if self._store.needs_flush:
             self._is_flushing, self._flush_began = True, monotonic()
-            self._disk.submit(self._store.flush, self._on_flushed)
+            self._disk.submit(partial(self.disk_watch.run, self._store.flush), self._on_flushed)
         else:
             self._perform_held()
             if self._ingress.has_work:

@@ -192,7 +192,7 @@ class Methods:
         requests = {upper_hex(address_of(each)): str(request.engine) for each, request in status.swap_requests.items()}
         return {
             "node_info": self._node_info(key),
-            "sync_info": sync | {"catching_up": status.is_catching_up},
+            "sync_info": sync | {"catching_up": not status.is_ready},
             "validator_info": documents.validator_info(key, status.power),
             "bftkit": {"engine": str(status.engine), "swap_requests": requests, "waiting_for": status.waiting_for},
         }

@@ -307,7 +307,10 @@ class Api:
             ],
         }
         shown = "height", "time_ms", "app_hash", "first_block", "is_catching_up", "power", "validators", "waiting_for"
-        document |= {name: getattr(status, name) for name in shown}
+        judged = "is_ready", "blocks_behind", "heard_power", "voting_power", "crash_margin", "power_margin"
+        document |= {name: getattr(status, name) for name in shown + judged}
+        # The sentences name addresses, which are for the operator and not for every client.
+        document["troubles"] = [{"code": each.code.value, "peer": each.peer} for each in status.troubles]
         return Response(msgspec.json.encode(json_form(document)), media_type=JSON)
 
     async def _schema(self, *_: object) -> Response:
@@ -324,15 +327,10 @@ class Api:
         return Response(text, media_type=CONTENT_TYPE_LATEST)
 
     def _probe(self, path: str) -> Response:
-        """Answer without a token, and therefore without any detail."""
-        if path == "/readyz":
-            status = self._node.validator.status()
-            heard = {*status.peers, self._node.validator.public_key}
-            silent = sum(power for key, power in status.validators.items() if key not in heard)
-            # A full node may follow the chain through a single peer.
-            is_connected = silent <= status.tolerated_power if status.power else bool(status.peers)
-            if status.is_catching_up or not is_connected:
-                raise Problem(ProblemCode.NOT_READY, "the node is catching up, or lacks peers")
+        """Answer without a token, and therefore with codes but no details."""
+        if path == "/readyz" and not (status := self._node.validator.status()).is_ready:
+            codes = ", ".join(each.code for each in status.troubles if each.prevents_readiness)
+            raise Problem(ProblemCode.NOT_READY, f"the node does not follow the chain: {codes or 'stopped'}")
         return Response(b"ok\n", media_type="text/plain")
 
     # --- WebSockets --------------------------------------------------------------------------------------------------

@@ -31,6 +31,10 @@ from bftkit.errors import EngineError
 MAX_VOID_POSITIONS = 64
 """Number of positions without a block after which the leader owes one. Else it could keep an idle engine busy."""
 
+UNKNOWN_LEADER = "this node has not seen its proposer lead, and waits for validators that vouch for the block"
+"""The reason of a refusal that is no fault. A validator that has restarted, or has skipped a view, does not know all
+leaders of the epoch, and a new leader orders the open blocks of the earlier ones."""
+
 
 @dataclass(slots=True)
 class Candidate:
@@ -42,6 +46,8 @@ class Candidate:
     view: int | None
     """The view of its arrival, and then of its acceptance. It is None after a restart."""
     is_accepted: bool = False
+    was_refused: bool = False
+    """Whether a problem of the block has been reported."""
     judged_at: int | None = None
     """When it was last refused, or accepted. The time of an acceptance is forgotten when a timeout expires."""
     vouchers: dict[bytes, None] = field(default_factory=dict)
@@ -363,12 +369,13 @@ class Proposals:
         context, candidate = self._context, self.candidates.get(block.hash)
         if candidate is None:
             return  # its height has become final during the call, or nothing needs it any more
-        is_first, candidate.judged_at = candidate.judged_at is None, context.now
+        candidate.judged_at = context.now
         if problem is None:
             candidate.is_accepted, candidate.view = True, self.ordering.view
             context.outputs.append(Write(candidate.proposal))
             return
         self.refusal = problem
-        if is_first:
+        if problem is not UNKNOWN_LEADER and not candidate.was_refused:
+            candidate.was_refused = True
             text = f"refused the block of {short(block.proposer)} for height {block.height}: {problem}"
             context.outputs.append(Report("refused-own-block" if block.hash == self.draft else "refused-block", text))

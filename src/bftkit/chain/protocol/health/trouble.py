@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from enum import StrEnum
 
+from bftkit.chain.protocol.block import FinalBlock
+
 
 class TroubleCode(StrEnum):
     """What is wrong with this node, a peer or the chain."""
@@ -42,7 +44,9 @@ class TroubleCode(StrEnum):
     BACKED_OFF = "backed-off"
     """Leaders have failed, so this validator or its engine waits much longer than configured."""
     NO_MARGIN = "no-margin"
-    """Validators are missing, so one more crash can halt the chain, or it has halted."""
+    """Validators are missing, so one more crash can halt the chain."""
+    NO_QUORUM = "no-quorum"
+    """The validators that are heard, keep up and can vote are too few for a certificate."""
     STALLED = "stalled"
     """This node has work, but has not committed a block for ten seconds."""
 
@@ -97,3 +101,17 @@ class BlockSummary:
     """The length of the payload."""
     signers: tuple[str, ...]
     """The voters in this node's certificate, which needs only a quorum."""
+
+    @classmethod
+    def of(cls, final: FinalBlock) -> "BlockSummary":
+        """Summarize a block.
+
+        Args:
+            final: A block with its payload and its certificate.
+
+        Returns:
+            The summary.
+        """
+        header, signers = final.block.header, tuple([key.hex() for key, _ in final.certificate.votes])
+        place = header.height, header.time_ms, header.hash.hex()
+        return cls(*place, header.engine.name, header.proposer.hex(), len(final.block.payload), signers)
