@@ -202,6 +202,7 @@ TASKS: Mapping[str, Mapping[str, str]] = {
         "node": "home.node:node",
     },
     "Watch and diagnose": {
+        "status": "home.status:status",
         "doctor": "diagnosis.doctor:doctor",
         "audit": "diagnosis.audit:audit",
     },

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from bftkit.chain import StatusDocument, ValidatorEvent
+from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.ops.home import Home
 
@@ -79,7 +80,7 @@ def _fetch(node: Home | str, target: str, kind: type[_T], timeout: float) -> _T:
         raise NotReady(f"{url} answers {code}: {body[:200].decode(errors='replace').strip()!r}")
     try:
         return msgspec.json.decode(body, type=kind)
-    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+    except DECODE_ERRORS as error:
         raise NotReady(f"{url} is not the monitor port of a validator: {str(error)!r}") from error
 
 

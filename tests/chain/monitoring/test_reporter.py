@@ -1,0 +1,116 @@
+"""What real validators log and show when their peers, addresses or disks fail."""
+
+from functools import partial
+
+import anyio
+import pytest
+from prometheus_client import CollectorRegistry
+
+from bftkit import SigningKey
+from bftkit.chain import Executed, Genesis, MemoryStorage, TroubleCode, Validator, ValidatorConfig
+from bftkit.chain.monitoring import reporter
+from bftkit.chain.network import tls
+from bftkit.chain.runtime.disk_watch import DiskWatch
+from bftkit.testing import LocalChain
+from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, Notary, alone, height_of
+from tests.ports import choose_ports
+
+pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyncio"])]
+
+
+async def until(condition) -> None:
+    with anyio.fail_after(120):
+        while not condition():
+            await anyio.sleep(0.02)
+
+
+async def test_a_lost_margin_is_logged_with_its_end_and_shown_by_a_gauge_while_the_chain_is_idle(monkeypatch):
+    monkeypatch.setattr(reporter, "WATCH_INTERVAL_S", 0.02)
+    registry = CollectorRegistry()
+
+    def gauge(name: str, **labels):
+        return registry.get_sample_value(f"bftkit_chain_{name}", {"chain_id": "local", **labels})
+
+    def logged() -> list[str]:
+        kept = chain.validators[0]._reporter.events.after(0)
+        return [each.kind for each in kept if each.peer == absent and each.details.get("code") == "silent"]
+
+    async with LocalChain([AsyncNotary() for _ in range(5)], [1, 1, 1, 1, 0], leader_timeout_ms=400) as chain:
+        chain.validators[0].export_metrics(registry)
+        absent = chain.public_keys[3].hex()
+        await until(lambda: gauge("crash_margin") == 1)
+        await chain.stop(3)
+        await until(lambda: logged()[-1:] == ["trouble"] and gauge("troubles", code="no-margin") == 1)
+        assert (gauge("tolerated_crashes"), gauge("validator_voting", validator=absent)) == (1, 0)
+        await chain.start(3)
+        await until(lambda: logged()[-1] == "trouble-ended" and gauge("crash_margin") == 1)
+        assert logged() == ["trouble", "trouble-ended"] * (len(logged()) // 2)
+
+
+async def test_a_full_node_is_not_ready_without_peers_nor_when_its_few_peers_have_pruned_its_blocks():
+    class Pruning(AsyncNotary):
+        async def propose(self, context):
+            return b"work" if context.height <= 12 else None
+
+        async def execute(self, block):
+            return Executed(block.height, retain_height=max(0, block.height - 5))
+
+    async with LocalChain([Pruning() for _ in range(5)], [1, 1, 1, 1, 0], leader_timeout_ms=400) as chain:
+        await chain.wait_for_height(12)
+        key, heard = SigningKey.generate(), set()
+        transport = chain._network.connect(key.public_key)
+
+        class Narrow:
+            send = transport.send
+
+            def peers(self):
+                return list(heard)
+
+            async def receive(self):
+                while (message := await transport.receive())[0] not in heard:
+                    pass
+                return message
+
+        async with alone(Pruning(), None, Narrow(), key, chain.genesis) as node:
+            assert not node.status().is_ready and node.status().waiting_for
+            heard.add(chain.public_keys[0])
+            await until(lambda: node.status().blocks_behind >= 12)
+            assert node.status().is_catching_up and not node.status().is_ready
+        transport.close()
+
+
+async def test_a_dead_seed_and_one_with_another_genesis_are_told_apart(monkeypatch):
+    monkeypatch.setattr(tls, "FAILING_TICKS", 0)
+    other, dead = SigningKey.generate(), f"127.0.0.1:{choose_ports(1).start}"
+    config = ValidatorConfig(Genesis("other", {other.public_key: 1}), MemoryStorage(), listen="127.0.0.1:0", workers=0)
+    async with Validator(config, other, Notary()) as stranger:
+        config = ValidatorConfig(GENESIS, MemoryStorage(), seeds=[dead, stranger.address], workers=0)
+        async with Validator(config, KEY, Notary()) as node:
+            expected = {(TroubleCode.UNREACHABLE, dead), (TroubleCode.REFUSED, stranger.address)}
+            await until(lambda: expected <= {(each.code, each.text.split()[2]) for each in node.status().troubles})
+
+
+async def test_the_last_blocks_are_shown_after_a_restart():
+    application, storage = Notary(), MemoryStorage()
+    application.pool.append(b"payload")
+    async with alone(application, storage) as validator:
+        await validator.wait_for_height(await height_of(validator, application, b"payload"))
+    before = validator.status().recent_blocks
+    assert before[0].bytes == len(b"payload") and not validator.status().is_ready
+    async with alone(application, storage, monitor="127.0.0.1:0") as validator:
+        await until(lambda: validator.status_document().blocks[: len(before)] == before)
+
+
+async def test_a_slow_sync_is_shown_for_a_while_and_a_hung_one_ends_readiness():
+    now, seen = [0.0], []
+    watch = DiskWatch(1_000, lambda: now[0])
+
+    def pass_time(seconds: float) -> None:
+        now[0] += seconds
+        seen.append([each.prevents_readiness for each in watch.troubles()])
+
+    for seconds in (0.1, 5):
+        watch.run(partial(pass_time, seconds))
+        pass_time(1)
+    pass_time(60)
+    assert seen == [[], [], [True], [False], []]
