@@ -15,7 +15,7 @@ from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import FinalBlock
 from bftkit.chain.protocol.context import MempoolRules
 from bftkit.chain.protocol.ingress import Ingress
-from bftkit.chain.protocol.mempool.intake import run_check
+from bftkit.chain.protocol.mempool.check import run_check
 from bftkit.chain.protocol.mempool.pool import Admission, _sequence_problem
 from bftkit.chain.protocol.messages import CODEC, EngineMessage, FetchBlocks, Missing, Status, Transactions, has_type
 from bftkit.chain.protocol.state import MAX_DEPARTED, ChainState

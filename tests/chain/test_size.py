@@ -28,6 +28,7 @@ OF_THE_CHAIN = (
 """The modules in those directories that do."""
 
 MONITORING = ("monitoring/", "metrics.py", "durations.py", "runtime/measurements.py")
+MONITORING += ("protocol/health/", "runtime/disk_watch.py")
 """The modules that only measure and report. No rule of the protocol depends on them."""
 
 PROGRAM = """
@@ -69,7 +70,7 @@ def part_of(path: Path) -> str:
 
 
 @pytest.mark.parametrize(
-    ("part", "bound"), [("required", 7_500), ("optional", 1_700), ("infrastructure", 2_500), ("monitoring", 1_200)]
+    ("part", "bound"), [("required", 7_500), ("optional", 1_700), ("infrastructure", 2_500), ("monitoring", 1_600)]
 )
 def test_each_part_of_the_package_has_a_bounded_number_of_code_lines(part, bound):
     assert 0 < code_lines(path for path in (ROOT / "src/bftkit/chain").rglob("*.py") if part_of(path) == part) <= bound

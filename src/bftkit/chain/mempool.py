@@ -18,7 +18,8 @@ from bftkit.chain.protocol.context import MempoolRules
 from bftkit.chain.protocol.events import Outcome, Removed, Submitted
 from bftkit.chain.protocol.genesis import check_ranges
 from bftkit.chain.protocol.ingress import JOB_ITEMS
-from bftkit.chain.protocol.mempool.intake import Intake, describe, run_check
+from bftkit.chain.protocol.mempool.check import describe, run_check
+from bftkit.chain.protocol.mempool.intake import Intake
 from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, Admission
 from bftkit.chain.runtime.workers import Workers
 from bftkit.errors import ApplicationError, ConfigurationError, NotReady, TransactionRejected

@@ -18,7 +18,6 @@ from bftkit.chain.config import LIVE_SETTINGS, ValidatorConfig
 from bftkit.chain.config_watcher import ConfigWatcher
 from bftkit.chain.event_loop import Signal, callback_context, finish_in_thread, thread_safe_caller
 from bftkit.chain.key_calls import answer, is_guarded, wait_for_key
-from bftkit.chain.mempool import Mempool, MempoolLink
 from bftkit.chain.monitoring.event_log import Level, ValidatorEvent
 from bftkit.chain.monitoring.reporter import LEVELS, Reporter
 from bftkit.chain.network.outboxes import Outboxes
@@ -56,6 +55,7 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from prometheus_client.registry import Collector
 
+    from bftkit.chain.mempool import Mempool, MempoolLink
     from bftkit.chain.monitoring.document import StatusDocument
     from bftkit.chain.monitoring.traces import BlockTraces
     from bftkit.chain.network.tls import TlsTransport
@@ -84,8 +84,11 @@ async def _background() -> AsyncIterator[TaskGroup]:
 def _check_arguments(
     config: object, key: object, application: object, transport: Transport | None, mempool: object
 ) -> None:
-    if not isinstance(mempool, Mempool | None):
-        raise ConfigurationError(f"mempool must be a Mempool, not {mempool!r:.200}")
+    if mempool is not None:
+        from bftkit.chain.mempool import Mempool
+
+        if not isinstance(mempool, Mempool):
+            raise ConfigurationError(f"mempool must be a Mempool, not {mempool!r:.200}")
     if not isinstance(config, ValidatorConfig):
         raise ConfigurationError(f"config must be a ValidatorConfig, such as read_config(path), not {config!r:.200}")
     roles = {"application": application, "key": key} | ({} if transport is None else {"transport": transport})
@@ -151,7 +154,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         application: Application,
         *,
         transport: Transport | None = None,
-        mempool: Mempool[Any] | None = None,
+        mempool: "Mempool[Any] | None" = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         _check_arguments(config, key, application, transport, mempool)
@@ -630,6 +633,8 @@ class Validator(anyio.AsyncContextManagerMixin):
             ingress, store, disk, caller, outboxes, self._clocks, self._perform, after_turn, measurements
         )
         if self._mempool is not None and machine.intake is not None:
+            from bftkit.chain.mempool import MempoolLink
+
             self._link = MempoolLink(self._mempool, machine.intake, self._workers, self._driver.submit)
             caller.admit = self._link.admitter()
         self._is_running = True
@@ -707,7 +712,10 @@ class Validator(anyio.AsyncContextManagerMixin):
         context = Context(config.genesis, self.public_key, sign, verifier.verify, self._find_engine, *timing)
         if type(key) is not SigningKey:
             context.signing = Signing(config.leader_timeout_ms, is_guarded=is_guarded(key))
-        context.mempool = None if self._mempool is None else MempoolLink.rules_of(self._mempool)
+        if self._mempool is not None:
+            from bftkit.chain.mempool import MempoolLink
+
+            context.mempool = MempoolLink.rules_of(self._mempool)
         context.state_sync, context.can_export = config.state_sync, hasattr(self._application, "export")
         context.can_restore = hasattr(self._application, "restore")
         return context

@@ -16,7 +16,7 @@ from bftkit.chain.protocol.block import Certificate, proposal_bytes
 from bftkit.chain.protocol.consensus.ordering import codec_of
 from bftkit.chain.protocol.events import Halt, Input, Output, Received, Report, Scope, Submitted, Tick, Work, Worked
 from bftkit.chain.protocol.machine import Machine
-from bftkit.chain.protocol.mempool.intake import run_check
+from bftkit.chain.protocol.mempool.check import run_check
 from bftkit.chain.protocol.mempool.pool import Entry
 from bftkit.chain.protocol.messages import (
     CODEC,

@@ -24,7 +24,7 @@ Invariants, each with its check in `bftkit.testing.simulator.checks`:
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import DeferredResult, Executed
@@ -42,8 +42,7 @@ from bftkit.chain.protocol.events import Call, Gather, Input, Load, Output, Repo
 from bftkit.chain.protocol.execution import Execution
 from bftkit.chain.protocol.fetching import Fetcher
 from bftkit.chain.protocol.health.health import Health, Observation
-from bftkit.chain.protocol.mempool.gossip import Gossip
-from bftkit.chain.protocol.mempool.intake import Intake
+from bftkit.chain.protocol.mempool.parts import mempool_parts
 from bftkit.chain.protocol.mempool.pool import Admission
 from bftkit.chain.protocol.messages import (
     BATCH_BYTES,
@@ -86,6 +85,9 @@ from bftkit.chain.protocol.state_sync import Download, Saved
 from bftkit.chain.protocol.swap import SwapRequests
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.errors import ApplicationError, BftkitError, EngineError, MalformedMessage, StorageError
+
+if TYPE_CHECKING:
+    from bftkit.chain.protocol.mempool.intake import Intake
 
 MAX_EARLY_MESSAGES = 64
 """Maximum number of messages for a following height or epoch that are kept from each validator."""
@@ -138,15 +140,15 @@ class Machine:
         self.call: Call | Load | Gather | None = None
         """The application's outstanding call."""
         self._called_at = context.now
-        self.intake: Intake | None = Intake(context, context.mempool) if context.mempool else None
-        self._gossip = Gossip(context, self.intake.pool) if self.intake else None
+        mempool = mempool_parts(context)
+        self.intake: Intake | None = mempool[0] if mempool else None
+        self._gossip = mempool[1] if mempool else None
         self.barriers: Barriers = Barriers(context)
         self._readers: deque[tuple[int, int]] = deque()
         """The ticket and the number of the waiting requests for `Fresh`."""
         self.evidence: EvidencePool = EvidencePool(context, state)
         self.votes: Votes = Votes(context, state, self.evidence, saved.vote)
         self.swaps: SwapRequests = SwapRequests(context, self.barriers, saved.preference)
-        mempool = (self.intake, self._gossip) if self.intake and self._gossip else None
         self.proposer: Proposer = Proposer(context, state, self.peers, self.votes, self.evidence, self.swaps, mempool)
         self.watchdog: Watchdog = Watchdog(context)
         self.health: Health = Health(context, self.peers, self.watchdog, state)

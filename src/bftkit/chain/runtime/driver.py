@@ -22,7 +22,7 @@ from bftkit.chain.network.transport import Transport
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Application
 from bftkit.chain.protocol.ingress import Ingress
-from bftkit.chain.protocol.mempool.intake import describe
+from bftkit.chain.protocol.mempool.check import describe
 from bftkit.chain.runtime.disk_watch import DiskWatch
 from bftkit.chain.runtime.measurements import Measurements
 from bftkit.chain.runtime.scheduled_call import ScheduledCall

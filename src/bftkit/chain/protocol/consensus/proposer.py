@@ -9,6 +9,7 @@ A call that yields no acceptable block costs at most the turn. The mempool learn
 
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TYPE_CHECKING
 
 from bftkit.chain.protocol.application import ProposalContext
 from bftkit.chain.protocol.block import Block, Header, SwapRequest, body_hashes, proposal_bytes
@@ -16,8 +17,6 @@ from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.consensus.votes import EvidencePool, Votes
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.events import Admit, Propose, Report, Validate
-from bftkit.chain.protocol.mempool.gossip import Gossip
-from bftkit.chain.protocol.mempool.intake import Intake
 from bftkit.chain.protocol.mempool.offers import Offer
 from bftkit.chain.protocol.mempool.pool import Entry
 from bftkit.chain.protocol.messages import Proposal
@@ -25,6 +24,10 @@ from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.swap import SwapRequests
 from bftkit.errors import ApplicationError
+
+if TYPE_CHECKING:
+    from bftkit.chain.protocol.mempool.gossip import Gossip
+    from bftkit.chain.protocol.mempool.intake import Intake
 
 UNHEARD_TIMEOUTS = 4
 """How long work waits in one view before this validator reports that it reaches no leader, in leader timeouts."""
@@ -65,7 +68,7 @@ class Proposer:
         votes: Votes,
         evidence: EvidencePool,
         swaps: SwapRequests,
-        mempool: tuple[Intake, Gossip] | None,
+        mempool: "tuple[Intake, Gossip] | None",
     ) -> None:
         self._context, self._peers, self._votes = context, peers, votes
         self._evidence, self._swaps, self._mempool = evidence, swaps, mempool

@@ -6,7 +6,6 @@ peer may send one batch at a time, and the next one after an acknowledgement. So
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import takewhile
@@ -16,11 +15,12 @@ from typing import Any
 from bftkit.chain.protocol.block import Block
 from bftkit.chain.protocol.context import Context, MempoolRules
 from bftkit.chain.protocol.events import Admit, Outcome, Report
+from bftkit.chain.protocol.mempool.check import run_check
 from bftkit.chain.protocol.mempool.offers import Offer, Offers
 from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, PEER_DIVISOR, Admission, Entry, Pool, first_batch
 from bftkit.chain.protocol.messages import BATCH_BYTES, Acknowledgement, Transactions
 from bftkit.chain.protocol.validator_set import short
-from bftkit.errors import ApplicationError, TransactionRejected
+from bftkit.errors import ApplicationError
 
 MAX_OTHER_BATCHES = 96
 """Number of waiting batches from peers without power at which a further one displaces another, or is dropped."""
@@ -39,24 +39,6 @@ SUSPECT_DIVISOR = 16
 
 _PORTIONS = {True: 32, False: 4}  # transactions in one turn of a source with power, and of another
 _DUPLICATES_PER_CHECK = 8  # they cost about as much
-
-
-def run_check(check: Callable[[bytes], Any], data: bytes) -> tuple[Any, str]:
-    """Return the result of the stateless check, and why it has failed. Hostile bytes may cause any exception."""
-    try:
-        return (None, "the check has returned False") if (value := check(data)) is False else (value, "")
-    except (KeyboardInterrupt, SystemExit):
-        raise
-    except BaseException as error:  # a panic in a Rust extension is not an `Exception`
-        return None, describe(error)
-
-
-def describe(error: BaseException) -> str:
-    """Return the reason that an exception gives."""
-    reason = type(error).__name__
-    with suppress(Exception):  # the text may need a hostile value, such as a number that is too long to print
-        reason = str(error) if isinstance(error, TransactionRejected) else f"{reason}: {error}"
-    return reason[:500] or "it is invalid"
 
 
 @dataclass(slots=True, eq=False)
