@@ -46,6 +46,10 @@ class TestWithProcesses:
         figures = json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)
         assert figures["catch_up_blocks_per_s"] > 0
 
+    def test_signer(self):
+        command = [sys.executable, "-m", "benchmarks.signer", "2"]
+        assert subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout.count(b"barrier") == 3
+
     def test_slow_query(self):
         command = [sys.executable, "-m", "benchmarks.slow_query", "--runs", "1", "--seconds", "0.5"]
         assert json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)["rows"] > 0

@@ -112,7 +112,7 @@ def test_a_swap_request_is_signed_although_blocks_come_faster_than_signatures():
     node = world.nodes[0] if world.nodes[0].machine.ordering.leader != world.nodes[0].key else world.nodes[1]
     node.key_us = 300_000
     node.configure(short_choice(world.find_engine("raft")))
-    world.expect("the request", lambda: node.key in node.machine.swaps.requests)
+    world.expect("the request", lambda: node.key in node.machine.swaps.requests, within_ms=3_000)
 
 
 @engines

@@ -50,6 +50,9 @@ VALID_FOR = {
     "cluster upgrade": {"home": "homes/n0", "version": "2"},
     "cluster replace": {"home": "homes/n0", "old": "homes/n0", "new": "homes/n0"},
     "engine swap": {"path": "homes/n0"},
+    "keys new": {"file": "fresh.key"},
+    "keys rotate": {"path": "homes/n0"},
+    "signer init": {"address": "127.0.0.1:1"},
     "engine new": {"name": "fresh"},
 }
 
@@ -112,6 +115,7 @@ def nothing_starts(files, tmp_path, monkeypatch):
 STARTS = (
     "apps.abci.node.connected",
     "cli.home.node.run_until_signal",
+    "cli.keys.signer.run_until_signal",
     "bench.experiment.runner.Runner.warm_up",
     "bench.real.testnet.Testnet.__init__",
     "testing.campaign.dask_executor.dask_executor",

@@ -7,15 +7,17 @@ import anyio
 import pkcs11
 import pytest
 
-from bftkit.chain import Genesis, Validator, ValidatorConfig
+from bftkit.chain import Genesis, Validator, ValidatorConfig, create_signer, run_signer, write_private_key
 from bftkit.chain.keys import hsm
 from bftkit.chain.keys.files import read_private_key
 from bftkit.chain.keys.hsm import PIN_VARIABLE, TokenKey
-from bftkit.errors import KeyUnavailable
+from bftkit.cli import main
+from bftkit.errors import ConfigurationError, KeyUnavailable
 from bftkit.plain_file import create_private_file
-from bftkit.signatures import verify
-from tests.chain.test_validator import Notary
+from bftkit.signatures import SigningKey, verify
+from tests.chain.test_validator import Notary, height_of
 from tests.outside.softhsm import MODULE, PIN, new_token
+from tests.ports import choose_ports
 
 
 def module():
@@ -135,3 +137,29 @@ def test_a_pin_that_other_users_can_read_is_not_used(token):
     (token.directory / "pin").chmod(0o644)
     with pytest.raises(KeyUnavailable, match="chmod 600"):
         TokenKey(token.uri("n0"))
+
+
+def test_a_node_moves_its_key_into_a_signer_with_a_token_that_outlives_the_signer(token, tmp_path):
+    async def add_block():
+        async with run_signer(signer), Validator(config, read_private_key(file), notary) as validator:
+            notary.pool.append(payload := bytes([len(notary.final)]))
+            validator.wake()
+            await height_of(validator, notary, payload)
+
+    write_private_key(file := tmp_path / "node.key", key := SigningKey.generate())
+    config, notary = ValidatorConfig(Genesis("hsm", {key.public_key: 1}), tmp_path / "data"), Notary()
+    address, uri = f"127.0.0.1:{choose_ports(1).start}", token.uri("vote")
+    for name in ("first", "second"):
+        signer = tmp_path / name
+        assert create_signer(signer, address, hsm=uri, node=(config, file)) == key.public_key
+        assert not any(key.seed().hex() in each.read_text() for each in (file, *signer.glob("*.key")))
+        anyio.run(add_block)
+    with pytest.raises(ConfigurationError, match="already exists"):  # an empty record would reset the guard
+        create_signer(tmp_path / "third", address, hsm=uri)
+
+
+def test_the_command_generates_a_key_that_cannot_be_extracted(token, tmp_path, capsys):
+    assert main.run(["keys", "new", str(tmp_path / "key"), "--hsm", token.uri("new")]) == 0
+    assert (key := read_private_key(tmp_path / "key")).public_key.hex() == capsys.readouterr().out.strip()
+    assert signs(key)
+    assert not hsm._handles[token.uri("new")][pkcs11.Attribute.EXTRACTABLE]

@@ -4,6 +4,7 @@ from .deferred import DeferredExecution as DeferredExecution, FinalizingApplicat
 from .files import read_config as read_config, read_genesis as read_genesis, write_genesis as write_genesis
 from .keys.files import read_private_key as read_private_key, write_private_key as write_private_key
 from .keys.hsm import create_token_key as create_token_key
+from .keys.stopped_node import admit_next_key as admit_next_key
 from .mempool import Mempool as Mempool, Receipt as Receipt
 from .monitoring.document import StatusDocument as StatusDocument
 from .monitoring.event_log import ValidatorEvent as ValidatorEvent

@@ -206,7 +206,10 @@ TASKS: Mapping[str, Mapping[str, str]] = {
         "doctor": "diagnosis.doctor:doctor",
         "audit": "diagnosis.audit:audit",
     },
-    "Keep keys and data safe": {},
+    "Keep keys and data safe": {
+        "keys": "keys.keys:keys",
+        "signer": "keys.signer:signer",
+    },
     "Use and check an application": {
         "call": "replicated.call:call",
         "watch": "replicated.call:watch",

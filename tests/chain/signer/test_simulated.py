@@ -5,9 +5,10 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from bftkit.chain.keys.stopped_node import last_vote
 from bftkit.chain.protocol.consensus.signing import QUESTIONS_PER_TIMEOUT, Signing
 from bftkit.chain.protocol.events import Barrier, Fresh, Sign, Signed, Tick
-from bftkit.chain.protocol.messages import FetchHeight, SignedHeight
+from bftkit.chain.protocol.messages import FetchHeight, SignedHeight, Vote
 from bftkit.chain.signer.guard import Guard, write_record
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.signatures import SigningKey
@@ -107,3 +108,13 @@ def test_a_lone_validator_that_is_restored_from_a_backup_does_not_fork_its_chain
     world.run(5 * world.timeout_ms)  # the checks fail at a second signature, and at a stale barrier
     assert node.fresh.number < number
     assert "this node is behind" in str(node.machine.context.key_problem)
+
+
+def test_an_import_covers_the_open_vote_and_a_late_one_that_the_log_lacks():
+    lone = Lone()
+    lone.grow()
+    lone.store.live.vote = None  # a late vote is not logged
+    assert last_vote(lone.store) == (1, lone.state.certificate.result.hash)
+    assert lone.accepts(lone.block())
+    lone.restart()
+    assert last_vote(lone.store) == (2, lone.sent(Vote)[-1].result.hash)

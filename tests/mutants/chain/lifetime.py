@@ -13,8 +13,10 @@ MUTANTS = mutants_of("lifetime", "bftkit.chain", {
         ("a key that has failed gets a pause", "Signing.due_at", "self._failure is not None", "False",
          keys.test_a_key_that_has_failed_is_not_asked_again_at_once),
     ],
-    "protocol.consensus.proposer": [
-        ("a block waits for the key", "Proposer.resume", "self._unsigned = block", "pass", _ONCE, "raft", 1),
+    "protocol.swap": [
+        ("a swap request keeps its height while it waits for the key", "SwapRequests.advance",
+         "fields = self._unsigned_height", "fields = state.height",
+         keys.test_a_swap_request_is_signed_although_blocks_come_faster_than_signatures),
     ],
     "protocol.consensus.votes": [
         ("a vote waits for the key", "Votes.resume", "self.cast(*unsigned)", "pass", _ONCE, "raft", 1),

@@ -8,6 +8,7 @@ _ONCE = guard.test_a_vote_is_repeated_but_never_contradicted
 _KINDS = guard.test_only_known_kinds_are_signed_and_nothing_else_that_starts_like_a_vote
 _CRASH = guard.test_a_signed_vote_survives_a_crash_at_any_point
 _TWICE = guard.test_a_second_signer_starts_only_when_the_first_can_no_longer_sign
+_IMPORT = simulated.test_an_import_covers_the_open_vote_and_a_late_one_that_the_log_lacks
 _AFTER = simulated.test_a_barrier_is_answered_with_the_height_that_the_signer_reports_after_the_question
 
 # fmt: off
@@ -33,6 +34,9 @@ MUTANTS = mutants_of("signer", "bftkit.chain", {
         ("a stopped signer admits nothing", "Guard.close", "self._is_closed = True", "pass", _TWICE),
         ("a damaged record is refused", "read_record", "checksum != sha256(_FORMAT + public_key + body).digest()",
          "False", guard.test_a_signer_does_not_start_with_a_lost_damaged_or_foreign_record),
+    ],
+    "keys.stopped_node": [
+        ("an import covers the open vote", "last_vote", "vote.height >= final.height", "False", _IMPORT),
     ],
     "protocol.barrier": [
         ("a barrier's question waits for the signer", "Barriers.on_question", "signing.is_guarded", "False", _AFTER),

@@ -31,3 +31,27 @@ def last_vote(store: ChainStore) -> tuple[int, bytes]:
     vote, final = store.live.vote, store.state.certificate.result
     result = vote.result if vote is not None and vote.height >= final.height else final
     return result.height, result.hash
+
+
+def admit_next_key(config: ValidatorConfig, key: bytes, next_key: bytes) -> bool:
+    """Let a stopped node run with its next key, if its blocks give that key at least the power of its present one.
+
+    Otherwise a validator's key does not start in a directory that another key has used. The present key keeps its log.
+
+    Args:
+        config: The node's configuration.
+        key: The public key with which the node has run.
+        next_key: A public key that has never voted on this chain, in this or any other directory.
+
+    Returns:
+        Whether the next key has the power.
+
+    Raises:
+        StorageError: The node is running, or its data is damaged.
+    """
+    with stopped_store(config, key) as store:
+        powers = {} if store is None else store.state.validators.powers
+        if store is None or powers.get(next_key, 0) < max(1, powers.get(key, 0)):
+            return False
+        store.add_signer(storage_at(config.data_dir), next_key)
+        return True

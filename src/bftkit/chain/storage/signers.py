@@ -4,6 +4,8 @@ Blocks are public, so any key may run on them. Each key has a log of its own. Th
 validator had come, so that a validator cannot start without its log, or with an older one.
 """
 
+from contextlib import closing
+
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.storage.atomic_write import join, make_durable_directory
@@ -29,6 +31,18 @@ def has_lapsed(storage: Storage, directory: str, key: bytes, signers: Signers, s
     return key in signers and settled_height > signers[key][1] and not (storage.exists(path) and storage.list(path))
 
 
+def _log_of(directory: str, key: bytes, state: ChainState) -> tuple[str, bytes]:
+    """Return the path and the identity of a key's log."""
+    path = join(join(directory, LOG_DIRECTORY), key.hex())
+    return path, hash_of("store", state.certificate.result.genesis_hash, key)
+
+
+def create_log(storage: Storage, directory: str, key: bytes, state: ChainState) -> int:
+    """Create the log of a key that has never voted, unless it exists, and return its last index."""
+    with closing(Log.open(storage, *_log_of(directory, key, state), create=True)) as log:
+        return log.durable_index
+
+
 def open_log(storage: Storage, directory: str, key: bytes, state: ChainState, signers: Signers, *, create: bool) -> Log:
     """Open a key's log. Create it only if the key has never had power in this directory.
 
@@ -36,7 +50,7 @@ def open_log(storage: Storage, directory: str, key: bytes, state: ChainState, si
         StorageError: The key may have signed something that this log lacks, or the disk has failed.
     """
     logs = join(directory, LOG_DIRECTORY)
-    path, identity = join(logs, key.hex()), hash_of("store", state.certificate.result.genesis_hash, key)
+    path, identity = _log_of(directory, key, state)
     make_durable_directory(storage, logs)
     if key not in signers and key in state.validators and set(storage.list(logs)) - {key.hex()}:
         raise StorageError(

@@ -54,7 +54,7 @@ from bftkit.chain.storage.atomic_write import join, make_durable_directory
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.payload_files import PayloadFiles
-from bftkit.chain.storage.signers import Signers, has_lapsed, open_log, signers_after
+from bftkit.chain.storage.signers import Signers, create_log, has_lapsed, open_log, signers_after
 from bftkit.chain.storage.snapshot_files import ChunkFiles, Shelf
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import StorageError
@@ -204,6 +204,13 @@ class ChainStore:
             self._database.commit({_SIGNERS: _encoded(signers)})
             self._database.sync()
         return signers
+
+    def add_signer(self, storage: Storage, key: bytes) -> None:
+        """Let a validator's key that has never voted run in this directory, although another key has its log here."""
+        if key not in self._signers:
+            self._signers[key] = create_log(storage, self.directory, key, self.state), self.state.height
+            self._database.commit({_SIGNERS: _encoded(self._signers)})
+            self._database.sync()
 
     def _replay(self) -> None:
         live, logged = self.live, []

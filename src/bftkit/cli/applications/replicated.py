@@ -4,8 +4,10 @@ import os
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import fields
+from functools import partial
 from typing import Any, Literal
 
+import anyio
 import msgspec
 
 from bftkit.apps.replicated import Limits, Node, Replicated
@@ -15,9 +17,9 @@ from bftkit.apps.replicated.node.founding import first_change
 from bftkit.chain import Genesis, Validator, read_private_key, write_private_key
 from bftkit.cli.applications.modules import load, located
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import BftkitError, ConfigurationError
+from bftkit.errors import BftkitError, ConfigurationError, single_error
 from bftkit.extras import missing_extra
-from bftkit.ops import Home, Kind
+from bftkit.ops import Home, Kind, rotation
 from bftkit.ops.addresses import Ports
 from bftkit.ops.identity import Identity
 from bftkit.plain_file import create_private_file
@@ -200,4 +202,26 @@ class ClassKind(Kind):
         """Run the node and its HTTP API."""
         http = http_config(home)
         async with node_of(home) as node, nullcontext() if http is None else serve(node, http):
-            yield node.validator
+            with single_error():
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(_confirm_for_next_key, node, home)
+                    yield node.validator
+                    tasks.cancel_scope.cancel()
+
+
+async def _confirm_for_next_key(node: Node, home: Home) -> None:
+    """Confirm the change that gives the key of a prepared rotation its power."""
+    prepared = partial(anyio.to_thread.run_sync, rotation.next_identity, home, limiter=anyio.CapacityLimiter(1))
+    while True:
+        await anyio.sleep(rotation.POLL_S)
+        if (identity := await prepared()) is None:
+            continue
+        try:
+            key = await anyio.to_thread.run_sync(read_private_key, home.path / rotation.NEXT_KEY_FILE)
+        except ConfigurationError:
+            continue  # the change then waits, and the node keeps its power
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(node.confirm_for, key)
+            while await prepared() == identity:
+                await anyio.sleep(rotation.POLL_S)
+            tasks.cancel_scope.cancel()

@@ -111,13 +111,18 @@ def exit_code_of(error: Exception) -> int:
 
 
 async def _serve(home: "Home", kind: "Kind", report_start: Callable[[], object]) -> None:
-    import anyio
+    from bftkit.ops import operate, rotation
 
-    from bftkit.ops import operate
-
-    async with kind.open(home) as validator, operate(validator, home):
-        report_start()
-        await anyio.sleep_forever()
+    is_first = True
+    while True:
+        if rotation.change_over(home):
+            _logger.info("changed over to the key %s", home.public_key().hex(), extra={"event": "key-rotated"})
+        call_key = rotation.published_call_key(home)
+        async with kind.open(home) as validator, operate(validator, home):
+            if is_first:
+                is_first = False
+                report_start()
+            await rotation.wait_until_due(validator, home, call_key)
 
 
 def _stop_after(parent: int) -> None:

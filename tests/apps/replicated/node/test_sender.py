@@ -1,6 +1,7 @@
 """Each call is executed at most once and gets its own result, whatever becomes of the transactions that carry it."""
 
 import dataclasses
+import threading
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
@@ -166,12 +167,33 @@ async def test_calls_wait_while_the_key_cannot_sign(fault, caplog):
         script.sender._key = key = SimpleNamespace(public_key=KEYS[0].public_key, sign=fault)
         await script.order(b"patient")
         await script.order(b"hasty", timeout=0.01)
-        await until(lambda: script.outcomes)
-        assert not script.sent and "the key cannot sign the calls" in caplog.text
+        await until(lambda: script.outcomes and "the key cannot sign the calls" in caplog.text)
+        assert not script.sent
         key.sign = KEYS[0].sign
         await until(lambda: script.sent)
         await script.execute(0)
         assert script.outcomes == {b"hasty": NotReady, b"patient": b"PATIENT"}
+
+
+async def test_a_call_that_gives_up_while_a_slow_key_signs_it_is_not_sent():
+    asked, released = threading.Event(), threading.Event()
+
+    def slow(data):
+        asked.set()
+        assert released.wait(PATIENCE_S)
+        return KEYS[0].sign(data)
+
+    async with scripted() as script:
+        script.sender._key = SimpleNamespace(public_key=KEYS[0].public_key, sign=slow)
+        await script.order(b"hasty")
+        await until(asked.is_set)
+        [waiter] = script.sender._waiters
+        waiter.has_ended.set()  # as at its timeout
+        await until(lambda: script.outcomes)
+        await script.order(b"patient")
+        released.set()
+        await until(lambda: script.sent)
+        assert (script.outcomes, script.sent) == ({b"hasty": NotReady}, [[b"patient"]])
 
 
 # --- With nodes ---

@@ -295,6 +295,7 @@ class Api:
             "application": node.program.name,
             "version": node.program.version,
             "account": node.account,
+            "call_key": node.call_public_key,
             "key": node.validator.public_key,
             "now_ms": node.now_ms(),
             "engine": status.engine.name,

@@ -160,6 +160,8 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             config = replace(config, state_sync=config.state_sync or StateSync())  # also before its first pruning
         if genesis_arguments and initial_state is not None:
             raise ConfigurationError("initial_state excludes genesis_arguments, because @genesis does not run")
+        self.call_public_key: bytes = self._call_key.public_key
+        """The public key that signs this node's calls."""
         self.account: str = _account_of(config, self._call_key, account)
         """The account for which this node signs calls, or "" if it has none."""
         self._machine = machine = state_machine_of(application)
@@ -443,6 +445,24 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         finally:
             self._application.wants_blocks = False
 
+    async def confirm_for(self, next_key: PrivateKey) -> None:
+        """Confirm pending changes for the key with which this node will restart, until cancelled.
+
+        A change that gives a new key power waits for that key's confirmation. So a rotation needs no second node.
+
+        Args:
+            next_key: The key. It signs only the confirmations.
+
+        Raises:
+            NotReady: The node is not running.
+        """
+        if self._sender is None:
+            raise NotReady("the node is not running")
+        sender = Sender(self._chain, next_key, "")
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(sender.run, tasks)
+            await self._confirm_changes(sender, next_key.public_key)
+
     async def _reach(self, time_ms: int) -> None:
         """Wait until the class has seen a block with at least this time, and the timers up to that time have run.
 
@@ -510,7 +530,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         """Is set and replaced after each committed block that changes the state."""
         self._answers = WeakValueDictionary[bytes, _Answer]()
         """The watched queries, since then."""
-        chain = Chain(
+        self._chain = chain = Chain(
             validator.config.genesis,
             mempool,
             self._outcomes,
@@ -528,7 +548,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                     confirmer = Sender(chain, self._key, "")
                     for each in (sender, confirmer):
                         tasks.start_soon(each.run, tasks)
-                    tasks.start_soon(self._confirm_changes, confirmer)
+                    tasks.start_soon(self._confirm_changes, confirmer, self._key.public_key)
                     for task in (self._follow_blocks, self._wake_for_timers, self._collect_garbage):
                         tasks.start_soon(task)
                     try:
@@ -574,14 +594,14 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
     async def _stored_events(self, after: int) -> list[EventBlock]:
         return await _once_restored(partial(self._readers.run, "\0events", partial(self._state.events, after)))
 
-    async def _confirm_changes(self, sender: Sender) -> None:
+    async def _confirm_changes(self, sender: Sender, key: bytes) -> None:
         """Admit the validators of a pending change as peers, and confirm the change if this node can run it."""
         lanes = LanePool()
         while True:
             has_changed, charter = self._has_changed, self._state.committed.charter
             following = charter.validators_after(charter.pending) if charter.pending else {}
             self.validator.expect_validators([key for key in following if key not in charter.validators])
-            if (change := charter.pending) and (key := self._key.public_key) in charter.confirmers():
+            if (change := charter.pending) and key in charter.confirmers():
                 try:
                     try:
                         running = self.validator.status().engine

@@ -1,0 +1,1 @@
+"""`bftkit keys` (`keys.py`) and `bftkit signer` (`signer.py`). `governed.py` has the steps that only a class needs."""
