@@ -10,7 +10,6 @@ from typing import Any
 
 from bftkit.chain import (
     Genesis,
-    ValidatorConfig,
     read_genesis,
     read_private_key,
     write_genesis,
@@ -64,9 +63,7 @@ def create_home(
         call_key = read_private_key(home.call_key_file) if home.call_key_file.exists() else None
         identity = Identity.signed(name, str(public), home.key(), call_key)
         settings: dict[str, Any] = {"listen": str(bound)} | ({} if bound == public else {"advertise": str(public)})
-        settings |= {"seeds": [], "allowed_peers": []}
-        if hasattr(ValidatorConfig, "monitor"):
-            settings["monitor"] = f"127.0.0.1:{ports.monitor}"
+        settings |= {"seeds": [], "allowed_peers": [], "monitor": f"127.0.0.1:{ports.monitor}"}
         heading = "# The settings of one node. After an edit, run `bftkit config check`.\n"
         create_file(home.public_file, identity.text().encode(), 0o644)
         create_file(home.config_file, (heading + tomlkit.dumps(settings | {"application": table})).encode(), 0o644)

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Self
 
-from bftkit.errors import BftkitError
+from bftkit.errors import BftkitError, NotReady
 from bftkit.ops.home import Home
+from bftkit.ops.status import fetch_status
 from bftkit.platform import require_posix
 
 POLL_S = 0.05
@@ -41,6 +42,7 @@ class LocalNetwork:
         """The nodes."""
         self._detach = detach
         self._children: dict[str, subprocess.Popen[bytes]] = {}
+        self._offsets: dict[str, int] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -66,15 +68,14 @@ class LocalNetwork:
         wanted = [home for home in homes or self.homes if not self._child(home) and not home.is_running()]
         deadline = time.monotonic() + timeout
         try:
-            offsets = {home: self._spawn(home) for home in wanted}
+            for home in wanted:
+                self._spawn(home)
             while waiting := [home for home in wanted if not home.has_started(self._children[str(home.path)].pid)]:
-                for home, offset in [(each, offsets[each]) for each in wanted]:
-                    if (code := self.exit_code(home)) is not None and home.pid():
-                        wanted.remove(home)  # a concurrent start has won
-                    elif code is not None:
-                        raise NodeFailed(f"{home.name} has exited with code {code}:\n{_output(home, offset)}")
-                    elif home in waiting and time.monotonic() > deadline:
-                        raise NodeFailed(f"{home.name} has not started in {timeout:g} s:\n{_output(home, offset)}")
+                # A node whose process has ended, but which runs, belongs to a concurrent start.
+                wanted = [home for home in wanted if self._child(home) or not home.pid()]
+                self.require_running(wanted)
+                if time.monotonic() > deadline:
+                    raise NodeFailed(f"{waiting[0].name} has not started in {timeout:g} s:\n{self._output(waiting[0])}")
                 time.sleep(POLL_S)
         except BaseException:
             if own := [home for home in wanted if self._child(home)]:
@@ -82,18 +83,51 @@ class LocalNetwork:
             raise
         return wanted
 
-    def _spawn(self, home: Home) -> int:
-        """Start a node's process, and return the offset of its output in the log."""
+    def wait_until_ready(self, timeout: float = START_TIMEOUT_S) -> list[Home]:
+        """Wait until each running node reports on its `monitor` port that it hears a quorum and has caught up.
+
+        Args:
+            timeout: Maximum time to wait, in seconds. With 0, each node is asked once.
+
+        Returns:
+            The running nodes that are not ready. A node without a `monitor` counts as ready.
+        """
+        deadline, waiting = time.monotonic() + timeout, [home for home in self.homes if home.monitor_url()]
+        while waiting := [home for home in waiting if home.is_running() and not _is_ready(home)]:
+            if time.monotonic() >= deadline:
+                break
+            time.sleep(POLL_S)
+        return waiting
+
+    def require_running(self, homes: Iterable[Home]) -> None:
+        """Check that some nodes that this object has started have not ended.
+
+        Args:
+            homes: The nodes.
+
+        Raises:
+            NodeFailed: A node has exited. The message has the end of its output.
+        """
+        for home in homes:
+            if (code := self.exit_code(home)) is not None:
+                raise NodeFailed(f"{home.name} has exited with code {code}:\n{self._output(home)}")
+
+    def _output(self, home: Home) -> str:
+        """Return the end of what a node has written to its log since its start."""
+        with home.log_file.open("rb") as log:
+            log.seek(max(self._offsets[str(home.path)], log.seek(0, os.SEEK_END) - _SHOWN_BYTES))
+            return log.read().decode(errors="replace").rstrip() or f"{home.log_file} has no new output"
+
+    def _spawn(self, home: Home) -> None:
         # With -P, a module is found only where node.toml says, whatever the working directory.
         command = [sys.executable, "-P", "-m", "bftkit", "node", "run", "--with-application", str(home.path)]
         command += [] if self._detach else [f"--parent={os.getpid()}"]
         with home.log_file.open("ab") as log:
-            offset = log.tell()
+            self._offsets[str(home.path)] = log.tell()
             # In its own session, a node gets no Ctrl-C from the terminal, and `kill` reaches its application too.
             self._children[str(home.path)] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
-        return offset
 
     def _child(self, home: Home) -> subprocess.Popen[bytes] | None:
         child = self._children.get(str(home.path))
@@ -179,14 +213,13 @@ class LocalNetwork:
                 (os.killpg if is_leader else os.kill)(pid, number)
 
 
+def _is_ready(home: Home) -> bool:
+    with suppress(NotReady):
+        return fetch_status(home).is_ready
+    return False
+
+
 def _wait(condition: Callable[[], bool], timeout: float) -> None:
     deadline = time.monotonic() + timeout
     while not condition() and time.monotonic() < deadline:
         time.sleep(POLL_S)
-
-
-def _output(home: Home, offset: int) -> str:
-    """Return the end of what a node has written to its log after an offset."""
-    with home.log_file.open("rb") as log:
-        log.seek(max(offset, log.seek(0, os.SEEK_END) - _SHOWN_BYTES))
-        return log.read().decode(errors="replace").rstrip() or f"{home.log_file} has no new output"

@@ -32,7 +32,7 @@ from bftkit.errors import (
     UnsupportedFormat,
 )
 from bftkit.log_lines import log_to_stderr
-from bftkit.platform import raise_open_file_limit
+from bftkit.platform import die_with_parent, raise_open_file_limit
 
 if TYPE_CHECKING:
     from bftkit.ops import Home, Kind
@@ -88,9 +88,9 @@ def run_node(path: Path, log_format: str, log_level: str, with_application: bool
             home = one_home(path)
             kind = kind_of(home)
             raise_open_file_limit(OPEN_FILES)
-            if parent is not None:
-                threading.Thread(target=_stop_after, args=(parent,), name="parent watcher", daemon=True).start()
             with home.claim() as report_start, _beside(home, kind.command(home) if with_application else None):
+                if parent is not None:
+                    threading.Thread(target=_stop_after, args=(parent,), name="parent watcher", daemon=True).start()
                 serve = partial(_serve, home, kind, report_start)
                 run_until_signal(serve, use_uvloop=find_spec("uvloop") is not None)
         except Exception as error:
@@ -138,7 +138,9 @@ def _beside(home: "Home", command: list[str] | None) -> Iterator[None]:
         yield
         return
     try:
-        process = subprocess.Popen(command, cwd=home.path, stdin=subprocess.DEVNULL)
+        # The application must not keep its port after this process was killed. No other thread runs yet.
+        tie = partial(die_with_parent, os.getpid())
+        process = subprocess.Popen(command, cwd=home.path, stdin=subprocess.DEVNULL, preexec_fn=tie)  # noqa: PLW1509
     except OSError as error:
         raise ConfigurationError(f"cannot start the application {command[0]}: {error.strerror}") from error
     try:

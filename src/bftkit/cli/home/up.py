@@ -1,8 +1,8 @@
 """`bftkit up` and `bftkit down`: start and stop the nodes in a directory."""
 
 import time
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -13,9 +13,13 @@ from bftkit.cli.home.options import path_argument
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Number, emit, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals, until_signal
+from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.ops import Home, LocalNetwork
+
+READY_S = 60.0
+"""How long `up` waits for nodes that have started to reach each other and to catch up, in seconds."""
 
 FOLLOW_S = 0.1
 """The time between two reads of the logs, in seconds."""
@@ -36,7 +40,8 @@ def up(path: Path, detach: bool, timeout: float, as_json: bool) -> int:
     """Start the node in PATH, or all nodes in its subdirectories, and show their logs until Ctrl-C.
 
     Nodes that already run are left alone. If a node cannot start, its error is shown and the others are stopped again.
-    A node that ends later is not restarted, and the others continue. Each node's output is in its node.log.
+    If the nodes are a quorum, the command waits until they are ready. A node that ends later is not restarted, and the
+    others continue. Each node's output is in its node.log.
     """
     from bftkit.ops import LocalNetwork, homes_at
 
@@ -45,17 +50,30 @@ def up(path: Path, detach: bool, timeout: float, as_json: bool) -> int:
     network = LocalNetwork(homes, detach=detach)
     with ends_on_signals() if detach else until_signal(), ExitStack() as stack:
         logs = {} if detach else {home: stack.enter_context(home.log_file.open("a+b")) for home in homes}
-        if not detach:
-            stack.enter_context(network)
+        stack.enter_context(network)
         started = network.start(timeout=timeout)
+        unready = network.wait_until_ready(min(timeout, READY_S) if _has_quorum(homes) else 0)
+        network.require_running(started)
+        if detach:
+            stack.pop_all()  # only a failure or a signal stops the nodes
         for home, node in zip(homes, nodes, strict=True):
-            node |= {"pid": network.pid(home), "started": home in started}
+            node |= {"pid": network.pid(home), "started": home in started, "ready": home not in unready}
         lines = [line + ("" if home in started else " (was running)") for home, line in zip(homes, lines, strict=True)]
+        if unready:
+            lines.append(f"waiting for peers or blocks: {', '.join(home.name for home in unready)}")
         lines.append(f"stop with: bftkit down {path}" if detach or not started else "stop with Ctrl-C")
         emit({"nodes": nodes}, "\n".join(lines), as_json=as_json)
         if not detach:
             return _follow(network, {home: logs[home] for home in started})
     return FINE
+
+
+def _has_quorum(homes: Sequence["Home"]) -> bool:
+    """Return whether some nodes can become ready without any others, as far as their genesis tells."""
+    with suppress(ConfigurationError):
+        validators = homes[0].config().genesis.validator_set
+        return validators.is_quorum({home.public_key() for home in homes} & set(validators.keys))
+    return False
 
 
 def _follow(network: "LocalNetwork", logs: Mapping["Home", BinaryIO]) -> int:
