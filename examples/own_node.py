@@ -1,23 +1,24 @@
 """Node software with its own blocks, database, keys, mempool and peers, which gets consensus from bftkit.
 
-    python own_node.py init net          create four node directories
-    python own_node.py run net/n0        run a node; start n1, n2 and n3 in the same way
-    python own_node.py send net/n0 n1 5  pay from the account of n0
+    bftkit testnet new net --factory own_node:open_node   create four node directories
+    bftkit up net --detach                                start the nodes
+    python own_node.py send net/n0 n1 5                   pay from the account of n0
 
-Only the class `Consensus` and a few lines near the end concern bftkit. The tutorial is docs/start/own-node.md.
+Only the class `Consensus` and the function `open_node` concern bftkit. The tutorial is docs/start/own-node.md.
 """
 
 import argparse
 import asyncio
+import dataclasses
 import json
-import logging
 import os
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from hashlib import sha256
+from io import BytesIO
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, BinaryIO, Literal
 
 import msgspec
 import nacl.exceptions
@@ -28,9 +29,10 @@ from websockets.asyncio.connection import Connection
 from websockets.asyncio.server import ServerConnection, broadcast, serve
 from websockets.exceptions import WebSocketException
 
-from bftkit.chain import Block, Certificate, Executed, Genesis, ProposalContext, Validator, read_config, write_genesis
+from bftkit.chain import Block, Certificate, Executed, ProposalContext, Validator
+from bftkit.ops import Home, homes_at
 
-FEE, FIRST_BALANCE, FIRST_STAKE = 1, 1_000, 100
+FEE, FIRST_BALANCE = 1, 1_000
 MAX_PENDING = 1_000  # a block with the whole mempool has less than the payload limit of 1 MiB
 MAX_MESSAGE_BYTES = (3 << 20) + 1  # the payload limit, 2 MiB for consensus, and the channel
 CONSENSUS, GOSSIP = b"c", b"g"  # the first byte of a message between peers is its channel
@@ -44,6 +46,10 @@ class Key:
         self.secret = nacl.signing.SigningKey(seed)
         self.public_key = bytes(self.secret.verify_key)
 
+    @classmethod
+    def read(cls, directory: Path) -> "Key":
+        return cls(bytes.fromhex((directory / "node.key").read_text("ascii").removeprefix("ed25519:")))
+
     def sign(self, message: bytes) -> bytes:
         return self.secret.sign(message).signature
 
@@ -56,10 +62,8 @@ def is_signed(public_key: bytes, message: bytes, signature: bytes) -> bool:
 
 
 class Network(msgspec.Struct):
-    """The file network.json, which is the same on every node."""
-
     id: str
-    ports: dict[str, int]  # by public key, for n0, n1 and so on
+    stakes: dict[str, int]  # the first stake of each node, by public key
 
 
 class Transaction(msgspec.Struct, frozen=True):
@@ -70,8 +74,8 @@ class Transaction(msgspec.Struct, frozen=True):
     amount: Annotated[int, msgspec.Meta(ge=1, le=10**15)]
     signature: Hex = ""
 
-    def signed_bytes(self, network: Network) -> bytes:
-        return b"own-node/transaction/" + msgspec.json.encode([network.id, replace(self, signature="")])
+    def signed_bytes(self, network_id: str) -> bytes:
+        return b"own-node/transaction/" + msgspec.json.encode([network_id, replace(self, signature="")])
 
 
 class Body(msgspec.Struct):
@@ -99,16 +103,17 @@ def state_hash(accounts: dict[str, Account]) -> bytes:
 
 
 class Ledger:
-    """Accounts in SQLite. To stay short, it reads, hashes and writes all accounts for each block."""
+    """Accounts in SQLite. To stay short, it reads, hashes and writes all accounts, and a copy, for each block."""
 
     def __init__(self, path: Path, network: Network, *, cheat: bool = False) -> None:
         self.network, self.cheat = network, cheat
         self.mempool: dict[tuple[int, str], Transaction] = {}  # by nonce and sender
+        path.parent.mkdir(exist_ok=True)
         self.database = sqlite3.connect(path)
         self.database.execute("CREATE TABLE IF NOT EXISTS accounts (key PRIMARY KEY, balance, stake, nonce)")
-        self.database.execute("CREATE TABLE IF NOT EXISTS blocks (height INTEGER PRIMARY KEY, payload)")
+        self.database.execute("CREATE TABLE IF NOT EXISTS blocks (height INTEGER PRIMARY KEY, payload, snapshot)")
         if not self.accounts():
-            self.store(0, b"", {key: Account(FIRST_BALANCE, FIRST_STAKE) for key in network.ports})
+            self.store(0, b"", {key: Account(FIRST_BALANCE, stake) for key, stake in network.stakes.items()})
 
     def accounts(self) -> dict[str, Account]:
         return {key: Account(*values) for key, *values in self.database.execute("SELECT * FROM accounts")}
@@ -118,9 +123,23 @@ class Ledger:
 
     def store(self, height: int, payload: bytes, accounts: dict[str, Account]) -> None:
         with self.database:  # one transaction, so that a crash cannot separate the state from its height
-            self.database.executemany("REPLACE INTO accounts VALUES (?, ?, ?, ?)", rows_of(accounts))
-            self.database.execute("INSERT INTO blocks VALUES (?, ?)", (height, payload))
-        self.mempool = {slot: each for slot, each in self.mempool.items() if each.nonce >= accounts[each.sender].nonce}
+            self.database.execute("DELETE FROM accounts")
+            self.database.executemany("INSERT INTO accounts VALUES (?, ?, ?, ?)", rows_of(accounts))
+            snapshot = msgspec.json.encode(accounts, order="sorted")
+            self.database.execute("INSERT INTO blocks VALUES (?, ?, ?)", (height, payload, snapshot))
+        nonces = {key: account.nonce for key, account in accounts.items()}
+        self.mempool = {slot: each for slot, each in self.mempool.items() if each.nonce >= nonces.get(each.sender, 0)}
+
+    def snapshot(self, height: int) -> tuple[int, BinaryIO] | None:
+        row = self.database.execute("SELECT snapshot FROM blocks WHERE height = ?", (height,)).fetchone()
+        return (height, BytesIO(row[0])) if row else None
+
+    def load(self, height: int, snapshot: BinaryIO) -> bytes:
+        """Replace all accounts, and return the hash of what is now stored."""
+        with self.database:
+            self.database.execute("DELETE FROM blocks")
+            self.store(height, b"", msgspec.json.decode(snapshot.read(), type=dict[Hex, Account]))
+        return state_hash(self.accounts())
 
     def apply(self, accounts: dict[str, Account], transaction: Transaction) -> bool:
         """Apply a transaction to the given accounts, or return False and leave them unchanged."""
@@ -128,7 +147,7 @@ class Ledger:
         sender, receiver = accounts.get(key, Account()), accounts.get(to, Account())
         if nonce != sender.nonce or amount + FEE > sender.balance or (kind == "stake" and not receiver.stake):
             return False
-        if not is_signed(bytes.fromhex(key), transaction.signed_bytes(self.network), bytes.fromhex(signature)):
+        if not is_signed(bytes.fromhex(key), transaction.signed_bytes(self.network.id), bytes.fromhex(signature)):
             return False
         sender.nonce += 1
         sender.balance -= amount + FEE
@@ -152,6 +171,12 @@ class Ledger:
                 self.mempool[slot] = transaction
                 return True
         return False
+
+    def summary(self) -> dict[str, Any]:
+        return {"network": self.network.id, "height": self.height(), "accounts": self.accounts()}
+
+    def waiting(self) -> list[bytes]:
+        return [msgspec.json.encode(each) for each in self.mempool.values()]
 
     def build(self) -> bytes | None:
         """Return a block with the mempool's transactions, or None if there are none."""
@@ -178,15 +203,19 @@ class Ledger:
 # --- The network ---
 
 
+def as_json(value: Any) -> Any:
+    return value.hex() if type(value) is bytes else asdict(value)
+
+
 class Peers:
-    """WebSocket connections to the nodes of network.json.
+    """WebSocket connections to the other nodes of the network.
 
     The handshake proves who is at the other end, but plain ws:// does not protect the later messages: an attacker on
     the path can relay the handshake, and then read and forge them. Production needs wss:// with verified certificates.
     """
 
-    def __init__(self, key: Key, network: Network) -> None:
-        self.key, self.network = key, network
+    def __init__(self, key: Key, network: Network, address: str, others: Sequence[str]) -> None:
+        self.key, self.network, self.address, self.others = key, network, address, others
         self.connections: dict[bytes, Connection] = {}
         self.inbox: asyncio.Queue[tuple[bytes, bytes]] = asyncio.Queue(256)
 
@@ -212,7 +241,7 @@ class Peers:
         await connection.send(ours)
         theirs = await connection.recv(decode=False)
         peer = theirs[:32]
-        if len(theirs) != len(ours) or peer.hex() not in self.network.ports or peer == self.key.public_key:
+        if len(theirs) != len(ours) or peer.hex() not in self.network.stakes or peer == self.key.public_key:
             raise ConnectionError("unknown peer")
         await connection.send(self.key.sign(prefix + ours + theirs))
         if not is_signed(peer, prefix + theirs + ours, await connection.recv(decode=False)):
@@ -221,9 +250,12 @@ class Peers:
 
     @asynccontextmanager
     async def open(
-        self, on_gossip: Callable[[bytes], object], on_request: Callable[[str, bytes], Awaitable[str]]
+        self,
+        on_gossip: Callable[[bytes], object],
+        on_request: Callable[[str, bytes], Awaitable[Any]],
+        waiting: Callable[[], list[bytes]] = list,
     ) -> AsyncIterator[None]:
-        """Listen for peers and clients, and keep dialing each peer with a higher key."""
+        """Listen for peers and clients, keep dialing each peer with a higher address, and repeat the gossip."""
 
         async def talk(connection: Connection) -> None:
             peer = await asyncio.wait_for(self.handshake(connection), 10)
@@ -242,33 +274,40 @@ class Peers:
         async def accept(connection: ServerConnection) -> None:
             with suppress(OSError, WebSocketException):
                 if connection.request and (path := connection.request.path) != "/peer":
-                    await connection.send(await on_request(path, await connection.recv(decode=False)))
+                    answer = await on_request(path, await connection.recv(decode=False))
+                    await connection.send(json.dumps(answer, default=as_json))
                 else:
                     await talk(connection)
 
-        async def dial(port: int) -> None:
+        async def dial(address: str) -> None:
             while True:
                 with suppress(OSError, WebSocketException):
-                    async with connect(f"ws://127.0.0.1:{port}/peer", max_size=MAX_MESSAGE_BYTES, proxy=None) as link:
+                    async with connect(f"ws://{address}/peer", max_size=MAX_MESSAGE_BYTES, proxy=None) as link:
                         await talk(link)
                 await asyncio.sleep(0.2)
 
-        own, ports = self.key.public_key.hex(), self.network.ports
-        server = serve(accept, "127.0.0.1", ports[own], max_size=MAX_MESSAGE_BYTES, compression=None)
+        async def repeat() -> None:
+            while True:  # only the leader makes blocks, and it may have missed the first gossip
+                await asyncio.sleep(1)
+                for data in waiting():
+                    self.gossip(data)
+
+        host, _, port = self.address.rpartition(":")
+        server = serve(accept, host, int(port), max_size=MAX_MESSAGE_BYTES, compression=None)
         async with server, asyncio.TaskGroup() as tasks:
-            dialers = [tasks.create_task(dial(port)) for key, port in ports.items() if key > own]
+            loops = [repeat(), *(dial(address) for address in self.others if address > self.address)]
+            started = [tasks.create_task(loop) for loop in loops]
             yield
-            for dialer in dialers:
-                dialer.cancel()
+            for task in started:
+                task.cancel()
 
 
 # --- Consensus ---
 
 
 class Consensus:
-    def __init__(self, directory: Path, key: Key, ledger: Ledger, peers: Peers) -> None:
+    def __init__(self, ledger: Ledger) -> None:
         self.ledger = ledger
-        self.validator = Validator(read_config(directory / "node.toml"), key, self, transport=peers)
 
     async def tip(self) -> int:
         return self.ledger.height()
@@ -289,108 +328,84 @@ class Consensus:
     async def commit(self, block: Block, certificate: Certificate) -> None:
         self.ledger.store(block.height, block.payload, self.accounts)
 
-    async def status(self) -> dict[str, Any]:
-        await self.validator.barrier()  # catch up with every payment that any node has reported
-        status = self.validator.status()
-        powers = {key.hex(): power for key, power in status.validators.items()}
-        return {"height": status.height, "engine": status.engine.name, "powers": powers}
+    async def export(self, highest: int) -> tuple[int, BinaryIO] | None:
+        return self.ledger.snapshot(highest)
 
-    async def export(self) -> str:
-        blocks = [await self.validator.block(height + 1) for height in range(self.validator.status().height)]
-        proofs = [{"header": block.header, "certificate": certificate} for block, certificate in blocks]
-        return json.dumps(proofs, default=lambda each: each.hex() if type(each) is bytes else asdict(each))
+    async def restore(self, height: int, file: BinaryIO) -> Executed:
+        return Executed(height, self.ledger.load(height, file))
 
 
-# --- The command line ---
-
-
-def init(root: Path, port: int) -> None:
-    keys = [Key(os.urandom(32)) for _ in range(4)]
-    network = Network(f"coins-{os.urandom(4).hex()}", {key.public_key.hex(): port + n for n, key in enumerate(keys)})
-    genesis = Genesis(network.id, {key.public_key: FIRST_STAKE for key in keys}, engine="pbft", term_ms=0)
-    for number, key in enumerate(keys):
-        directory = root / f"n{number}"
-        directory.mkdir(0o700, parents=True)
-        (directory / "secret.key").write_bytes(bytes(key.secret))
-        (directory / "network.json").write_bytes(msgspec.json.encode(network))
-        (directory / "node.toml").write_text('engine = "pbft"\n')
-        write_genesis(genesis, directory / "genesis.toml")
-
-
-async def run(directory: Path, key: Key, network: Network, *, cheat: bool) -> None:
-    ledger, peers = Ledger(directory / "ledger.sqlite", network, cheat=cheat), Peers(key, network)
-    consensus = Consensus(directory, key, ledger, peers)
+@asynccontextmanager
+async def open_node(home: Home) -> AsyncIterator[Validator]:
+    config, key = home.config(), Key.read(home.path)
+    network = Network(config.genesis.chain_id, {each.hex(): power for each, power in config.genesis.validators.items()})
+    ledger = Ledger(home.data_dir / "ledger.sqlite", network, cheat=home.application().get("cheat", False))
+    peers = Peers(key, network, str(config.listen), config.seeds)
+    config = dataclasses.replace(config, listen=None, advertise=None, seeds=(), allowed_peers=())  # `peers` has them
+    validator = Validator(config, key, Consensus(ledger), transport=peers)
 
     def admit(data: bytes) -> bool:
         if is_new := len(data) < 1_000 and ledger.admit(data):
             peers.gossip(data)
-            consensus.validator.wake()
+            validator.wake()
         return is_new
 
-    async def answer(path: str, data: bytes) -> str:
+    async def answer(path: str, data: bytes) -> Any:
         if path == "/submit":
-            return json.dumps(admit(data))
-        if path == "/export":
-            return await consensus.export()
-        return json.dumps(await consensus.status() | {"accounts": ledger.accounts()}, default=asdict)
+            return admit(data)
+        height = await validator.barrier()  # catch up with every payment that any node has reported
+        if path == "/headers":
+            blocks = [await validator.block(each + 1) for each in range(height)]
+            return [{"header": block.header, "certificate": certificate} for block, certificate in blocks]
+        return ledger.summary() | {"engine": validator.status().engine.name}
 
-    async with consensus.validator, peers.open(admit, answer):
-        while True:  # only the leader makes blocks, and it may have missed the first gossip
-            await asyncio.sleep(1)
-            for transaction in ledger.mempool.values():
-                peers.gossip(msgspec.json.encode(transaction))
+    with closing(ledger.database):
+        async with validator, peers.open(admit, answer, ledger.waiting):
+            yield validator
 
 
-async def call(options: argparse.Namespace, key: Key, network: Network) -> None:
+# --- The wallet ---
+
+
+async def call(options: argparse.Namespace) -> None:
     """Act as a client of the directory's node, and as the wallet of its account."""
-    own, names = key.public_key.hex(), {f"n{number}": each for number, each in enumerate(network.ports)}
+    key, address = Key.read(options.directory), Home(options.directory).config().listen
+    names = {each.name: each.public_key().hex() for each in homes_at(options.directory.absolute().parent)}
 
     async def ask(path: str, data: bytes = b"") -> Any:
-        async with connect(f"ws://127.0.0.1:{network.ports[own]}{path}", max_size=None, proxy=None) as connection:
+        async with connect(f"ws://{address}{path}", max_size=None, proxy=None) as connection:
             await connection.send(data)
             return json.loads(await connection.recv())
 
-    status = await ask("/status")
-    if options.command == "export":
-        print(json.dumps(await ask("/export"), indent=1))
-    elif options.command == "status":
-        print(f"height {status['height']}, engine {status['engine']}")
+    own, state = key.public_key.hex(), await ask("/state")
+    if options.command == "headers":
+        print(json.dumps(await ask("/headers"), indent=1))
+    elif options.command == "accounts":
+        print(f"height {state['height']}, engine {state['engine']}")
         for name, each in names.items():
-            print(f"{name}: balance {status['accounts'][each]['balance']}, power {status['powers'][each]}")
+            print(f"{name}: balance {state['accounts'][each]['balance']}, stake {state['accounts'][each]['stake']}")
     else:
-        nonce, to = status["accounts"][own]["nonce"], names.get(options.to, options.to) or own
+        nonce, to = state["accounts"][own]["nonce"], names.get(options.to, options.to) or own
         unsigned = Transaction("stake" if options.command == "stake" else "transfer", own, nonce, to, options.amount)
-        transaction = replace(unsigned, signature=key.sign(unsigned.signed_bytes(network)).hex())
+        transaction = replace(unsigned, signature=key.sign(unsigned.signed_bytes(state["network"])).hex())
         if not await ask("/submit", msgspec.json.encode(transaction)):
             raise SystemExit("the node refused the transaction")
-        while (status := await ask("/status"))["accounts"][own]["nonce"] == nonce:
+        while (state := await ask("/state"))["accounts"][own]["nonce"] == nonce:
             await asyncio.sleep(0.1)
-        print(f"final at height {status['height']}")
+        print(f"final at height {state['height']}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     subparsers = parser.add_subparsers(dest="command", required=True)
-    commands = {name: subparsers.add_parser(name) for name in ("init", "run", "send", "stake", "status", "export")}
+    commands = {name: subparsers.add_parser(name) for name in ("send", "stake", "accounts", "headers")}
     for command in commands.values():
         command.add_argument("directory", type=Path)
-    commands["init"].add_argument("--port", type=int, default=27300, help="the first of four ports")
-    commands["run"].add_argument("--cheat", action="store_true", help="propose blocks that mint money")
     commands["send"].add_argument("to", help="n0 to n3, or a public key")
     for name in ("send", "stake"):
         commands[name].add_argument("amount", type=int)
-    options = parser.parse_args(namespace=argparse.Namespace(to=""))
-    if options.command == "init":
-        init(options.directory, options.port)
-        return
-    key = Key((options.directory / "secret.key").read_bytes())
-    network = msgspec.json.decode((options.directory / "network.json").read_bytes(), type=Network)
-    if options.command == "run":
-        logging.basicConfig(format="%(levelname)s %(message)s")
-        asyncio.run(run(options.directory, key, network, cheat=options.cheat))
-        return
     try:
-        asyncio.run(asyncio.wait_for(call(options, key, network), 30))
+        asyncio.run(asyncio.wait_for(call(parser.parse_args(namespace=argparse.Namespace(to=""))), 60))
     except OSError as error:
         raise SystemExit(f"no answer from the node: {error!r}") from None
 

@@ -1,6 +1,6 @@
 // Verify a chain's last block from its genesis, by the rules of docs/reference/chain-format.md.
 //   node verify_chain.mjs genesis.toml headers.json [--allow-majority]
-// The second file is the output of `own_node.py export`.
+// The second file is the output of `own_node.py headers`.
 // It applies no trust period, so it assumes that more than two thirds of every past validator set are still honest.
 import { createHash, createPublicKey, verify } from "node:crypto";
 import { readFileSync } from "node:fs";

@@ -6,6 +6,7 @@ import os
 import re
 import runpy
 from contextlib import asynccontextmanager, closing
+from io import BytesIO
 from types import SimpleNamespace
 
 import msgspec
@@ -17,7 +18,7 @@ from bftkit.testing import check_transport
 from tests.docs.pages import ROOT, text_of
 from tests.ports import base_port
 
-MOST_LINES_ABOUT_BFTKIT = 40
+MOST_LINES_ABOUT_BFTKIT = 42
 
 
 @pytest.fixture(scope="module")
@@ -34,9 +35,9 @@ def test_few_lines_concern_bftkit():
     text = text_of("examples/own_node.py")
     tree, lines = ast.parse(text), text.splitlines()
     imports = [each for each in ast.walk(tree) if isinstance(each, ast.ImportFrom) and "bftkit" in str(each.module)]
-    assert {each.module for each in imports} <= {"bftkit", "bftkit.chain"}
+    assert {each.module for each in imports} <= {"bftkit", "bftkit.chain", "bftkit.ops"}
     names = [alias.asname or alias.name for each in imports for alias in each.names]
-    words = [*names, "bftkit", "Consensus", "consensus", "validator", "genesis", "toml"]
+    words = [*names, "bftkit", "Consensus", "consensus", "validator", "genesis", "config", "home"]
     counted = set()
     for statement in ast.walk(ast.Module(tree.body[1:], [])):  # without the module's docstring
         if isinstance(statement, ast.stmt):
@@ -49,7 +50,9 @@ def test_few_lines_concern_bftkit():
 
 @asynccontextmanager
 async def opened(node, key, keys, port):
-    peers = node.Peers(key, node.Network("test", {each.hex(): port + at for at, each in enumerate(keys)}))
+    network = node.Network("test", {each.hex(): 1 for each in keys})
+    addresses = [f"127.0.0.1:{port + at}" for at in range(len(keys))]
+    peers = node.Peers(key, network, addresses.pop(keys.index(key.public_key)), addresses)
     async with peers.open(None, None):
         yield peers
 
@@ -93,7 +96,7 @@ def test_the_ledger_pays_the_fee_to_the_proposer_and_refuses_invalid_blocks(node
     network = node.Network("test", {ann.public_key.hex(): 0, bob.public_key.hex(): 0})
     unsigned = node.Transaction("transfer", ann.public_key.hex(), 0, "ab" * 32, 5)
     signed, forged = (
-        msgspec.structs.replace(unsigned, signature=key.sign(unsigned.signed_bytes(network)).hex())
+        msgspec.structs.replace(unsigned, signature=key.sign(unsigned.signed_bytes(network.id)).hex())
         for key in (ann, bob)
     )
     ledger = node.Ledger(tmp_path / "ledger.sqlite", network)
@@ -106,3 +109,15 @@ def test_the_ledger_pays_the_fee_to_the_proposer_and_refuses_invalid_blocks(node
         ledger.store(1, payload, accounts)
         assert sorted(account.balance for account in ledger.accounts().values()) == [5, 994, 1001]
         assert ledger.build() is None
+
+
+def test_a_snapshot_replaces_the_whole_ledger(node, tmp_path):
+    source, target = (node.Ledger(tmp_path / name, node.Network("test", {name: 1})) for name in ("aa", "bb"))
+    with closing(source.database), closing(target.database):
+        source.store(3, b"", source.accounts())
+        target.store(9, b"", target.accounts())
+        with pytest.raises(msgspec.DecodeError):
+            target.load(3, BytesIO(b"[]"))
+        assert target.height() == 9
+        assert target.load(*source.snapshot(3)) == node.state_hash(source.accounts())
+        assert (target.height(), target.accounts(), target.snapshot(9)) == (3, source.accounts(), None)

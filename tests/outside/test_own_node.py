@@ -24,9 +24,9 @@ def test_four_nodes_outlast_a_cheater_a_kill_and_two_swaps(page):
     program("node")
     for path in (ROOT / "examples/own_node.py", VERIFIER):
         shutil.copy(path, page.directory)
-    page.replacements["--port 27300"] = f"--port {base_port()}"
+    page.replacements["27300"] = base_port()
     page.run()
-    assert "Traceback" not in page.shell("cat n?.log")
+    assert "Traceback" not in page.shell("cat net/*/node.log")
 
 
 def test_the_verifier_agrees_with_the_test_vectors(tmp_path):
