@@ -1,6 +1,6 @@
 """Embed a node in a program, follow its blocks, and stop it on SIGTERM or Ctrl-C.
 
-python found.py net 26650
+bftkit testnet new net --embedded --base-port 26650
 for n in n0 n1 n2 n3; do python member.py net/$n & done
 """
 

@@ -1,6 +1,6 @@
 """A job scheduler: the chain stores the timetable, and only the worker that holds the lock runs the jobs.
 
-python found.py net 26650
+bftkit testnet new net --embedded --base-port 26650
 for n in n0 n1 n2 n3; do python scheduler.py net/$n & done
 """
 

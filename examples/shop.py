@@ -1,6 +1,6 @@
 """A web service with four processes that share state. Each embeds a node, and any one of them may fail.
 
-    python found.py net 26650
+    bftkit testnet new net --embedded --base-port 26650
     NODE_HOME=net/n0 uvicorn shop:app --port 8000
 
 Start n1, n2 and n3 in the same way, on other ports.

@@ -29,6 +29,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from bftkit.ops import Home, LocalNetwork
+
 ROOT = Path(__file__).resolve().parents[2]
 BLOCK = re.compile(r"^( *)```(.*)\n((?s:.*?))^\1```$", re.MULTILINE)
 FILE_NAME = re.compile(r"# ([\w./-]+\.\w+)\n")
@@ -204,7 +206,8 @@ class Page:
         self._written.add(path)
 
     def close(self) -> None:
-        """End the shell and its jobs."""
+        """End the shell, its jobs, and the nodes that it has detached."""
         with suppress(ProcessLookupError):
             os.killpg(self._shell.pid, signal.SIGKILL)
         self._shell.communicate()
+        LocalNetwork(Home(file.parents[1]) for file in self.directory.rglob("run/pid")).kill()

@@ -13,7 +13,8 @@ from tests.ports import base_port
 @pytest.mark.processes
 @pytest.mark.page("docs/start/quickstart.md")
 def test_the_quick_start_runs(page: Page) -> None:
-    page.replacements["26650"] = base_port()
+    first = int(base_port())  # a multiple of 8, so the first replacement cannot produce the second port
+    page.replacements |= {"26650": str(first), "26651": str(first + 1)}
     page.run()
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import ROOT, Page, blocks_of, text_of
+from tests.docs.pages import ROOT, Page, text_of
 from tests.ports import base_port, choose_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.network]
@@ -65,18 +65,12 @@ def code_of(text: str) -> str:
     return ast.unparse(ast.Module(tree.body[ast.get_docstring(tree) is not None :], []))
 
 
-def test_the_quick_start_founds_its_chain_as_the_example_does() -> None:
-    shown = map(code_of, blocks_of(text_of("docs/start/quickstart.md"), "python"))
-    assert code_of(text_of("examples/found.py")) in shown
-
-
 @pytest.mark.page("docs/start/scheduler.md")
 def test_the_scheduler_loses_no_job_with_its_leader(page: Page) -> None:
     def jobs() -> set[int]:
         return set(map(int, re.findall(r"job (\d+): backup", (page.directory / "jobs.log").read_text("utf-8"))))
 
     example("scheduler.py", page.directory)
-    example("found.py", page.directory)
     page.replacements["26650"] = base_port()
     page.run(before="jobs -p")
     due = set(range(1, max(jobs()) + 3))
@@ -87,8 +81,7 @@ def test_the_scheduler_loses_no_job_with_its_leader(page: Page) -> None:
 
 @pytest.mark.page("docs/start/fastapi-service.md")
 def test_the_tutorial_builds_the_shop_which_survives_a_killed_process(page: Page, tmp_path: Path) -> None:
-    example("found.py", page.directory)
-    page.run(before="found.py")
+    page.run(before="testnet new")
     written, kept = page.directory / "shop.py", example("shop.py", tmp_path)
     assert code_of(written.read_text("utf-8")) == code_of(kept.read_text("utf-8"))
     page.replacements["26650"] = base_port()
@@ -116,7 +109,7 @@ def starts_of(process: subprocess.Popen[str]) -> int:
 
 def test_the_member_keeps_its_state_and_stops_on_a_signal(tmp_path: Path) -> None:
     example("member.py", tmp_path)
-    run(tmp_path, "python", example("found.py", tmp_path).name, "net", base_port())
+    run(tmp_path, "bftkit", "testnet", "new", "net", "--embedded", "--base-port", base_port())
     with member(tmp_path, "n1") as first, member(tmp_path, "n2") as second, member(tmp_path, "n3") as third:
         assert sorted(map(starts_of, (first, second, third))) == [1, 2, 3]
         for starts, number in enumerate([signal.SIGTERM, signal.SIGINT], 4):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from bftkit import SigningKey
 from bftkit.chain import StateSync, write_private_key
 from bftkit.cli.applications.replicated import account_of, call_key_of, node_of
+from bftkit.cli.main import run
 from bftkit.ops import Home, homes_at
 from bftkit.ops.identity import Identity
 from tests.ops.commands import bftkit
@@ -185,3 +186,11 @@ def test_a_module_of_the_working_directory_is_found_after_a_move(tmp_path, monke
     del sys.modules["moved_node"]
     assert bftkit("config", "check", "elsewhere/net")["ok"]
     del sys.modules["moved_node"]
+
+
+def test_the_home_of_an_embedded_node_names_no_application(tmp_path, capsys):
+    bftkit("init", home := tmp_path / "acme", "--embedded", "--set=colour=blue")
+    found(Home(home), [Home(home)])
+    assert (Home(home).application(), Home(home).config().genesis.app_state) == ({"colour": "blue"}, {})
+    assert run(["node", "run", str(home)]) == 2
+    assert "only your own program can start" in capsys.readouterr().err

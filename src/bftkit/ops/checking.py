@@ -137,7 +137,7 @@ class _Inspection:
         if isinstance(engine := self.settings.get("engine"), str):
             with self._noting("engine"):
                 load_engine(engine)
-                if self.config and self.genesis:
+                if self.config is not None and self.genesis is not None:
                     options = self.config.engine_options or {}
                     check_genesis(Genesis("check", self.genesis.validators, engine=engine, engine_options=options))
 

@@ -16,18 +16,22 @@ KINDS: Mapping[str, str] = {"class": "replicated:ClassKind", "factory": "own:Fac
 
 
 def kind_for(application: Mapping[str, Any]) -> Kind:
-    """Return the kind that a table `[application]` names, or raise ConfigurationError."""
-    if len(keys := [key for key in KINDS if key in application]) != 1:
-        raise ConfigurationError(f"[application] needs exactly one of the keys {', '.join(KINDS)}")
-    module, _, name = KINDS[keys[0]].partition(":")
+    """Return the kind that a table `[application]` names, or `EmbeddedKind` for none, or raise ConfigurationError."""
+    if len(keys := [key for key in KINDS if key in application]) > 1:
+        raise ConfigurationError(f"[application] may have only one of the keys {', '.join(KINDS)}")
+    module, _, name = (KINDS[keys[0]] if keys else "own:EmbeddedKind").partition(":")
     kind: Kind = getattr(import_module(f"{__name__}.{module}"), name)()
     return kind
 
 
 def kind_of(home: Home) -> Kind:
-    """Return the kind of a home's application, or raise ConfigurationError."""
+    """Return the kind of a home's application, or raise ConfigurationError if it names none."""
     application = home.application()
     try:
+        if not has_kind(home):
+            raise ConfigurationError(
+                f"[application] has none of the keys {', '.join(KINDS)}, so only your own program can start this node"
+            )
         return kind_for(application)
     except ConfigurationError as error:
         raise ConfigurationError(f"{home.config_file}: {error}") from None

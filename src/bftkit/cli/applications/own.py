@@ -1,4 +1,4 @@
-"""The kind `factory`: a function of the operator's own node software opens the validator."""
+"""The operator's own code opens the validator: a `factory` that `node run` calls, or a program that starts itself."""
 
 import inspect
 from collections.abc import AsyncIterator, Mapping
@@ -40,6 +40,14 @@ class FactoryKind(Kind):
             if not isinstance(validator, Validator):
                 raise ConfigurationError(f"{_CONTRACT}, but it has yielded {validator!r:.80}")
             yield validator
+
+
+class EmbeddedKind(Kind):
+    """A node inside a program that the operator starts. Its `[application]` belongs to that program."""
+
+    def open(self, home: Home) -> AbstractAsyncContextManager[Validator]:
+        """Raise ConfigurationError."""
+        raise ConfigurationError(f"{home.config_file} names no application, so only your own program can start it")
 
 
 def _factory(home: Home, settings: Mapping[str, Any]) -> Any:

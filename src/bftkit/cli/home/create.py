@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
 def described(homes: Sequence["Home"]) -> tuple[list[dict[str, Any]], list[str]]:
     """Return each node's name, directory and addresses, as documents and as lines."""
-    from bftkit.cli.applications import kind_of
+    from bftkit.cli.applications import kind_for
 
     nodes, lines = [], []
     for home in homes:
         addresses = {"peers": home.settings().get("listen"), "monitor": home.monitor_url()}
-        addresses |= kind_of(home).addresses(home)
+        addresses |= kind_for(home.application()).addresses(home)
         nodes.append({"name": home.name, "home": str(home.path), **addresses})
         lines.append(f"{home.name}: " + ", ".join(f"{name} {value}" for name, value in addresses.items() if value))
     return nodes, lines
@@ -80,7 +80,7 @@ def new(directory: Path, validators: int, full_nodes: int, base_port: int, as_js
 
     Each node of a class serves HTTP, and keeps a token with all rights in its file tokens.secret.
     """
-    from bftkit.cli.applications import kind_for
+    from bftkit.cli.applications import has_kind, kind_for
     from bftkit.ops.founding import create_testnet, founding_risks
     from bftkit.ops.identity import Identity
 
@@ -91,4 +91,5 @@ def new(directory: Path, validators: int, full_nodes: int, base_port: int, as_js
     founders = [Identity.read(home.public_file) for home in homes]
     warnings = founding_risks(homes[0].config().genesis, founders, options["accounts"])
     lines += [f"warning: {each}" for each in warnings]
-    emit({"nodes": nodes, "warnings": warnings}, "\n".join([*lines, f"next: bftkit up {directory}"]), as_json=as_json)
+    lines += [f"next: bftkit up {directory}"] if has_kind(homes[0]) else []
+    emit({"nodes": nodes, "warnings": warnings}, "\n".join(lines), as_json=as_json)

@@ -88,12 +88,12 @@ def new(path: Path, files: tuple[Path, ...], expect: str | None, as_json: bool, 
     The founders become the node's seeds. The same files and options give the same genesis, in any order. Before you
     start the node, compare the printed hash with every other organization, over a channel that you trust.
     """
-    from bftkit.cli.applications import kind_of
+    from bftkit.cli.applications import kind_for
     from bftkit.ops.founding import adopt_genesis, founding_risks, make_genesis
     from bftkit.ops.identity import Identity
 
     home, founders, values = one_home(path), [Identity.verified(file) for file in files], genesis_values(options)
-    made = make_genesis(home, kind_of(home), founders, **values)
+    made = make_genesis(home, kind_for(home.application()), founders, **values)
     _require_hash(made, expect)
     adopt_genesis(home, made, founders)
     return _report(home, founders, founding_risks(made, founders, values.get("accounts")), as_json=as_json)

@@ -101,6 +101,7 @@ def application_options(function: F) -> F:
             help="Run an ABCI application. Its settings are abci (its address, by default the node's third port), "
             "abci_version, rpc, command and genesis_json.",
         ),
+        click.option("--embedded", is_flag=True, help="Name no application, because your own program starts the node."),
         click.option(
             "--set",
             "settings",
@@ -121,8 +122,9 @@ def application_table(options: dict[str, Any]) -> dict[str, Any]:
         "factory": options.pop("factory"),
         "abci": "" if options.pop("abci") else None,
     }
-    if len(given := {key: value for key, value in kinds.items() if value is not None}) != 1:
-        raise click.UsageError(f"Give exactly one of {', '.join(f'--{key}' for key in kinds)}.")
+    given = {key: value for key, value in kinds.items() if value is not None}
+    if len(given) + options.pop("embedded") != 1:
+        raise click.UsageError(f"Give exactly one of {', '.join(f'--{key}' for key in kinds)}, --embedded.")
     return given | dict(options.pop("settings"))
 
 

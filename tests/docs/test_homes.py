@@ -1,0 +1,21 @@
+"""The pages on homes, local networks and founding."""
+
+import pytest
+
+from tests.docs.pages import Page
+from tests.ports import base_port, choose_ports
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.mark.slow
+@pytest.mark.page("docs/operate/local-network.md")
+def test_a_local_network_with_a_full_node(page: Page) -> None:
+    page.replacements["26650"] = base_port()
+    page.run()
+
+
+@pytest.mark.page("docs/operate/organizations.md")
+def test_four_organizations_found_a_chain_and_admit_a_fifth(page: Page) -> None:
+    page.replacements |= {f":{7100 + offset}": f":{port}" for offset, port in enumerate(choose_ports(20))}
+    page.run()
