@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from bftkit.chain.keys.stopped_node import last_vote
+from bftkit.chain.keys import stopped_node
 from bftkit.chain.protocol.consensus.signing import QUESTIONS_PER_TIMEOUT, Signing
 from bftkit.chain.protocol.events import Barrier, Fresh, Sign, Signed, Tick
 from bftkit.chain.protocol.messages import FetchHeight, SignedHeight, Vote
@@ -114,7 +114,7 @@ def test_an_import_covers_the_open_vote_and_a_late_one_that_the_log_lacks():
     lone = Lone()
     lone.grow()
     lone.store.live.vote = None  # a late vote is not logged
-    assert last_vote(lone.store) == (1, lone.state.certificate.result.hash)
+    assert stopped_node.last_vote(lone.store) == (1, lone.state.certificate.result.hash)
     assert lone.accepts(lone.block())
     lone.restart()
-    assert last_vote(lone.store) == (2, lone.sent(Vote)[-1].result.hash)
+    assert stopped_node.last_vote(lone.store) == (2, lone.sent(Vote)[-1].result.hash)
