@@ -1,6 +1,8 @@
 """Locks and jobs in threads: one block at a time, a signal in place of a cancellation, and closed clients."""
 
 import signal
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -122,3 +124,23 @@ def test_threads_wait_for_jobs_until_their_client_is_closed(net, shared):
             assert waiting[1].result(HANG_S).payload == "hello"
         with pytest.raises(NotReady):
             waiting[0].result(HANG_S)
+
+
+@pytest.mark.processes
+def test_a_forked_process_gets_a_thread_of_its_own_and_an_open_client_does_not_delay_the_exit(shared):
+    program = """
+import os, sys
+from bftkit.apps.replicated import BlockingClient
+from bftkit.apps.replicated.batteries import BlockingLock, Locks
+
+client = BlockingClient(*sys.argv[1:]).within(60)
+with BlockingLock(client, "parent", ttl=3_600) as lease:
+    if not os.fork():
+        with BlockingLock(client, "child", ttl=3_600):
+            pass
+    else:
+        assert os.wait()[1] == 0
+        assert client.call(Locks.lease, "parent") == lease
+"""
+    own = shared._client
+    subprocess.run([sys.executable, "-c", program, *own._route.urls, own._token], check=True, timeout=5 * HANG_S)

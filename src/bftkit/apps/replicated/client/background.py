@@ -4,11 +4,10 @@ import os
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future
-from contextlib import ExitStack
 from typing import TypeVar
 
 import anyio
-from anyio.from_thread import start_blocking_portal
+from anyio.from_thread import BlockingPortal
 
 from bftkit.apps.replicated.client.client import Client
 from bftkit.errors import NotReady
@@ -31,10 +30,24 @@ class Background:
         self.set_at_close: set[anyio.Event] = set()
         """The events for which shielded tasks wait. Only the event loop uses this set."""
         self._lock = threading.Lock()
-        with ExitStack() as stack:
-            self._portal = stack.enter_context(start_blocking_portal())
-            self._portal.call(client.__aenter__)
-            self._stack = stack.pop_all()
+        # `start_blocking_portal` joins its thread when it is collected, also in a fork that has no such thread.
+        started = Future[BlockingPortal]()
+        self._thread = threading.Thread(target=self._run, args=[started], name="bftkit client", daemon=True)
+        self._thread.start()
+        self._portal = started.result()
+
+    def _run(self, started: Future[BlockingPortal]) -> None:
+        async def serve() -> None:
+            async with self.client, BlockingPortal() as portal:
+                started.set_result(portal)
+                await portal.sleep_until_stopped()
+
+        try:
+            anyio.run(serve)
+        except BaseException as error:
+            if started.done():
+                raise
+            started.set_exception(error)
 
     def start(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
         """Start a task, or raise NotReady."""
@@ -56,8 +69,8 @@ class Background:
         """Close the client, and only then end the tasks, so that none releases a lease that a thread still uses."""
         with self._lock:
             self.is_closed = True
-        with self._stack:
-            self._portal.call(self._end)
+        self._portal.start_task_soon(self._end)
+        self._thread.join()
 
     async def _end(self) -> None:
         await self.client.__aexit__()
