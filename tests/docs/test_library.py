@@ -38,11 +38,13 @@ def test_the_database_holds_the_sum(page: Page) -> None:
 @pytest.mark.page("docs/library/serve-http.md")
 def test_the_http_guide_runs(page: Page) -> None:
     first = int(base_port())
-    ports = 26656, 26657, 8080, 8081, 8082
-    page.replacements |= {f":{port}": f":{first + index}" for index, port in enumerate(ports, 2)}
-    page.run(before="kill $MEMBERS")
+    page.replacements |= {":26657": f":{first + 1}", ":26661": f":{first + 5}", ":8080": f":{first + 8}"}
+    page.replacements["--base-port 26656"] = f"--base-port {first}"
+    page.run(before="bftkit down")
     (outsider,) = (each for each in blocks_of(text_of("docs/library/proofs.md"), "python") if "# outsider.py" in each)
-    (page.directory / "outsider.py").write_text(outsider)
-    ask = """curl -s --oauth2-bearer $(cat acme/admin.token) $ACME/proofs -d '{"table": "accounts", "key": "eve"}'"""
+    (page.directory / "outsider.py").write_text(outsider.replace("genesis.toml", "net/n0/genesis.toml"))
+    ask = (
+        """curl -s --oauth2-bearer $(cat net/n0/tokens.secret) $ACME/proofs -d '{"table": "accounts", "key": "eve"}'"""
+    )
     assert "eve: None" in page.shell(f"{ask} | python outsider.py")
     page.run()
