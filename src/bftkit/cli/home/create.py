@@ -48,8 +48,11 @@ def init(directory: Path, name: str | None, address: str, listen: str | None, as
     from bftkit.cli.applications import kind_for
     from bftkit.ops.founding import create_home
     from bftkit.ops.home import Home
+    from bftkit.ops.identity import NAME
 
     home, application = Home(directory), application_table(options)
+    if name is None and not NAME.fullmatch(home.path.name):
+        raise click.UsageError("Give --name, because a node's name has only lowercase letters, digits and hyphens.")
     identity = create_home(home, kind_for(application), application, name or home.path.name, address, listen)
     nodes, lines = described([home])
     lines += [f"public key: {identity.key}", f"next: send {directory / 'public.toml'} to the other organizations"]
