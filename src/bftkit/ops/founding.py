@@ -64,6 +64,7 @@ def create_home(
         identity = Identity.signed(name, str(public), home.key(), call_key)
         settings: dict[str, Any] = {"listen": str(bound)} | ({} if bound == public else {"advertise": str(public)})
         settings |= {"seeds": [], "allowed_peers": [], "monitor": f"127.0.0.1:{ports.monitor}"}
+        settings |= kind.defaults(home)
         heading = "# The settings of one node. After an edit, run `bftkit config check`.\n"
         create_file(home.public_file, identity.text().encode(), 0o644)
         create_file(home.config_file, (heading + tomlkit.dumps(settings | {"application": table})).encode(), 0o644)

@@ -41,6 +41,17 @@ class Kind(ABC):
         """
         return dict(settings)
 
+    def defaults(self, home: Home) -> dict[str, Any]:
+        """Choose further top-level keys of a new node.toml.
+
+        Args:
+            home: The node's directory, after `create`.
+
+        Returns:
+            The keys and their values.
+        """
+        return {}
+
     def genesis(
         self, home: Home, accounts: Mapping[str, Sequence[Identity]], values: Mapping[str, Any]
     ) -> dict[str, Any]:

@@ -37,6 +37,7 @@ def test_init_adopts_the_key_and_the_genesis_of_a_cometbft_node(tmp_path):
     home = Home(tmp_path)
     assert home.key().public_key == home.public_key() == KEY.public_key
     assert home.key_file.read_text() == "cometbft:config/priv_validator_key.json\n"
+    assert home.data_dir == tmp_path / "data/bftkit"
     genesis = home.config().genesis
     assert (genesis.chain_id, genesis.engine, genesis.validators) == ("cosmos", "raft", {KEY.public_key: 7})
 

@@ -56,6 +56,10 @@ class AbciKind(Kind):
             create_private_file(home.key_file, f"cometbft:{COMETBFT_KEY_FILE}\n".encode())
         return table
 
+    def defaults(self, home: Home) -> dict[str, Any]:
+        """Keep the node's data apart in the home of a CometBFT node, whose application uses the directory data too."""
+        return {"data_dir": "data/bftkit"} if (home.path / COMETBFT_KEY_FILE).exists() else {}
+
     def genesis(
         self, home: Home, accounts: Mapping[str, Sequence[Identity]], values: Mapping[str, Any]
     ) -> dict[str, Any]:
