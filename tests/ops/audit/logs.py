@@ -5,9 +5,9 @@ from random import Random
 
 import msgspec
 
+from bftkit.ops.audit import verify
 from bftkit.ops.audit.entry import START, AuditEntry, Position, control_of, encode_line
 from bftkit.ops.audit.file import AuditFile
-from bftkit.ops.audit.verify import verify_log
 from bftkit.testing.faults.disk import SimulatedDisk
 
 SHORT = 1_500
@@ -41,7 +41,7 @@ def files(disk: SimulatedDisk) -> dict[str, bytes]:
 
 
 def verdict_on(disk: SimulatedDisk, *anchors):
-    return verify_log("log", files(disk).items(), anchors)
+    return verify.verify_log("log", files(disk).items(), anchors)
 
 
 def documents(disk: SimulatedDisk) -> list[dict]:

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from bftkit.errors import ConfigurationError
+from bftkit.ops.audit import verify
 from bftkit.ops.audit.entry import Anchor, Position, decode_line, encode_line
 from bftkit.ops.audit.verify import read_files, verify_log
 from tests.ops.audit.logs import SHORT, entry, files, lines_of, verdict_on, written
@@ -15,7 +16,7 @@ FIRST = "000000000001.jsonl"
 
 
 def problem(lines: list[bytes], *anchors: Anchor, name: str = FIRST) -> str:
-    verdict = verify_log("log", [(name, b"".join(lines))], anchors)
+    verdict = verify.verify_log("log", [(name, b"".join(lines))], anchors)
     return f"{verdict.line}: {verdict.problem}" if verdict.line else verdict.problem or ""
 
 
@@ -66,7 +67,7 @@ def test_only_the_node_may_remove_old_files():
     lines = files(disk)[FIRST].splitlines(keepends=True)
     disk.remove(FIRST)
     assert verdict_on(disk).problem == "the entries before 3 are missing, and the node has not removed them"
-    assert verdict_on(disk, anchor_of(lines[-1])).problem is None
+    assert "add the older files" in verdict_on(disk, anchor_of(lines[-1])).problem
 
 
 def test_a_forged_rotation_does_not_satisfy_an_older_anchor():

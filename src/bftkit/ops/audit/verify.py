@@ -89,7 +89,7 @@ def verify_log(
     Args:
         log: The path for the verdict.
         files: The name and the content of each file, oldest first.
-        anchors: Entries that the log must contain, or directly follow.
+        anchors: Entries that the log must contain.
         blocks: What the logs of other nodes say about the blocks. This log's positions are added.
 
     Returns:
@@ -98,7 +98,7 @@ def verify_log(
     verdict, blocks = AuditVerdict(log=log), {} if blocks is None else blocks
     noted = {anchor.sequence for anchor in anchors}
     start = head = None
-    explained = {str(each) for each in (START, *anchors)}
+    explained = {str(START)}
     """The entries after which the log may start."""
     found = set[Anchor]()
     try:
@@ -115,8 +115,7 @@ def verify_log(
                 if verdict.line == 1 and entry.sequence != first_sequence(name):
                     raise BrokenLine(f"the file was renamed: it starts with entry {entry.sequence}", is_entry=True)
                 if start is None:
-                    found.add(start := Anchor(entry.sequence - 1, entry.previous))
-                    verdict.first = entry.sequence
+                    start, verdict.first = Anchor(entry.sequence - 1, entry.previous), entry.sequence
                     explained |= {str(start)} if entry.action == "audit.damaged" else set()
                 if entry.action == "audit.shortened":
                     explained.add(str(entry.details.get("anchor")))
@@ -150,7 +149,7 @@ def _compare(entry: AuditEntry, log: str, blocks: Blocks) -> None:
 def _anchor_problem(noted: int, start: int, last: int) -> str:
     if noted > last:
         return f"the log was truncated: it ends with entry {last}, and the anchor is entry {noted}"
-    if noted < start:
+    if noted <= start:
         return (
             f"the anchor is entry {noted}, and the log starts with {start + 1}: add the older files from your archive"
         )
