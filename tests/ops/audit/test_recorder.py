@@ -69,7 +69,7 @@ async def test_starts_stops_crashes_and_edits_are_recorded(home):
         home.edit(clock_drift_ms=600)
         await until(lambda: entries(home, "file.changed"))
         validator.record("payout", "paid", audit=True, account="alice")
-        validator.record("other", "only for the events")
+        validator.record("epoch", "the application's own, and only for the events", validators=4, is_swap=True)
     *_, stop = found = entries(home)
     assert [each.action for each in found] == ["node.started", "file.changed", "application.event", "node.stopped"]
     assert (stop.outcome, found[0].details["key"]) == ("done", home.public_key().hex())
@@ -176,7 +176,7 @@ async def test_a_flood_costs_few_entries_and_hides_nothing_else(home):
 
     async with open_node(home) as validator:
         recorder = Recorder(validator, "n0", {})
-        record("epoch", validators={A: 1, B: 1})
+        record("epoch", validators={A: 1, B: 1}, engine="pbft", engine_options="{}", first_height=1)
         day = 24 * INTERVAL_S
         flood = []
         for second in range(0, day, 60):

@@ -56,7 +56,7 @@ def test_a_healthy_status_raises_no_alarm(healthy):
 def test_each_trouble_has_one_check_and_a_peer_only_causes_a_warning(healthy, code):
     home, status = healthy
     (check,) = [name for name, codes in ADVICE.items() if code in codes] or ["margin"]
-    assert (check == "margin") == (code is TroubleCode.NO_MARGIN)
+    assert (check == "margin") == (code in (TroubleCode.NO_MARGIN, TroubleCode.NO_QUORUM))
     changes = {"ready": {"is_ready": False}, "margin": {"crash_margin": 0}}.get(check, {})
     status = replace(status, troubles=(TroubleDocument(code, "text", "ab" * 32),), **changes)
     assert alarms(node_with(home, status)) == {check: "WARN"}
@@ -67,7 +67,7 @@ def test_each_trouble_has_one_check_and_a_peer_only_causes_a_warning(healthy, co
     [
         ({"troubles": (TroubleDocument(TroubleCode.CANNOT_SIGN, ""),)}, {"signer": "FAIL"}),
         ({"troubles": (TroubleDocument(TroubleCode.NO_ENGINE, ""),)}, {"votes": "FAIL"}),
-        ({"troubles": (TroubleDocument(TroubleCode.NO_MARGIN, ""),), "crash_margin": -1}, {"margin": "FAIL"}),
+        ({"troubles": (TroubleDocument(TroubleCode.NO_QUORUM, ""),), "crash_margin": -1}, {"margin": "FAIL"}),
         ({"crash_margin": -1}, {"margin": "WARN"}),
         ({"crash_margin": None, "power": 0}, {}),
         ({"is_ready": False}, {"ready": "WARN"}),
@@ -153,7 +153,7 @@ def test_a_running_network_is_examined_and_audited(networks, capsys, monkeypatch
     assert swap["details"]["engine"] == "hotstuff"
     network.kill(network.homes[2], network.homes[3])
     eventually(lambda: fetch_status(first, timeout=120).crash_margin == -1)
-    eventually(lambda: "margin" in problems(str(first.path), "WARN", "FAIL"))
+    eventually(lambda: "margin" in problems(str(first.path), "FAIL"))
     network.stop(first)
     assert command("audit", "verify", directory)["ok"]
     actions = [each["action"] for each in command("audit", "show", str(first.path))["entries"]]

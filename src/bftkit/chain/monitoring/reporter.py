@@ -102,7 +102,10 @@ class Reporter:
             await task()
         except Exception as error:
             self.log(
-                logging.INFO, "failure", f"stopping after {(kind := type(error).__name__)}", details={"error": kind}
+                logging.INFO,
+                "validator-failed",
+                f"stopping after {(kind := type(error).__name__)}",
+                details={"error": kind},
             )
             raise
 

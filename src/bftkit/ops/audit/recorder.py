@@ -68,7 +68,8 @@ def _digests(home: "Home") -> Digests:
     with suppress(OSError):
         for path in sorted({*home.path.glob("*.toml"), *home.path.glob("tokens.json")}):
             with suppress(OSError):
-                digests[_encodable(path.name)] = sha256(path.read_bytes()).hexdigest()
+                if path.is_file():  # a pipe would block
+                    digests[_encodable(path.name)] = sha256(path.read_bytes()).hexdigest()
     return digests
 
 
@@ -115,9 +116,9 @@ class Recorder:
             gap = replace(event, kind="", text=f"{lost:,} events were dropped", peer=None, details={})
             yield from [self._limited(gap)] if self._throttle.allows("gap", gap, now_s) else []
         self.last_event = event.number
-        if event.kind == "failure":
+        if event.kind == "validator-failed":
             self._failure = self._failure or str(event.details.get("error"))
-        elif event.kind == "epoch":
+        elif _is_epoch(event):
             yield from self._on_epoch(event)
         elif event.kind == "state-sync" and "snapshot_height" in event.details:
             yield self._from_event(event, "state.synced")
@@ -187,6 +188,11 @@ class Recorder:
         )
 
 
+def _is_epoch(event: ValidatorEvent) -> bool:
+    """Return whether an event announces validators and an engine. An application may have epochs of its own."""
+    return event.kind == "epoch" and {"engine", "engine_options", "first_height", "validators"} <= event.details.keys()
+
+
 def _encodable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
@@ -207,7 +213,7 @@ def _file_changes(occasion: AuditEntry, before: Digests, after: Digests, when: s
 
 async def _with_requests(validator: Validator, event: ValidatorEvent) -> ValidatorEvent:
     """Add to the event of a swap who has asked for it. Its block has all requests, also those never heard here."""
-    if event.kind == "epoch" and event.details.get("is_swap"):
+    if _is_epoch(event) and event.details.get("is_swap"):
         with anyio.move_on_after(BLOCK_S), suppress(BftkitError):
             block, _ = await validator.block(event.details["first_height"] - 1)
             keys = [request.validator.hex() for request in block.swap_requests]

@@ -101,7 +101,7 @@ def margin(node: ExaminedNode) -> Iterator[Finding]:
     text = f"{status.voting_power:,} of {sum(status.validators.values()):,} of the power can vote"
     advice = f"Bring back {missing}, before you restart or upgrade another validator."
     if status.crash_margin < 0:
-        is_lasting = any(each.code in (_T.NO_MARGIN, _T.CUT_OFF) for each in status.troubles)
+        is_lasting = any(each.code in (_T.NO_QUORUM, _T.CUT_OFF) for each in status.troubles)
         yield Finding("FAIL" if is_lasting else "WARN", f"{text}, which is too little to commit", advice)
     else:
         severity: Severity = "WARN" if status.crash_margin < status.tolerated_crashes else "PASS"
