@@ -295,7 +295,8 @@ async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch)
         new.restart_application()
         await new.start()
         await new.commit(b"new=1")
-        assert (await new.rpc("status"))["sync_info"]["catching_up"] is False
+        while (await new.rpc("status"))["sync_info"]["catching_up"] is not False:
+            await anyio.sleep(0.01)
         assert new.application.state["values"] == old.application.state["values"]
 
 

@@ -29,7 +29,7 @@ async def test_a_network_is_shown_by_name_and_the_exit_code_says_what_is_wrong(t
             while await status(str(first.path)) != 1:
                 pass
         text = capsys.readouterr().out
-        assert f"[silent] the validator {second.name} is not connected" in text and "halted" in text
+        assert f"[silent] the validator {second.name} is not connected" in text and "no quorum" in text
         assert await status(str(tmp_path), "--json") == 3
         absent = json.loads(capsys.readouterr().out)["nodes"][1]
         assert (absent["name"], absent["status"], "does not answer" in absent["error"]) == (second.name, None, True)

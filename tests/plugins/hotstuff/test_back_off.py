@@ -60,9 +60,9 @@ def test_no_member_ends_a_view_within_a_year_when_the_branch_nears_its_limit(mem
     replica = member(branch, rules)
     enter_view_after(replica, branch[-1])
     replica.now += YEAR_MS
-    assert not sent(replica.suspect(), Timeout)
+    assert not sent(replica.suspect(), Timeout) and replica.engine.status().back_off_ms > YEAR_MS
     replica.now += YEAR_MS
-    assert sent(replica.suspect(), Timeout)
+    assert sent(replica.suspect(), Timeout) and not replica.engine.status().back_off_ms
 
 
 @pytest.mark.parametrize("rules", RULES)

@@ -117,10 +117,12 @@ def status_of(machine: Machine) -> ValidatorStatus:
     nodes = _nodes(machine, heard, troubles)
     voting = [key for key, each in nodes.items() if each.is_voting]
     voting_power, margin = sum(powers[key] for key in voting), tolerated_crashes(validators, voting)
-    if own in powers and margin < min(1, crashes) and any(each.costs_votes for each in troubles):
-        code, state = (TroubleCode.NO_QUORUM, "halted") if margin else (TroubleCode.NO_MARGIN, "one crash from a halt")
-        text = f"the chain is {state}: validators with {voting_power:,} of the power {sum(powers.values()):,} can vote"
-        troubles.append(Trouble(code, text))
+    has_lost_votes = any(each.costs_votes for each in health.troubles.values())  # a start is not a loss
+    if own in powers and margin < min(1, crashes) and has_lost_votes:
+        code = TroubleCode.NO_QUORUM if margin else TroubleCode.NO_MARGIN
+        text = "the chain is halted, or this node is cut off" if margin else "the chain is one crash from a halt"
+        share = f"{voting_power:,} of the power {sum(powers.values()):,}"
+        troubles.append(Trouble(code, f"{text}: validators with {share} can vote"))
     return ValidatorStatus(
         is_ready=not any(each.prevents_readiness for each in troubles),
         troubles=tuple(troubles),

@@ -129,7 +129,7 @@ def _lines(answers: _Answers, names: Mapping[str, str]) -> Iterator[str]:
             continue
         state = "ready" if each.is_ready else "not ready"
         leader, voting = each.leader and named(each.leader[:12]), f"{each.voting_power}/{sum(each.validators.values())}"
-        margin = "halted" if each.crash_margin == -1 else each.crash_margin
+        margin = "no quorum" if each.crash_margin == -1 else each.crash_margin
         rows.append((name, state, each.height, each.blocks_behind, each.engine, leader, voting, margin))
         for trouble in each.troubles:
             witnesses.setdefault(f"[{trouble.code}] {named(trouble.text)}", []).append(name)
