@@ -140,6 +140,10 @@ class InvalidHeader(BftkitError):
     """A chain's header is not proven final by its certificate and the headers before it."""
 
 
+class InvalidBackup(BftkitError):
+    """A backup is damaged, truncated or forged, or belongs to another chain."""
+
+
 class BlockPruned(BftkitError):
     """A chain's block is older than the first one that this node keeps."""
 

@@ -64,13 +64,16 @@ def part_of(path: Path) -> str:
     name = path.relative_to(ROOT / "src/bftkit/chain").as_posix()
     if name.startswith(MONITORING):
         return "monitoring"
+    if name.startswith("tools/"):
+        return "tools"
     if name.startswith(INFRASTRUCTURE) and name not in OF_THE_CHAIN:
         return "infrastructure"
     return "optional" if path.stem in OPTIONAL else "required"
 
 
 @pytest.mark.parametrize(
-    ("part", "bound"), [("required", 7_500), ("optional", 1_700), ("infrastructure", 2_500), ("monitoring", 1_600)]
+    ("part", "bound"),
+    [("required", 7_500), ("optional", 1_750), ("infrastructure", 2_500), ("monitoring", 1_600), ("tools", 700)],
 )
 def test_each_part_of_the_package_has_a_bounded_number_of_code_lines(part, bound):
     assert 0 < code_lines(path for path in (ROOT / "src/bftkit/chain").rglob("*.py") if part_of(path) == part) <= bound

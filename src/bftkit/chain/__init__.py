@@ -6,6 +6,7 @@ state machine. `validator.py` drives it with a transport and a store. `__init__.
 * `protocol/`: the formats and the state machine, without I/O.
 * `runtime/`: the event loop, threads and worker processes that run the state machine.
 * `network/`, `storage/`, `keys/`: the default transport; the log and the block store; key files and HSMs.
+* `tools/`: backups, and reading the blocks and the log of a stopped node.
 * `config.py`, `files.py`, `config_watcher.py`: a node's settings; the configuration and genesis files; their edits.
 * `monitoring/`: the log lines, the events, and the HTTP port for the status and the probes.
 * `deferred.py`: the adapter for applications that apply only final blocks.

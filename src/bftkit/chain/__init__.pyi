@@ -46,5 +46,13 @@ from .storage.database import Database as Database, MemoryDatabase as MemoryData
 from .storage.files import FileStorage as FileStorage
 from .storage.interface import Storage as Storage
 from .storage.memory import MemoryStorage as MemoryStorage
+from .tools.backup_file import BackupSummary as BackupSummary, verify_backup as verify_backup
+from .tools.inspection import (
+    LogDamage as LogDamage,
+    LogReport as LogReport,
+    StoredBlocks as StoredBlocks,
+    inspect_log as inspect_log,
+)
+from .tools.staging import stage_backup as stage_backup
 from .validator import Validator as Validator
 from .verification import verify_headers as verify_headers

@@ -523,6 +523,33 @@ class Validator(anyio.AsyncContextManagerMixin):
                 first = header.height + 1
         raise NotReady("the validator is not running")
 
+    def backup(self, *, timeout: float = 60.0) -> AsyncGenerator[bytes, None]:
+        """Read a backup up to the last committed block, for `verify_backup` and `stage_backup`. The node goes on.
+
+        It has the newest snapshot that `export` returns, the certified blocks after it, and the earlier changes of the
+        validators. Without a snapshot, it has all blocks. It contains no key, and nothing of the write-ahead log.
+
+        Args:
+            timeout: How long to wait for a snapshot, in seconds.
+
+        Returns:
+            An iterator over the bytes of the file. It raises `NotReady` if the node has no block, or has pruned and has
+            no snapshot, and `BlockPruned` or `StorageError` if the data disappears while it is read.
+
+        Raises:
+            NotReady: The validator is not running.
+        """
+        from bftkit.chain.tools.saving import backup_of
+
+        def ask_for_export() -> None:
+            if not self._is_running:
+                raise NotReady("the validator has stopped")
+            self._driver.submit(events.BackupWanted())
+
+        if not self._is_running or self._machine is None:
+            raise NotReady("the validator is not running")
+        return backup_of(self._machine, self._store, ask_for_export, timeout)
+
     async def _read(self, first: int, count: int = 1) -> tuple[FinalBlock, ...]:
         await self.wait_for_height(first)
         if not self._is_running or (machine := self._machine) is None:
@@ -610,7 +637,14 @@ class Validator(anyio.AsyncContextManagerMixin):
         if self._watcher is not None:
             await self._watcher.check()  # now, or the validator would first ask for an engine that the file has left
         verifier, saved = SignatureVerifier(), await finish_in_thread(store.saved_download)
-        tip = None if lacks_state(config.state_sync, store.state, saved) else await caller.tip()
+        tip: object = None
+        if saved.has_backup:
+            from bftkit.chain.tools.staging import require_no_state
+
+            await require_no_state(caller, self._application, config.genesis, was_tried=saved.is_void)
+            tip = store.first_block - 1
+        elif not lacks_state(config.state_sync, store.state, saved):
+            tip = await caller.tip()
         self._machine = machine = Machine(
             self._context(verifier), store.state, store.live, tip, store.first_block, saved
         )

@@ -2,23 +2,23 @@
 
 import logging
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import replace
 from typing import BinaryIO
 
 import anyio
 
-from bftkit import ConfigurationError, NotReady, load_engine
+from bftkit import ApplicationError, ConfigurationError, NotReady, load_engine
 from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.client import connected
-from bftkit.apps.abci.handshake import RESET_HINT, shake_hands
+from bftkit.apps.abci.handshake import RESET_HINT, ask_info, shake_hands
 from bftkit.apps.abci.home import AbciHome, host_and_port
 from bftkit.apps.abci.rpc.connections import listen
 from bftkit.apps.abci.rpc.methods import Methods
 from bftkit.apps.abci.rpc.server import serve
 from bftkit.apps.abci.snapshots import Exporter, Importer
 from bftkit.apps.abci.store import Database, Reader, locked
-from bftkit.chain import DeferredExecution, Executed, StateSync, Validator, write_genesis
+from bftkit.chain import DeferredExecution, Executed, StateSync, StoredBlocks, Validator, ValidatorConfig, write_genesis
 from bftkit.core.statement import PrivateKey
 
 LINGER_TIMEOUTS = 2
@@ -81,6 +81,9 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
             config = replace(config, genesis=chain, state_sync=state_sync)
             exporter = Exporter(application, store, home.data_dir)
             calls = _WithSnapshots(application, exporter, Importer(application, store))
+            if (staged := await anyio.to_thread.run_sync(_staged_height, config)) is not None:
+                await _require_no_state(application, staged)
+                calls.tip = _no_tip
             calls.validator = validator = Validator(config, key, DeferredExecution(calls), mempool=application.mempool)
             started = replace(document, chain_id=chain.chain_id, validators=chain.validator_set)
             methods = Methods(application, validator, reader, started, settings.rpc)
@@ -98,6 +101,29 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                         tasks.cancel_scope.cancel()
                 finally:
                     application.is_stopping.set()
+
+
+def _staged_height(config: ValidatorConfig) -> int | None:
+    """Return the height of a backup's snapshot that waits to be restored, or None."""
+    with suppress(ConfigurationError), StoredBlocks(config) as stored:  # a new node has no blocks
+        if (staged := stored.staged_snapshot()) is not None:
+            staged[0].close()
+            return stored.heights.start - 1
+    return None
+
+
+async def _require_no_state(application: AbciApplication, height: int) -> None:
+    """Ask `Info` in place of the handshake, because no `InitChain` may precede a snapshot."""
+    info = await ask_info(application.connections, application.version)
+    if info.last_block_height not in (0, height):  # an interrupted attempt may have restored it
+        raise ApplicationError(
+            f"the application still has a state at height {info.last_block_height}, and a restore overwrites nothing; "
+            "move it aside"
+        )
+
+
+async def _no_tip() -> Executed:
+    return Executed(0)
 
 
 async def _prune(store: Database) -> None:

@@ -71,6 +71,10 @@ class Barrier(msgspec.Struct, frozen=True):
     number: int
 
 
+class BackupWanted(msgspec.Struct, frozen=True):
+    """The operator wants a backup, for which the application is to export a snapshot."""
+
+
 class Removed(msgspec.Struct, frozen=True):
     """The application has removed the transactions with these hashes from the mempool."""
 
@@ -92,7 +96,20 @@ class Tick(msgspec.Struct, frozen=True):
     """The machine's deadline has passed."""
 
 
-Input = Received | Answered | Signed | Loaded | Gathered | Woken | Configured | Connected | Barrier | Removed | Tick
+Input = (
+    Received
+    | Answered
+    | Signed
+    | Loaded
+    | Gathered
+    | Woken
+    | Configured
+    | Connected
+    | Barrier
+    | BackupWanted
+    | Removed
+    | Tick
+)
 """All inputs of the machine."""
 
 
@@ -209,7 +226,7 @@ class KeepChunk(msgspec.Struct, frozen=True):
 
 
 class DropChunks(msgspec.Struct, frozen=True):
-    """Delete the downloaded chunks, because the node no longer needs a snapshot."""
+    """Delete the downloaded chunks, because the node no longer needs a snapshot, or a backup's."""
 
 
 class MarkVoid(msgspec.Struct, frozen=True):

@@ -7,9 +7,9 @@ not yet. In both cases, only a certificate for the application's own result lets
 from collections import deque
 from collections.abc import Sequence
 
-from bftkit.chain.protocol.application import Executed
+from bftkit.chain.protocol.application import DeferredResult, Executed
 from bftkit.chain.protocol.block import Block, BlockResult, FinalBlock
-from bftkit.chain.protocol.events import Commit, Execute, Load, Loaded
+from bftkit.chain.protocol.events import Commit, Execute, Load, Loaded, Restore
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.state import ChainState, ends_epoch
 from bftkit.errors import ApplicationError, StateDiverged
@@ -28,6 +28,26 @@ def divergence(own: BlockResult, certified: BlockResult) -> str | None:
     return f"the certified result of block {own.height} differs from this application's in {' and '.join(names)}"
 
 
+def restore_problem(
+    state: ChainState, following: FinalBlock, value: object, error: ApplicationError | None, genesis: Genesis
+) -> str | None:
+    """Return why the outcome of `restore` is not the certified one for a state and the block after it, or None."""
+    if error is not None:
+        return str(error)
+    if not isinstance(value, Executed):
+        raise ApplicationError(f"restore must return an Executed, not {value!r:.200}")
+    if value.height != state.height:
+        return f"restore has returned height {value.height}"
+    if not isinstance(value, DeferredResult):
+        if value.app_hash != state.app_hash:
+            return f"the certified app hash is {state.app_hash.hex()}, but restore has {value.app_hash.hex()}"
+        return None
+    try:
+        return divergence(state.result_of(following.block, value, genesis), following.certificate.result)
+    except ApplicationError as invalid:
+        return str(invalid)
+
+
 class Execution:
     """What the application has committed and executed, and the final blocks that it still lacks.
 
@@ -36,12 +56,15 @@ class Execution:
         tip: What `Application.tip` has returned.
         state: The state after the last stored block.
         first_block: The lowest stored height.
+        has_backup: Whether the tip is that of a snapshot that the application has yet to restore.
 
     Raises:
         ApplicationError: The tip is invalid, or is outside the block store.
     """
 
-    def __init__(self, genesis: Genesis, tip: object, state: ChainState, first_block: int) -> None:
+    def __init__(
+        self, genesis: Genesis, tip: object, state: ChainState, first_block: int, *, has_backup: bool = False
+    ) -> None:
         self._genesis = genesis
         self.height: int = _checked_tip(tip, first_block - 1, state.height)
         """The last committed block."""
@@ -54,6 +77,8 @@ class Execution:
         self.is_closing: bool = False
         """Whether that block ends its epoch."""
         self.retain_height: int = 0
+        self.is_restoring: bool = has_backup
+        """Whether the application must first restore a backup's snapshot, which is that of `height`."""
 
     def on_stored(self, blocks: Sequence[FinalBlock]) -> None:
         """Queue new final blocks. Unless the application is about to need them, they are loaded later."""
@@ -65,7 +90,7 @@ class Execution:
         self.state = loaded.state
         self.backlog.extend(loaded.blocks)
 
-    def next_call(self, final_height: int) -> Execute | Commit | Load | None:
+    def next_call(self, final_height: int) -> Execute | Commit | Load | Restore | None:
         """Return the call that brings the application closer to the last final block, or None if it is there.
 
         Raises:
@@ -73,12 +98,20 @@ class Execution:
         """
         if not self.backlog:
             return Load(self.height + 1) if self.height < final_height else None
+        if self.is_restoring:
+            return Restore(self.height)
         final = self.backlog[0]
         if self.result is None:
             return Execute(final.block)
         if problem := divergence(self.result, final.certificate.result):
             raise StateDiverged(f"this node has diverged from the chain, and has not committed the block: {problem}")
         return Commit(final.block, final.certificate)
+
+    def on_restored(self, value: object, error: ApplicationError | None) -> None:
+        """Take the outcome of `restore` for a backup, and raise `ApplicationError` unless it is the certified one."""
+        if problem := restore_problem(self.state, self.backlog[0], value, error, self._genesis):
+            raise ApplicationError(f"the backup's snapshot at height {self.height} is unusable: {problem}")
+        self.is_restoring = False
 
     def on_executed(self, block: Block, value: object) -> BlockResult:
         """Take what `execute` has returned, and return the result that follows from it."""

@@ -24,13 +24,14 @@ Invariants, each with its check in `bftkit.testing.simulator.checks`:
 
 from collections import deque
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import DeferredResult, Executed
 from bftkit.chain.protocol.barrier import Barriers
 from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, is_detached, split_hashes
 from bftkit.chain.protocol.catch_up import CatchUp
+from bftkit.chain.protocol.consensus.abstention import UNKNOWN, Abstention
 from bftkit.chain.protocol.consensus.engines import check_changes, schedule_problem
 from bftkit.chain.protocol.consensus.ordering import Ordering
 from bftkit.chain.protocol.consensus.proposals import UNKNOWN_LEADER, Proposals
@@ -81,7 +82,7 @@ from bftkit.chain.protocol.messages import (
 from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.records import LiveRecords
 from bftkit.chain.protocol.state import ChainState, block_problem, ends_epoch
-from bftkit.chain.protocol.state_sync import Download, Saved
+from bftkit.chain.protocol.state_sync import Download, Saved, on_exported
 from bftkit.chain.protocol.swap import SwapRequests
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.errors import ApplicationError, BftkitError, EngineError, MalformedMessage, StorageError
@@ -131,19 +132,19 @@ class Machine:
         self.state: ChainState = state
         """The state after the last final block."""
         self.first_block: int = first_block
-        self._saved = saved
+        self._saved, self._wants_export = saved, False
         self.peers: Peers = Peers(context, state.validators)
         self.fetcher: Fetcher = Fetcher(context, self.peers)
         self.catch_up: CatchUp = CatchUp(context, self.peers, self.fetcher, state, signed, downloaded)
-        tip = tip if self.syncing is None else state.height
-        self.execution: Execution = Execution(context.genesis, tip, state, first_block)
+        tip, has_backup = (tip, downloaded.has_backup) if self.syncing is None else (state.height, False)
+        self.execution: Execution = Execution(context.genesis, tip, state, first_block, has_backup=has_backup)
         self.call: Call | Load | Gather | None = None
         """The application's outstanding call."""
-        self._called_at = context.now
         mempool = mempool_parts(context)
         self.intake: Intake | None = mempool[0] if mempool else None
         self._gossip = mempool[1] if mempool else None
         self.barriers: Barriers = Barriers(context)
+        self.abstention: Abstention = Abstention(context, self.barriers, saved.lost)
         self._readers: deque[tuple[int, int]] = deque()
         """The ticket and the number of the waiting requests for `Fresh`."""
         self.evidence: EvidencePool = EvidencePool(context, state)
@@ -152,18 +153,19 @@ class Machine:
         self.proposer: Proposer = Proposer(context, state, self.peers, self.votes, self.evidence, self.swaps, mempool)
         self.watchdog: Watchdog = Watchdog(context)
         self.health: Health = Health(context, self.peers, self.watchdog, state)
+        self._ticked_position = state.epoch, 0
         self.early: dict[bytes, list[tuple[int, int, Message]]] = {}
         """Each validator's newest messages for a later height or epoch, each after the height it needs and its size."""
         self._replays: deque[tuple[bytes, int, Message]] = deque()
-        self._next_tick = self._next_export = context.now
+        self._next_tick = self._next_export = self._called_at = context.now
         self._awaited_height = self._waiting_ticks = 0
         """A block that was ordered or signed at a tick, and for how many ticks it has not been final."""
         self._term_without_collector = -1
         """The last term whose collector has failed."""
         self._term = state.handoff.serial, context.now
         """The serial number of the term, and when it began here."""
-        self._ticked_position = state.epoch, 0
-        self._wants_export = False
+        self.exports: int = 0
+        """The number of calls of `export` that have ended."""
         self.engine_error: EngineError | None = None
         """Why this validator has no engine. It goes on as a full node, so that the last blocks reach all nodes."""
         self.proposals: Proposals | None = None
@@ -191,7 +193,8 @@ class Machine:
 
     def observe(self) -> Observation:
         """Return what `health` needs to know about this node."""
-        return Observation(self.state, self.execution.height, self.call, self.download is not None, self.proposals)
+        progress = self.state, self.execution.height, self.call, self.download is not None
+        return Observation(*progress, self.proposals, self.abstention.holds(self.state))
 
     def step(self, event: Input, now: int, wall_ms: int) -> list[Output]:
         """Handle one input, given the monotonic and the wall clock in milliseconds, and return the outputs.
@@ -233,6 +236,8 @@ class Machine:
             if self._readers and self._readers[-1][0] > self.barriers.asked:
                 self._readers.pop()  # the new request stands for it
             self._readers.append((self.barriers.request(), event.number))
+        elif isinstance(event, events.BackupWanted):
+            self._wants_export = True
         elif isinstance(event, events.Connected):
             self.fetcher.forget(new := self.peers.on_connected(event.peers, event.strangers))
             self.context.send(new, self._status())
@@ -255,7 +260,7 @@ class Machine:
             self.context.send(self.state.validators.keys, self._status())
         self.votes.resume()
         if answer.height is not None:
-            self.barriers.answer(questions, max(answer.height, self.votes.signed_height))
+            self.barriers.answer(questions, max(answer.height, self.votes.signed_height, self.abstention.height))
 
     def _settle(self) -> None:
         """Apply the rules until none applies. Each rule that waits for a time lowers the deadline."""
@@ -336,8 +341,9 @@ class Machine:
             self._readers.clear()
             if not self.swaps.is_undated:
                 barriers.abandon()
-        if not barriers.advance(state.height, state.validators, self.votes.signed_height):
+        if not barriers.advance(state.height, state.validators, max(self.votes.signed_height, self.abstention.height)):
             return False
+        self.abstention.on_barrier(state)
         while self._readers and self._readers[0][0] <= barriers.passed:
             self.context.outputs.append(events.Fresh(self._readers.popleft()[1], state.height))
         if self.swaps.is_undated and self.swaps.advance(state):
@@ -379,6 +385,7 @@ class Machine:
             return
         if receivers is None and self._waiting_ticks > 1:
             self.votes.repeat()
+        self.abstention.ask(state, self.peers.connected)
         self.barriers.tick(state.validators, is_isolated=self.peers.is_isolated)
         if self.intake is not None and self._gossip is not None:
             heard = dict.fromkeys(self.peers.heard())
@@ -486,8 +493,8 @@ class Machine:
             self._on_status(peer, message)
         elif isinstance(message, Transactions | Acknowledgement):
             self._on_gossip(peer, message)
-        elif isinstance(message, FetchHeight):
-            self.barriers.on_question(peer, message.nonce, self.votes.signed_height, has_power=is_validator)
+        elif isinstance(message, FetchHeight) and (lost := self.abstention.height) != UNKNOWN:
+            self.barriers.on_question(peer, message.nonce, max(self.votes.signed_height, lost), has_power=is_validator)
         elif isinstance(message, SignedHeight) and is_validator:
             self.barriers.on_answer(peer, message)
         elif isinstance(message, SnapshotOffer) and self.download is not None:
@@ -621,7 +628,7 @@ class Machine:
         if self._term[0] != state.handoff.serial:
             self._term = state.handoff.serial, context.now
         self.proposals = self.engine_error = None
-        if context.key in state.validators and self.syncing is None:
+        if context.key in state.validators and self.syncing is None and not self.abstention.holds(state):
             saved = self._saved if self._saved.epoch == state.epoch else LiveRecords()
             try:
                 self.proposals = Proposals(context, state, Ordering(context, state, saved), self._saved, self._term[1])
@@ -634,7 +641,7 @@ class Machine:
 
     def _ask(self, call: Call | Load | Gather) -> None:
         self.call, self._called_at = call, self.context.now
-        self.context.outputs.append(call)
+        self.context.outputs += [events.MarkVoid(), call] if isinstance(call, events.Restore) else [call]
 
     def _time_call(self) -> None:
         """Report a call that keeps the node from all others, and cancel it unless it changes the state."""
@@ -709,8 +716,12 @@ class Machine:
         if isinstance(call, events.Restore) and self.syncing is not None and (snapshot := self.syncing.current):
             if self.syncing.on_restored(snapshot, value, error):
                 self._install(snapshot.state)
+        elif isinstance(call, events.Restore):
+            self.execution.on_restored(value, error)
+            self.context.outputs.append(events.DropChunks())
         elif isinstance(call, events.Export):
-            self._on_exported(value, call.highest, error)
+            self.exports += 1
+            self.context.outputs += on_exported(value, call.highest, error)
         elif isinstance(call, events.Validate):
             self._on_verdict(call.block, value, error)
         elif isinstance(call, events.Propose):
@@ -741,7 +752,7 @@ class Machine:
         is_requested = any(each.engine == result.next_engine for each in block.swap_requests)  # and so checked before
         if block.height > self.state.height and not is_requested:
             check_changes(result, self.state, self.context)
-        if block.height >= self.state.height:
+        if block.height >= self.state.height and block.height > self.abstention.height:
             self.votes.cast(result, self._vote_receivers(block, result))
 
     def _vote_receivers(self, block: Block, result: BlockResult) -> Iterable[bytes]:
@@ -779,14 +790,3 @@ class Machine:
         self._move_to(state)
         if self.proposals is None:
             self._enter_epoch()
-
-    def _on_exported(self, value: object, highest: int, error: ApplicationError | None) -> None:
-        """Serve a snapshot. Any peer can cause the call, so a fault of it must not stop the node."""
-        match value:
-            case (int(height), file) | (int(height), file, [*_]) if height <= highest:
-                if hasattr(file, "seek") and not hasattr(file, "encoding") and not getattr(file, "closed", False):
-                    return self.context.outputs.append(events.Shelve(*cast("tuple[int, Any]", value)))
-        if value is not None or error is not None:
-            text = f"export must return None, or a height up to {highest} and an open binary file, not {value!r:.200}"
-            self.context.outputs.append(Report("export-failed", str(error or text)))
-        return None

@@ -76,6 +76,7 @@ class Handicap(IntEnum):
     REFUSALS = 3
     APPLICATION = 4
     CUT_OFF = 5
+    LOST_LOG = 6
 
 
 class Vitals(WireStruct, frozen=True):

@@ -45,7 +45,14 @@ class Stable(msgspec.Struct, frozen=True, array_like=True, tag=104):
     checkpoint: Checkpoint
 
 
-Record = Proposal | Vote | Preference | Step | Decision | Stable
+class LostLog(msgspec.Struct, frozen=True, array_like=True, tag=105):
+    """The key may have signed what this log lacks, because the node was restored from a backup."""
+
+    height: int | None
+    """The highest height at which it may have voted, or None until the other validators have answered."""
+
+
+Record = Proposal | Vote | Preference | Step | Decision | Stable | LostLog
 """All records. A `Proposal` is one that the validator has accepted, and a `Vote` is the validator's own."""
 
 
@@ -60,6 +67,7 @@ class LiveRecords:
     """The accepted blocks that are not final, in the order of their acceptance."""
     vote: Vote | None = None
     preference: Preference | None = None
+    lost: LostLog | None = None
     epoch: int = 0
     steps: dict[int, Step] = field(default_factory=dict)
     decisions: dict[int, Decision] = field(default_factory=dict)
@@ -74,6 +82,8 @@ class LiveRecords:
             self.vote = record
         elif isinstance(record, Preference):
             self.preference = record
+        elif isinstance(record, LostLog):
+            self.lost = record
         elif record.epoch >= self.epoch:
             self.drop_final(0, record.epoch)
             self._apply_to_epoch(record)
@@ -107,7 +117,7 @@ class LiveRecords:
         return max(self.epoch, self.vote.height - 1 if self.vote else 0, *heights)
 
     def __iter__(self) -> Iterator[Record]:
-        yield from (each for each in (self.preference, self.vote, self.stable) if each is not None)
+        yield from (each for each in (self.lost, self.preference, self.vote, self.stable) if each is not None)
         yield from self.proposals.values()
         yield from self.steps.values()
         yield from self.decisions.values()

@@ -15,11 +15,11 @@ the chunks that it has neither in a snapshot of its own nor from an earlier atte
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import islice
+from typing import Any, cast
 
 import msgspec
 
-from bftkit.chain.protocol.application import DeferredResult, Executed
-from bftkit.chain.protocol.block import Header, certificate_problem, is_consistent, split_hashes
+from bftkit.chain.protocol.block import FinalBlock, Header, certificate_problem, is_consistent, split_hashes
 from bftkit.chain.protocol.context import Context, StateSync
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.events import (
@@ -28,12 +28,12 @@ from bftkit.chain.protocol.events import (
     Gathered,
     KeepChunk,
     KeepTrusted,
-    MarkVoid,
     Report,
     Restore,
+    Shelve,
     StoreChanges,
 )
-from bftkit.chain.protocol.execution import divergence
+from bftkit.chain.protocol.execution import restore_problem
 from bftkit.chain.protocol.fetching import Fetcher, Want
 from bftkit.chain.protocol.messages import MAX_REQUESTS, Changes, FetchChanges, FetchPiece, FetchSnapshot, SnapshotOffer
 from bftkit.chain.protocol.peers import Peers
@@ -67,11 +67,26 @@ class Saved:
     is_void: bool = False
     """Whether `restore` has been called without success, so that the application has no usable state."""
     has_chunks: bool = False
+    has_backup: bool = False
+    """Whether a backup's snapshot waits for `restore`. The store has the blocks after it."""
 
 
 def lacks_state(settings: StateSync | None, state: ChainState, saved: Saved) -> bool:
     """Return whether a node must restore a snapshot before it does anything else."""
-    return saved.is_void or (settings is not None and state.height < settings.trusted_height)
+    is_void = saved.is_void and not saved.has_backup
+    return is_void or (settings is not None and state.height < settings.trusted_height)
+
+
+def on_exported(value: object, highest: int, error: ApplicationError | None) -> list[Shelve | Report]:
+    """Serve what `export` has returned. Any peer can cause the call, so a fault of it must not stop the node."""
+    match value:
+        case (int(height), file) | (int(height), file, [*_]) if height <= highest:
+            if hasattr(file, "seek") and not hasattr(file, "encoding") and not getattr(file, "closed", False):
+                return [Shelve(*cast("tuple[int, Any]", value))]
+    if value is None and error is None:
+        return []
+    text = f"export must return None, or a height up to {highest} and an open binary file, not {value!r:.200}"
+    return [Report("export-failed", str(error or text))]
 
 
 class Download:
@@ -329,7 +344,6 @@ class Download:
         if self._chunks is None:
             return Gather(b"".join([self._manifest[each] for each in split_hashes(self.current.offer.manifest)]))
         self.is_needed = True
-        self._context.outputs.append(MarkVoid())
         return Restore(self.current.state.height)
 
     def on_gathered(self, gathered: Gathered) -> None:
@@ -341,21 +355,8 @@ class Download:
 
     def on_restored(self, snapshot: Snapshot, value: object, error: ApplicationError | None) -> bool:
         """Return whether the application has restored the certified state. If not, give the snapshot up for a while."""
-        context, state, offer, problem = self._context, snapshot.state, snapshot.offer, None
-        if error is not None:
-            problem = str(error)
-        elif not isinstance(value, Executed):
-            raise ApplicationError(f"restore must return an Executed, not {value!r:.200}")
-        elif value.height != state.height:
-            problem = f"restore has returned height {value.height}"
-        elif not isinstance(value, DeferredResult):
-            if value.app_hash != state.app_hash:
-                problem = f"the certified app hash is {state.app_hash.hex()}, but restore has {value.app_hash.hex()}"
-        else:
-            try:
-                problem = divergence(state.result_of(offer.block, value, context.genesis), offer.certificate.result)
-            except ApplicationError as invalid:
-                problem = str(invalid)
+        offer, genesis = snapshot.offer, self._context.genesis
+        problem = restore_problem(snapshot.state, FinalBlock(offer.block, offer.certificate), value, error, genesis)
         if problem is not None:
             self._give_up(snapshot, problem)
         return problem is None

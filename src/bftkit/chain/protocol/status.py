@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from bftkit.chain.protocol.block import BlockParameters, BlockResult, EngineChoice, SwapRequest
+from bftkit.chain.protocol.consensus.abstention import UNKNOWN
 from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.events import Call
 from bftkit.chain.protocol.health.symptoms import link_of
@@ -111,6 +112,7 @@ def status_of(machine: Machine) -> ValidatorStatus:
     waiting_for, waiting_on = _what_is_missing(machine)
     download, execution = machine.download, machine.execution
     snapshot = download.current if download else None
+    restored = execution.backlog[0].certificate.result if execution.is_restoring and execution.backlog else None
     own, node, health, powers = machine.context.key, machine.observe(), machine.health, validators.powers
     heard = health.heard(machine.state)
     troubles, is_catching_up = health.diagnose(node, heard)
@@ -144,7 +146,7 @@ def status_of(machine: Machine) -> ValidatorStatus:
         mempool_transactions=len(machine.intake.pool.entries) if machine.intake else 0,
         mempool_bytes=machine.intake.pool.size if machine.intake else 0,
         snapshot_progress=download.progress() if download and (snapshot or download.is_needed) else None,
-        snapshot_result=snapshot.offer.certificate.result if snapshot else None,
+        snapshot_result=snapshot.offer.certificate.result if snapshot else restored,
         is_catching_up=is_catching_up,
         engine=engine,
         leader=machine.ordering.leader if machine.ordering else None,
@@ -205,6 +207,8 @@ def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
             f"a peer that has not pruned block {height}{machine.catch_up.why_no_snapshot(machine.first_block)}",
             ahead,
         )
+    if is_validator and machine.abstention.height == UNKNOWN:
+        return "a quorum of the other validators, or else a new genesis, because this node was restored", peers.silent()
     if machine.engine_error is not None:
         return f"an engine that works: {machine.engine_error}", []
     if problem := machine.context.key_problem:

@@ -4,6 +4,7 @@ import io
 import threading
 from bisect import bisect_right
 from collections import deque
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property
 from hashlib import sha256
@@ -25,6 +26,7 @@ MAX_OPEN_SNAPSHOTS = 3
 """Number of snapshots that stay open, so that a download survives the application's deletion of its file."""
 
 _TRUSTED_FILE = "trusted"
+_BACKUP_FILE = "backup"
 _VOID_FILE = "void"
 """Holds the store's height, from before a call of `restore` until one has succeeded."""
 
@@ -41,7 +43,8 @@ class Exported:
         self._places: dict[bytes, tuple[int, int] | bytes] = {}
         """The offset and the length of each chunk, and the pieces of the manifest, by their hashes."""
 
-    def _read(self, offset: int, length: int) -> bytes:
+    def read(self, offset: int, length: int) -> bytes:
+        """Return a range of the file, or nothing if the file is closed."""
         with self._lock:
             if self.file.closed:
                 return b""
@@ -53,7 +56,7 @@ class Exported:
         if self._summary is None:
             size, hashes, step = 0, list[bytes](), self._chunk_bytes
             for end in [*sorted(self._ends), 1 << 62]:
-                while size < end and (chunk := self._read(size, min(step, end - size))):
+                while size < end and (chunk := self.read(size, min(step, end - size))):
                     hashes.append(sha256(chunk).digest())
                     self._places[hashes[-1]], size = (size, len(chunk)), size + len(chunk)
             if self.file.closed:  # all nodes might offer the same truncated bytes
@@ -68,7 +71,7 @@ class Exported:
     def piece(self, digest: bytes) -> bytes:
         """Return a chunk or a piece of the manifest, or nothing if `summary` has found none or the file has changed."""
         place = self._places.get(digest, b"")
-        data = place if isinstance(place, bytes) else self._read(*place)
+        data = place if isinstance(place, bytes) else self.read(*place)
         return data if sha256(data).digest() == digest else b""
 
     def close(self) -> None:
@@ -134,7 +137,15 @@ class ChunkFiles:
         trusted = None
         with suppress(*DECODE_ERRORS):  # there is no file, or a peer supplies the header again
             trusted = msgspec.msgpack.decode(self._read(_TRUSTED_FILE), type=tuple[Header, ValidatorSet])
+        if _BACKUP_FILE in self._list():
+            self._names = [_BACKUP_FILE]
+            return Saved(is_void=_VOID_FILE in self._list(), has_backup=True)
         return Saved(trusted, self._read(_VOID_FILE) == height.to_bytes(8), bool(self._list()))
+
+    def keep_backup(self, chunks: Iterable[bytes]) -> None:
+        """Store a backup's snapshot durably, for the next start to restore."""
+        make_durable_directory(self._storage, self._directory)
+        replace_file(self._storage, join(self._directory, _BACKUP_FILE), chunks)
 
     def write(self, output: KeepTrusted | KeepChunk | DropChunks | MarkVoid, height: int) -> None:
         """Perform an output of state sync while the store has this height."""
@@ -145,7 +156,9 @@ class ChunkFiles:
         else:
             make_durable_directory(self._storage, self._directory)
             if isinstance(output, MarkVoid):
-                replace_file(self._storage, join(self._directory, _VOID_FILE), [height.to_bytes(8)])
+                # A backup's mark has no height, so it means nothing once the backup's file is gone.
+                mark = b"" if self._names == [_BACKUP_FILE] else height.to_bytes(8)
+                replace_file(self._storage, join(self._directory, _VOID_FILE), [mark])
             else:
                 data = msgspec.msgpack.encode(output.trusted)
                 replace_file(self._storage, join(self._directory, _TRUSTED_FILE), [data])
@@ -180,6 +193,9 @@ class ChunkFiles:
 
     def clear(self, *kept: str) -> None:
         """Remove all files, or all others."""
+        if _BACKUP_FILE in self._list():
+            self._storage.remove(join(self._directory, _BACKUP_FILE))
+            self._storage.sync_directory(self._directory)  # or a crash could have it restored over later blocks
         for name in sorted(set(self._list()).difference(kept)):
             self._storage.remove(join(self._directory, name))
 

@@ -51,6 +51,7 @@ from bftkit.chain.protocol.records import LiveRecords, Record
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.state_sync import Saved
 from bftkit.chain.storage.atomic_write import join, make_durable_directory
+from bftkit.chain.storage.database import Database
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.payload_files import PayloadFiles
@@ -152,11 +153,12 @@ class ChainStore:
         self.live: LiveRecords = LiveRecords()
         """The records that a restart needs."""
         self.directory: str = directory_of(genesis)
-        self._genesis, self._shelf = genesis, Shelf(chunk_bytes)
-        self._chunks = ChunkFiles(storage, join(self.directory, SNAPSHOT_DIRECTORY))
+        self.shelf: Shelf = Shelf(chunk_bytes)
+        """The snapshots that the application has exported."""
+        self.chunks: ChunkFiles = ChunkFiles(storage, join(self.directory, SNAPSHOT_DIRECTORY))
         """The snapshot that is being downloaded."""
         self._downloaded: list[Downloaded] = []
-        self._key = key
+        self._genesis, self._key = genesis, key
         self.syncs: dict[str, Durations] = {"log": Durations(), "blocks": Durations()}
         """How long it has taken to write and sync each file."""
         if not create and not storage.exists(join(self.directory, BLOCKS_FILE)):
@@ -226,11 +228,11 @@ class ChainStore:
 
     def saved_download(self) -> Saved:
         """Return what an unfinished state sync has left."""
-        return self._chunks.load(self.state.height)
+        return self.chunks.load(self.state.height)
 
     def gather(self, manifest: bytes) -> Gathered:
         """Perform the output `Gather`."""
-        return self._chunks.gather(manifest, self._shelf.snapshots())
+        return self.chunks.gather(manifest, self.shelf.snapshots())
 
     def stage(self, outputs: Iterable[Output]) -> list[Output]:
         """Queue the writes among a machine's outputs, and return the others, which must wait while `needs_flush`."""
@@ -248,7 +250,7 @@ class ChainStore:
             elif isinstance(output, StoreChanges):
                 self._queue({_CHANGES + change[0].height: _encoded(change) for change in output.changes})
             elif isinstance(output, Shelve):
-                self._shelf.add(output)
+                self.shelf.add(output)
             elif isinstance(output, Downloaded):
                 self._downloaded.append(output)
                 if isinstance(output, Install):
@@ -310,9 +312,9 @@ class ChainStore:
         downloaded, self._downloaded = self._downloaded, []
         for output in downloaded:
             if isinstance(output, Install):
-                self._chunks.clear()
+                self.chunks.clear()
             else:
-                self._chunks.write(output, self.durable_height)
+                self.chunks.write(output, self.durable_height)
         self._files.sweep(self.durable_height, lambda height: _block_in(self._database.blob(height)))
         if self._growth > self._growth_limit:
             self._compact()
@@ -401,17 +403,12 @@ class ChainStore:
         return tuple(blocks)
 
     def validator_changes(self, first: int) -> Iterator[tuple[Header, Certificate]]:
-        """Yield the headers that change the validators, from a height up to the last flushed block, even if pruned."""
-        key = _CHANGES + max(first, 0)
-        while key <= (last := _CHANGES + self.durable_height):
-            if (found := self._database.next_number(key)) is None or found > last:
-                return
-            yield _decoded(_changes, self._database.blob(found) or b"", f"header {found - _CHANGES}")
-            key = found + 1
+        """Read the headers that change the validators, from a height up to the last flushed block, even if pruned."""
+        return stored_changes(self._database, first, self.durable_height)
 
     def load(self, first: int) -> Loaded:
         """Return stored blocks for the application, which has not asked to prune them."""
-        if (found := self._with_state(first)) is None:
+        if (found := self.with_state(first)) is None:
             raise StorageError(f"block {first} in {BLOCKS_FILE} is missing", BLOCKS_FILE)
         return Loaded(found[1], self.read(first))
 
@@ -431,10 +428,10 @@ class ChainStore:
                     break
             return CODEC.encode(Changes(request.first, tuple(changes)))
         trusted = None
-        if found := self._with_state(request.trusted_height):
+        if found := self.with_state(request.trusted_height):
             trusted = found[0].block.header, found[1].validators
-        for snapshot in self._shelf.snapshots():
-            if snapshot.height >= self._genesis.initial_height and (found := self._with_state(snapshot.height + 1)):
+        for snapshot in self.shelf.snapshots():
+            if snapshot.height >= self._genesis.initial_height and (found := self.with_state(snapshot.height + 1)):
                 proof = replace(found[0].block, payload=b""), found[0].certificate, msgspec.msgpack.encode(found[1])
                 return CODEC.encode(SnapshotOffer(trusted, *proof, *snapshot.summary()))
         return None
@@ -444,7 +441,7 @@ class ChainStore:
         blocks: list[FinalBlock] = []
         room, scanned = PIECE_BYTES, 0
         while len(blocks) < MAX_BLOCKS and room > 0 and scanned < SCANNED_BYTES:
-            if (found := self._with_state(height := first + len(blocks))) is None:
+            if (found := self.with_state(height := first + len(blocks))) is None:
                 break
             final, scanned = found[0], scanned + len(found[0].block.payload)
             with self._unless_pruned(height):
@@ -455,10 +452,10 @@ class ChainStore:
         return tuple(blocks)
 
     def _piece(self, request: FetchPiece) -> bytes:
-        for snapshot in self._shelf.snapshots(request.height):
+        for snapshot in self.shelf.snapshots(request.height):
             if snapshot.height == request.height and (data := snapshot.piece(request.digest)):
                 return data
-        found = self._with_state(request.height)
+        found = self.with_state(request.height)
         if found and (offset := piece_offset(found[0].block.header, request.digest)) is not None:
             with self._unless_pruned(request.height):
                 if sha256(data := self._files.piece(found[0].block, offset)).digest() != request.digest:
@@ -475,7 +472,7 @@ class ChainStore:
             if height >= self.first_block:
                 raise
 
-    def _with_state(self, height: int) -> tuple[FinalBlock, ChainState] | None:
+    def with_state(self, height: int) -> tuple[FinalBlock, ChainState] | None:
         """Return a block, possibly without its payload, and the state before it, without votes."""
         if not self.first_block <= height <= self.durable_height or not (blob := self._database.blob(height)):
             return None
@@ -484,14 +481,36 @@ class ChainStore:
 
     def arguments_of(self, call: Call) -> tuple[Any, ...]:
         """Return the arguments for a call of the application."""
-        return (call.height, self._chunks.open()) if isinstance(call, Restore) else astuple(call)
+        return (call.height, self.chunks.open()) if isinstance(call, Restore) else astuple(call)
 
     def close(self) -> None:
         """Release the files. Writes that were not flushed are lost, as in a crash."""
-        with self._opened, closing(self._shelf):
+        with self._opened, closing(self.shelf):
             if self._oldest < self.first_block and not self.needs_flush:  # an idle chain would not prune them again
                 self._oldest = self.first_block
                 self._database.commit({_FIRST_BLOCK: _encoded(self.first_block)})
+
+
+def stored_heights(database: Database, genesis: Genesis) -> range:
+    """Return the heights of the blocks in a database that have not been pruned."""
+    state = _decoded(_states, database.blob(_STATE) or b"", "the state")
+    if state.certificate.result.genesis_hash != genesis.hash:
+        raise StorageError(f"{BLOCKS_FILE} belongs to another genesis; never edit a genesis", BLOCKS_FILE)
+    return range(_decoded(_heights, database.blob(_FIRST_BLOCK) or b"", "the first height"), state.height + 1)
+
+
+def stored_block(database: Database, height: int) -> tuple[FinalBlock, ChainState]:
+    """Return a block, possibly without its payload, and the state before it, without votes."""
+    final, before = _decoded(_blocks, database.blob(height) or b"", f"block {height}")
+    return final, _states.decode(before)
+
+
+def stored_changes(database: Database, first: int, last: int) -> Iterator[tuple[Header, Certificate]]:
+    """Yield the headers that change the validators, from one height up to another."""
+    key = _CHANGES + max(first, 0)
+    while key <= _CHANGES + last and (found := database.next_number(key)) is not None and found <= _CHANGES + last:
+        yield _decoded(_changes, database.blob(found) or b"", f"header {found - _CHANGES}")
+        key = found + 1
 
 
 def _next_step(step_bytes: int) -> int:

@@ -588,7 +588,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                 self._has_changed = anyio.Event()
             seen = state
             # The validator reaches a snapshot's height before the state does, and the block after it is final.
-            height = self.validator.status().height if self._state.is_restoring else state.position.height
+            height = max(self.validator.status().height, 0 if self._state.is_restoring else state.position.height)
             await self.validator.wait_for_height(height + 1)
 
     async def _stored_events(self, after: int) -> list[EventBlock]:

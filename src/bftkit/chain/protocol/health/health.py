@@ -44,6 +44,8 @@ class Observation:
     """The application's outstanding call."""
     needs_snapshot: bool
     proposals: Proposals | None
+    abstains: bool = False
+    """Whether the key may not vote yet, because its log was lost."""
 
 
 class Health:
@@ -182,7 +184,7 @@ class Health:
         if self._context.key not in node.state.validators or node.needs_snapshot:
             return Handicap.NONE
         if node.proposals is None:
-            return Handicap.ENGINE
+            return Handicap.LOST_LOG if node.abstains else Handicap.ENGINE
         if self._context.key_problem:
             return Handicap.KEY
         if isinstance(node.call, events.Call) and self._call[1] > REPEATS * self._period:

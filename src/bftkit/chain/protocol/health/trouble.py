@@ -35,6 +35,8 @@ class TroubleCode(StrEnum):
     """A validator's key has failed, and has not signed since."""
     NO_ENGINE = "no-engine"
     """A validator's engine is not installed, or has failed."""
+    RESTORED = "restored"
+    """A validator was restored from a backup, and the chain has not yet passed the heights that it may have signed."""
     REFUSES_BLOCKS = "refuses-blocks"
     """A validator has refused several blocks in a row that became final."""
     SLOW_DISK = "slow-disk"

@@ -1,0 +1,249 @@
+"""The format of a backup, and its verification.
+
+::
+
+    file     preamble | start | change... | block... | chunk... | end
+    frame    kind 1 | length 4 | content
+
+The *changes* are the headers that change the validators before the first block. The *chunks* are the application's
+snapshot from before that block; a backup that begins with the chain's first block needs none. The *end* has the
+SHA-256 digest of all earlier bytes. Only the application can compare the snapshot with the certified app hash.
+"""
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+from typing import BinaryIO, TypeVar
+
+import msgspec
+
+from bftkit.chain.protocol.block import MAX_PAYLOAD_BYTES, Certificate, FinalBlock, Header, certificate_problem
+from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.protocol.state import ChainState
+from bftkit.chain.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
+from bftkit.core.bounds import Digest, Name, WireStruct
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import InvalidBackup
+from bftkit.signatures import verify
+
+MAGIC, VERSION = b"bftback\0", 1
+START, CHANGE, BLOCK, CHUNK, END = b"S", b"V", b"B", b"C", b"E"
+MAX_FRAME_BYTES = MAX_PAYLOAD_BYTES + (2 << 20)
+
+_T = TypeVar("_T")
+
+
+class Start(WireStruct, frozen=True):
+    """The first frame."""
+
+    chain_id: Name
+    genesis_hash: Digest
+    state: bytes
+    """The encoded consensus state before the first block, without votes."""
+    has_snapshot: bool
+
+
+@dataclass(frozen=True)
+class BackupSummary:
+    """What a backup contains, and what its verification has proved."""
+
+    header: Header
+    """The header of the last block. A node that is restored from the backup continues after it."""
+    first_block: int
+    """The height of the first block."""
+    snapshot_height: int | None
+    """The height of the application's snapshot, or None if the blocks begin at the genesis."""
+    snapshot_bytes: int
+    """The snapshot's size. Its content is not proved until an application has restored it."""
+    validator_changes: int
+    """The number of changes of the validators that lead to the last block."""
+    is_from_genesis: bool
+    """Whether the blocks' validators follow from those of the genesis. Otherwise only a trusted hash proves them."""
+    trusts_validators: bool
+    """Whether a mere majority has certified one of the headers, so that a single validator could have forged it."""
+
+
+class Frames:
+    """Encodes the parts of a backup, in their order."""
+
+    def __init__(self) -> None:
+        self.preamble: bytes = encode_preamble(MAGIC, VERSION)
+        self._digest = sha256(self.preamble)
+
+    def of(self, kind: bytes, value: object) -> bytes:
+        """Return the frame for some bytes, or for another value."""
+        content = value if isinstance(value, bytes) else msgspec.msgpack.encode(value)
+        self._digest.update(frame := kind + len(content).to_bytes(4) + content)
+        return frame
+
+    def end(self) -> bytes:
+        """Return the last frame."""
+        return self.of(END, self._digest.digest())
+
+
+class BackupReader:
+    """Verifies a backup while it is read. Call `changes`, `blocks`, `chunks` and `finish`, in this order.
+
+    All methods raise `InvalidBackup`.
+    """
+
+    def __init__(self, file: BinaryIO, genesis: Genesis) -> None:
+        self._file, self._genesis = file, genesis
+        if not check_preamble(preamble := file.read(PREAMBLE_BYTES), MAGIC, VERSION, str(file.name)):
+            raise InvalidBackup(f"{file.name} is not a backup, or its beginning is damaged")
+        self._digest, self._kind, self._content = sha256(preamble), b"", b""
+        self._advance()
+        start = self._decoded(next(self._frames(START), b""), Start)
+        if start.genesis_hash != genesis.hash:
+            raise InvalidBackup(
+                f"the backup belongs to the chain {start.chain_id!r} with the genesis {start.genesis_hash.hex()}, "
+                f"not to {genesis.chain_id!r} with the genesis {genesis.hash.hex()}"
+            )
+        self.has_snapshot: bool = start.has_snapshot
+        self.first_state: ChainState = self._decoded(start.state, ChainState)
+        """The state before the first block. That block's certificate proves it."""
+        self.state: ChainState = self.first_state
+        """The state after the blocks that have been read."""
+        self._validators, self._changes, self._size = genesis.validator_set, 0, 0
+        self._is_from_genesis, self._is_majority = True, False
+        self._last: Header | None = None
+        self._is_trusted = False
+
+    def _advance(self) -> None:
+        head = self._file.read(5)
+        length = int.from_bytes(head[1:])
+        if len(head) < 5 or length > MAX_FRAME_BYTES or len(content := self._file.read(length)) < length:
+            raise InvalidBackup("the backup is truncated or damaged")
+        self._kind, self._content = head[:1], content
+        if self._kind != END:
+            self._digest.update(head + content)
+
+    def _frames(self, kind: bytes) -> Iterator[bytes]:
+        while self._kind == kind:
+            content = self._content
+            self._advance()
+            yield content
+
+    def _decoded(self, content: bytes, kind: type[_T]) -> _T:
+        try:
+            return msgspec.msgpack.decode(content, type=kind)
+        except (*DECODE_ERRORS, OverflowError) as error:
+            raise InvalidBackup(f"the backup is damaged: {error}") from None
+
+    def changes(self) -> Iterator[tuple[Header, Certificate]]:
+        """Yield the changes of the validators that follow from the genesis."""
+        height = 0
+        for content in self._frames(CHANGE):
+            header, certificate = self._decoded(content, tuple[Header, Certificate])
+            result = certificate.result
+            if result.next_validators is None or not height < header.height <= self.first_state.height:
+                raise InvalidBackup(f"the backup is damaged or forged: header {header.height} is out of place")
+            height = header.height
+            # A node that has started from a trusted header lacks the changes before it.
+            self._is_from_genesis &= result.validators_hash == self._validators.hash
+            if self._is_from_genesis:
+                self._check(header, certificate)
+                yield header, certificate
+
+    def _check(self, header: Header, certificate: Certificate) -> None:
+        result, problem = certificate.result, None
+        if (result.height, result.block_hash, result.validators_hash) != (
+            header.height,
+            header.hash,
+            header.validators_hash,
+        ):
+            problem = "it is for another block"
+        if problem := problem or certificate_problem(certificate, self._genesis.hash, self._validators, verify):
+            raise InvalidBackup(f"the backup is damaged or forged: the certificate of block {header.height}: {problem}")
+        self._is_majority |= self._validators.majority
+        self._changes += result.next_validators is not None
+        self._validators = result.next_validators or self._validators
+
+    def blocks(self, trusted_hash: bytes | None = None) -> Iterator[FinalBlock]:
+        """Yield the blocks, each of which the validators of its parent's state have certified."""
+        state, genesis = self.state, self._genesis
+        try:
+            is_valid = bool(state.hash) and not state.certificate.votes
+        except (*DECODE_ERRORS, OverflowError):
+            is_valid = False
+        if self.has_snapshot:
+            is_valid &= state.height >= genesis.initial_height
+        else:
+            is_valid &= state == ChainState.at(genesis)
+        if not is_valid:
+            raise InvalidBackup("the backup is damaged or forged: its consensus state is malformed")
+        self._is_from_genesis &= state.validators == self._validators
+        self._validators = state.validators
+        for content in self._frames(BLOCK):
+            final = self._decoded(content, FinalBlock)
+            block, parent = final.block, (state.height + 1, state.certificate.block_hash, state.hash)
+            if (block.height, block.header.parent_hash, final.certificate.result.state_hash) != parent:
+                raise InvalidBackup(f"the backup is damaged or forged: block {block.height} does not follow its parent")
+            if not block.matches_header():
+                raise InvalidBackup(f"the backup is damaged or forged: block {block.height} does not match its header")
+            self._check(block.header, final.certificate)
+            try:
+                self.state = state = state.after(final, genesis)
+            except (ValueError, IndexError):  # only validators that nothing has proved yet could certify such a state
+                raise InvalidBackup("the backup is forged: its consensus state is malformed") from None
+            self._last, self._is_trusted = block.header, self._is_trusted or block.hash == trusted_hash
+            yield final
+        if trusted_hash is not None and not self._is_trusted and self._kind in (CHUNK, END):
+            raise InvalidBackup(
+                f"none of the backup's blocks, from {self.first_state.height + 1} to {state.height}, has the "
+                f"trusted hash {trusted_hash.hex()}"
+            )
+
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the snapshot's bytes."""
+        for content in self._frames(CHUNK) if self.has_snapshot else ():
+            self._size += len(content)
+            yield content
+
+    def finish(self, *, needs_trust: bool = True) -> BackupSummary:
+        """Verify the end of the file, and that the validators follow from the genesis or from the trusted hash."""
+        if (self._kind, self._content) != (END, self._digest.digest()) or self._file.read(1) or self._last is None:
+            raise InvalidBackup("the backup is damaged: it does not match its checksum")
+        if needs_trust and not (self._is_from_genesis or self._is_trusted):
+            raise InvalidBackup(
+                "the backup's validators do not follow from the genesis. It is forged, or comes from a node that has "
+                f"started from a snapshot; in that case, pass the hash of block {self._last.height} from a source that "
+                "you trust"
+            )
+        height = self.first_state.height
+        snapshot = height if self.has_snapshot else None, self._size
+        return BackupSummary(self._last, height + 1, *snapshot, self._changes, self._is_from_genesis, self._is_majority)
+
+
+def verify_backup(
+    path: str | os.PathLike[str], genesis: Genesis, *, trusted_hash: bytes | None = None, needs_trust: bool = True
+) -> BackupSummary:
+    """Verify a backup offline, with bounded memory.
+
+    This proves that the file is whole, and that its blocks are final. It does not prove the content of the snapshot,
+    whose app hash only the application can compute. `stage_backup` has that checked.
+
+    Args:
+        path: The file, with the bytes of `Validator.backup`.
+        genesis: The chain's genesis.
+        trusted_hash: The hash of one of the backup's blocks, from a source that you trust. It rules out a history that
+            former validators have signed, and replaces missing changes of the validators.
+        needs_trust: Whether the validators must follow from the genesis or from `trusted_hash`. Pass False only for a
+            file that you have just got from your own node.
+
+    Returns:
+        What the backup contains.
+
+    Raises:
+        InvalidBackup: The file is damaged, truncated or forged, or belongs to another chain.
+        UnsupportedFormat: Another version of bftkit has written the file.
+        OSError: The file cannot be read.
+    """
+    with Path(path).open("rb") as file:
+        reader = BackupReader(file, genesis)
+        for part in (reader.changes(), reader.blocks(trusted_hash), reader.chunks()):
+            for _ in part:
+                pass
+        return reader.finish(needs_trust=needs_trust)

@@ -1,0 +1,230 @@
+"""Read the blocks of a stopped node, and examine a log without changing or locking it."""
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, Self
+
+import msgspec
+
+from bftkit.chain.config import ValidatorConfig
+from bftkit.chain.protocol.block import Block, Certificate, Header
+from bftkit.chain.protocol.encoding import hash_of
+from bftkit.chain.protocol.messages import Proposal, Vote
+from bftkit.chain.protocol.records import Decision, LostLog, Record, Stable, Step
+from bftkit.chain.storage import store
+from bftkit.chain.storage.atomic_write import join
+from bftkit.chain.storage.interface import Storage
+from bftkit.chain.storage.payload_files import PayloadFiles
+from bftkit.chain.storage.signers import LOG_DIRECTORY
+from bftkit.chain.storage.snapshot_files import ChunkFiles
+from bftkit.chain.storage.wal.durable_mark import DurableMark
+from bftkit.chain.storage.wal.recovery import MARK_NAME, Mark, read_mark
+from bftkit.chain.storage.wal.segment import SegmentReader, list_segments, segment_name
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import BlockPruned, ConfigurationError, CorruptLog, StorageError
+
+_records: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
+
+
+def _existing(config: ValidatorConfig, path: str, what: str) -> Storage:
+    """Open the data directory if it has a file, and create nothing."""
+    place = config.data_dir
+    if (isinstance(place, str | os.PathLike) and not Path(place).is_dir()) or not store.storage_at(place).exists(path):
+        raise ConfigurationError(f"{place} has no {what}: {path} is missing")
+    return store.storage_at(place)
+
+
+class StoredBlocks:
+    """The final blocks of a stopped node, inside ``with``. The node cannot start meanwhile. Its log may be damaged.
+
+    Args:
+        config: The node's configuration.
+
+    Raises:
+        ConfigurationError: The node has never run on this genesis.
+        StorageError: The node is running, or its database is damaged.
+    """
+
+    def __init__(self, config: ValidatorConfig) -> None:
+        directory = store.directory_of(config.genesis)
+        storage = _existing(config, path := join(directory, store.BLOCKS_FILE), "blocks")
+        with ExitStack() as opened:
+            opened.callback(storage.lock(join(directory, store.LOCK_FILE)).release)
+            self._database = opened.enter_context(closing(storage.open_database(path)))
+            self._files = PayloadFiles(storage, join(directory, store.PAYLOAD_DIRECTORY), 0)
+            self._chunks = ChunkFiles(storage, join(directory, store.SNAPSHOT_DIRECTORY))
+            self.heights: range = store.stored_heights(self._database, config.genesis)
+            """The heights of the blocks."""
+            self._opened = opened.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._opened.close()
+
+    def block(self, height: int) -> tuple[Block, Certificate]:
+        """Read a block.
+
+        Args:
+            height: The block's height.
+
+        Returns:
+            The block, and this node's certificate for it.
+
+        Raises:
+            BlockPruned: The node does not have the block.
+            StorageError: The block is damaged.
+        """
+        if height not in self.heights:
+            raise BlockPruned(f"block {height} is not stored; the first block of this node is {self.heights.start}")
+        final, _ = store.stored_block(self._database, height)
+        return self._files.attach(final.block), final.certificate
+
+    def staged_snapshot(self) -> tuple[BinaryIO, bytes] | None:
+        """Open the snapshot that `stage_backup` has left, which is that before the first block.
+
+        Returns:
+            The unverified snapshot and the app hash in the certificate of its height, or None if there is none.
+        """
+        if not self._chunks.load(self.heights.stop - 1).has_backup:
+            return None
+        return self._chunks.open(), store.stored_block(self._database, self.heights.start)[1].app_hash
+
+    def validator_changes(self, first: int = 0) -> Iterator[tuple[Header, Certificate]]:
+        """Read the headers that change the validators, as `Validator.validator_changes` does.
+
+        Args:
+            first: The lowest height.
+
+        Returns:
+            Each header with its certificate.
+        """
+        return store.stored_changes(self._database, first, self.heights.stop - 1)
+
+
+@dataclass(frozen=True)
+class LogDamage:
+    """A place at which a log cannot be read."""
+
+    file: str
+    """The file, relative to the data directory."""
+    offset: int
+    """The offset in the file, in bytes."""
+    problem: str
+    """What is wrong there."""
+    is_fatal: bool
+    """Whether the node refuses to start. Otherwise this is an unfinished write, which the next start removes."""
+
+
+@dataclass
+class LogReport:
+    """The content and the condition of a key's write-ahead log."""
+
+    directory: str
+    """The log's directory, relative to the data directory."""
+    size: int = 0
+    """The size of its segments, in bytes."""
+    counts: Counter[str] = field(default_factory=Counter)
+    """The number of readable records of each kind."""
+    last_vote: int | None = None
+    """The height of the last readable vote for a result, if there is one."""
+    records: list[tuple[int, str, str]] = field(default_factory=list)
+    """The index, the kind and a description of the last readable records. No payload is included."""
+    damage: list[LogDamage] = field(default_factory=list)
+    """The first damage in each file."""
+
+
+def inspect_log(config: ValidatorConfig, public_key: bytes, *, last: int = 0) -> LogReport:
+    """Examine a key's write-ahead log. The log may be damaged, and its node may be running.
+
+    Args:
+        config: The node's configuration.
+        public_key: The node's key.
+        last: How many of the last records to describe.
+
+    Returns:
+        The report. A record that a running node is writing may appear as an unfinished write.
+
+    Raises:
+        ConfigurationError: The key has no log in the data directory.
+        StorageError: A file cannot be read, or belongs to another node.
+    """
+    directory = join(join(store.directory_of(config.genesis), LOG_DIRECTORY), public_key.hex())
+    storage, identity = (
+        _existing(config, directory, "log of this key"),
+        hash_of("store", config.genesis.hash, public_key),
+    )
+    while True:
+        before = list_segments(storage, directory)
+        try:
+            report = _inspect(storage, LogReport(directory), identity, last)
+        except StorageError:
+            if list_segments(storage, directory) == before:
+                raise
+        else:
+            if not report.damage or list_segments(storage, directory) == before:  # or the node has compacted its log
+                return report
+
+
+def _inspect(storage: Storage, report: LogReport, identity: bytes, last: int) -> LogReport:
+    """Classify damage as `wal/recovery.py` does, but go on with the next segment."""
+    directory, mark = report.directory, Mark()
+
+    def note(file: str, problem: str, offset: int = 0, *, is_fatal: bool = True) -> None:
+        report.damage.append(LogDamage(file, offset, problem, is_fatal))
+
+    try:
+        if (found := read_mark(DurableMark(storage, directory, MARK_NAME, identity))) is None:
+            note(join(directory, MARK_NAME), "both copies of the mark are missing")
+        mark = found or mark
+    except CorruptLog:
+        note(join(directory, MARK_NAME), "both copies of the mark are damaged")
+    firsts = [first for first in list_segments(storage, directory) if first >= mark.first_index]
+    for needed in sorted({mark.first_index, mark.newest_segment}.difference(firsts) if mark.newest_segment else ()):
+        note(join(directory, segment_name(needed)), "the file is missing")
+    before: SegmentReader | None = None
+    for first in firsts:
+        try:
+            reader = SegmentReader(storage, directory, first, identity)
+        except CorruptLog as error:
+            note(error.path, "its header is damaged, or does not match its name")
+            before = None
+            continue
+        if before is not None and (first, reader.header.previous) != (before.next_index, before.chain):
+            note(reader.path, f"it does not follow {before.path}")
+        for header, payload in reader.walk():
+            _count(report, header.index, payload)
+            del report.records[: len(report.records) - last if len(report.records) > last else 0]
+        report.size, index, is_newest = report.size + reader.size, reader.next_index, first == firsts[-1]
+        if reader.fault or (is_newest and index <= mark.durable_index):
+            was_durable = not is_newest or index <= mark.durable_index or reader.find_proof(index) is not None
+            problem = f"record {index} cannot be read: {reader.fault or 'the file ends before it'}"
+            note(reader.path, problem, reader.end, is_fatal=was_durable)
+        before = None if reader.fault else reader
+    return report
+
+
+def _count(report: LogReport, index: int, payload: bytes) -> None:
+    record: Record | None = None
+    text = f"{len(payload):,} bytes"
+    with suppress(*DECODE_ERRORS):
+        record = _records.decode(payload)
+    if isinstance(record, Vote):
+        report.last_vote, result = record.height, record.result
+        text = f"height {record.height}, block {result.block_hash.hex()[:16]}, app hash {result.app_hash.hex()[:16]}"
+    elif isinstance(record, Proposal):
+        text = f"height {record.block.height}, block {record.block.hash.hex()[:16]}"
+    elif isinstance(record, Step | Decision | Stable):
+        text = f"epoch {record.epoch}"
+    elif isinstance(record, LostLog):
+        text = f"the key may have voted up to {'any height' if record.height is None else record.height}"
+    elif record is not None:
+        text = f"engine {record.engine}"
+    kind = "unknown" if record is None else "lost log" if isinstance(record, LostLog) else type(record).__name__.lower()
+    report.counts[kind] += 1
+    report.records.append((index, kind, text))

@@ -1,0 +1,102 @@
+"""Read a backup from the store of a running validator. All reads are in threads, and none takes the node's turn."""
+
+from collections.abc import AsyncGenerator, Callable, Iterator
+
+import anyio
+import msgspec
+
+from bftkit.chain.protocol.block import PIECE_BYTES
+from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.storage.snapshot_files import Exported
+from bftkit.chain.storage.store import ChainStore
+from bftkit.chain.tools.backup_file import BLOCK, CHANGE, CHUNK, START, Frames, Start
+from bftkit.errors import BlockPruned, NotReady, StorageError
+
+EXPORT_CALLS = 3
+"""How often `export` is called before a backup does without a snapshot. An application may prepare one in between."""
+
+POLL_S, RETRY_S = 0.02, 0.25
+"""The time between two looks at a call of `export`, and between two calls, in seconds."""
+
+
+async def backup_of(
+    machine: Machine, store: ChainStore, ask_for_export: Callable[[], None], timeout: float
+) -> AsyncGenerator[bytes, None]:
+    """Yield the bytes of a backup; see `Validator.backup`. `ask_for_export` raises `NotReady` after a stop."""
+    genesis = machine.context.genesis
+    if machine.syncing is not None or machine.execution.is_restoring:
+        raise NotReady("this node has no state, because it is restoring a snapshot")
+    if machine.execution.height < genesis.initial_height:
+        raise NotReady("this node has no block yet, so its genesis is all that there is to keep")
+
+    def newest() -> Exported | None:
+        lowest, last = max(genesis.initial_height, store.first_block - 1), store.durable_height
+        return next((each for each in store.shelf.snapshots() if lowest <= each.height < last), None)
+
+    def has_all_blocks() -> bool:
+        return store.first_block == genesis.initial_height and not genesis.parent_hash
+
+    known, first = await anyio.to_thread.run_sync(newest), machine.exports
+    snapshot = known
+    with anyio.move_on_after(timeout):
+        while machine.context.can_export and snapshot is known:
+            if (calls := machine.exports) >= first + EXPORT_CALLS and (snapshot or has_all_blocks()):
+                break
+            while machine.exports == calls:
+                ask_for_export()
+                await anyio.sleep(POLL_S)
+            if (snapshot := await anyio.to_thread.run_sync(newest)) is known:
+                await anyio.sleep(RETRY_S)
+    if snapshot is None and not has_all_blocks():
+        what = (
+            f"has not exported a snapshot from height {store.first_block - (not genesis.parent_hash)} to "
+            f"{machine.execution.height - 1} within {timeout:g} s; try again when a block has followed its next one"
+            if machine.context.can_export
+            else "lacks the method `export`"
+        )
+        raise NotReady(f"this node has no blocks before height {store.first_block}, and its application {what}")
+    frames = _frames(machine, store, snapshot, machine.execution.height)
+    while data := await anyio.to_thread.run_sync(_batch, frames):
+        yield data
+
+
+def _batch(frames: Iterator[bytes]) -> bytes:
+    data = bytearray()
+    while len(data) < PIECE_BYTES and (frame := next(frames, None)):
+        data += frame
+    return bytes(data)
+
+
+def _frames(machine: Machine, store: ChainStore, snapshot: Exported | None, last: int) -> Iterator[bytes]:
+    genesis, frames = machine.context.genesis, Frames()
+    height = genesis.initial_height if snapshot is None else snapshot.height + 1
+    pruned = BlockPruned("the node has pruned the backup's blocks or its snapshot while they were read; try again")
+    if (found := store.with_state(height)) is None:
+        raise pruned
+    yield frames.preamble
+    state = msgspec.msgpack.encode(found[1])
+    yield frames.of(START, Start(genesis.chain_id, genesis.hash, state, snapshot is not None))
+    for change in store.validator_changes(0):
+        if change[0].height >= height:
+            break
+        yield frames.of(CHANGE, change)
+    last = max(last, height)
+    while height <= last:
+        if not (blocks := store.read(height, min(16, last - height + 1))):
+            raise pruned
+        yield from (frames.of(BLOCK, final) for final in blocks)
+        height += len(blocks)
+    offset = 0
+    while snapshot is not None:
+        store.shelf.snapshots(snapshot.height)  # so that the peers' newer snapshots do not displace it
+        try:
+            chunk = snapshot.read(offset, PIECE_BYTES)
+        except Exception as error:  # the application has supplied the file
+            raise StorageError(f"cannot read the application's snapshot: {error!r}") from error
+        if not chunk:
+            if snapshot.file.closed:
+                raise StorageError("the snapshot is damaged, or was deleted while it was read; try again")
+            break
+        offset += len(chunk)
+        yield frames.of(CHUNK, chunk)
+    yield frames.end()

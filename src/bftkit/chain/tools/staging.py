@@ -1,0 +1,114 @@
+"""Turn a backup into a data directory, from which the next start of the node restores the application."""
+
+import os
+import shutil
+from contextlib import closing, suppress
+from pathlib import Path
+
+from bftkit.chain.config import ValidatorConfig
+from bftkit.chain.protocol.block import FinalBlock
+from bftkit.chain.protocol.events import Install, Store, StoreChanges, Write
+from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.protocol.records import LostLog
+from bftkit.chain.runtime.driver import Caller
+from bftkit.chain.storage.files import FileStorage
+from bftkit.chain.storage.store import MIN_BLOCK_BYTES, ChainStore, directory_of
+from bftkit.chain.tools.backup_file import BackupReader, BackupSummary
+from bftkit.errors import ApplicationError, ConfigurationError, StorageError
+
+STAGING_DIRECTORY, STAGING_LOCK = "restoring", "restoring.lock"
+FLUSHED_BYTES = 4 << 20
+
+_NO_DATA = {STAGING_DIRECTORY, STAGING_LOCK, "lost+found"}
+
+
+def stage_backup(
+    path: str | os.PathLike[str], config: ValidatorConfig, public_key: bytes, *, trusted_hash: bytes | None = None
+) -> BackupSummary:
+    """Verify a backup, and make an empty data directory continue from it. The directory gets all of it or nothing.
+
+    When a `Validator` next starts there, it calls the application's `restore`, compares the app hash with the certified
+    one, and executes the backup's blocks. It stops with `ApplicationError` if the hash differs, or if the application
+    still has a state.
+
+    The directory records that the key's log was lost. The node therefore signs no vote until a quorum of the other
+    validators has told it their heights, and a later epoch has begun. The old node must never run again.
+
+    Args:
+        path: The backup.
+        config: The node's configuration. Its `data_dir` must be a path.
+        public_key: The node's key.
+        trusted_hash: As for `verify_backup`.
+
+    Returns:
+        What the backup contains.
+
+    Raises:
+        InvalidBackup: As for `verify_backup`.
+        ConfigurationError: The data directory is not empty.
+        StorageError: Another restore is running, or the disk has failed.
+        OSError: The file cannot be read.
+    """
+    if not isinstance(config.data_dir, str | os.PathLike):
+        raise ConfigurationError("a backup can be restored only into a directory")
+    root, name = Path(config.data_dir), directory_of(config.genesis)
+    with Path(path).open("rb") as file:
+        reader = BackupReader(file, config.genesis)
+        if root.exists() and {each.name for each in root.iterdir()} - _NO_DATA:
+            raise ConfigurationError(
+                f"{root} is not empty, and a restore overwrites nothing; stop the node, and move that directory aside"
+            )
+        storage, staging = FileStorage(root), root / STAGING_DIRECTORY
+        lock = storage.lock(STAGING_LOCK)
+        try:
+            shutil.rmtree(staging, ignore_errors=True)  # an interrupted attempt
+            with closing(ChainStore(FileStorage(staging), config.genesis, public_key)) as store:
+                summary = _fill(store, reader, trusted_hash)
+            if config.state_sync is not None and config.state_sync.trusted_height > summary.header.height:
+                raise ConfigurationError("state_sync has a later trusted_height than the backup's; remove one of them")
+            if storage.exists(name):
+                raise StorageError(f"a node has started in {root} during the restore", name)
+            storage.rename(f"{STAGING_DIRECTORY}/{name}", name)
+            storage.sync_directory("")
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+            (root / STAGING_LOCK).unlink(missing_ok=True)
+            lock.release()
+    return summary
+
+
+async def require_no_state(caller: Caller, application: object, genesis: Genesis, *, was_tried: bool) -> None:
+    """Raise ApplicationError unless `restore` can be called, and would overwrite nothing but an earlier attempt."""
+    if not hasattr(application, "restore"):
+        raise ApplicationError("the backup has a snapshot, but the application lacks the method `restore`")
+    tip: object = None
+    with suppress(ApplicationError):  # on a restarted chain, an application may refuse to be without a state
+        tip = None if was_tried else await caller.tip()
+    if isinstance(tip, int) and tip >= genesis.initial_height:
+        raise ApplicationError(
+            f"the application still has a state at height {tip}, and a restore overwrites nothing; move it aside"
+        )
+
+
+def _fill(store: ChainStore, reader: BackupReader, trusted_hash: bytes | None) -> BackupSummary:
+    store.stage([Write(LostLog(None))])
+    for count, change in enumerate(reader.changes(), 1):
+        store.stage([StoreChanges((change,))])
+        if not count % 64:
+            store.flush()
+    blocks, size, is_installed = list[FinalBlock](), 0, not reader.has_snapshot
+    for final in reader.blocks(trusted_hash):
+        if not is_installed:  # only now has a certificate covered that state
+            store.stage([Install(reader.first_state)])
+            store.flush()
+            is_installed = True
+        blocks.append(final)
+        if (size := size + MIN_BLOCK_BYTES + len(final.block.payload)) >= FLUSHED_BYTES:
+            store.stage([Store(tuple(blocks), reader.state)])
+            store.flush()
+            blocks, size = [], 0
+    store.stage([Store(tuple(blocks), reader.state)] if blocks else [])
+    store.flush()
+    if reader.has_snapshot:
+        store.chunks.keep_backup(reader.chunks())
+    return reader.finish()

@@ -1,0 +1,66 @@
+"""The rules for a restored snapshot, a backup's file and a lost log, broken on purpose."""
+
+from functools import wraps
+from inspect import iscoroutinefunction
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import anyio
+
+from tests.chain.protocol import test_state_sync as sync
+from tests.chain.tools import test_backup_file as files, test_restoring as restoring
+from tests.mutants.chain.fetching import _NAMED
+from tests.mutants.chain.rows import mutants_of
+
+
+def _in_a_directory(test):
+    @wraps(test, assigned=("__name__",), updated=())
+    def run():
+        with TemporaryDirectory() as directory:
+            anyio.run(test, Path(directory)) if iscoroutinefunction(test) else test(Path(directory))
+
+    return run
+
+
+_LOST = _in_a_directory(restoring.test_a_restored_validator_signs_nothing_until_a_later_epoch)
+_ALTERED = _in_a_directory(files.test_a_block_with_another_payload_or_header_is_refused)
+_UNTRUSTED = _in_a_directory(files.test_validators_that_do_not_follow_from_the_genesis_need_a_trusted_hash)
+
+# fmt: off
+MUTANTS = mutants_of("backups", "bftkit.chain", {
+    "protocol.execution": [
+        ("a restored state has the certified hash", "restore_problem", "value.app_hash != state.app_hash", "False",
+         _NAMED, False, "another state"),
+        ("a deferred state has the next certified result", "restore_problem", "return divergence(",
+         "return None and divergence(", _NAMED, True, "another state"),
+    ],
+    "protocol.machine": [
+        ("a void state is marked", "Machine._ask", "events.MarkVoid(), ", "",
+         sync.test_a_void_state_is_never_used_after_a_restart),
+        ("a lost log keeps a key from the engine", "Machine._enter_epoch", "self.abstention.holds(state)", "False",
+         _LOST),
+        ("a lost log keeps a key from voting", "Machine._on_executed", "block.height > self.abstention.height", "True",
+         _LOST),
+        ("a lost log is no answer to the own barrier", "Machine._pass_barriers", "self.abstention.height", "0", _LOST),
+        ("a lost log is no answer to a peer's barrier", "Machine._dispatch", "self.abstention.height", "0", _LOST),
+    ],
+    "protocol.consensus.abstention": [
+        ("a key may have voted above the barrier", "Abstention.on_barrier", "state.height + 1", "state.height", _LOST),
+    ],
+    "tools.staging": [
+        ("a restore overwrites no state", "require_no_state", "tip >= genesis.initial_height", "False",
+         _in_a_directory(restoring.test_an_application_that_has_a_state_is_not_overwritten)),
+    ],
+    "tools.backup_file": [
+        ("a backup's votes are verified", "BackupReader._check", "problem or certificate_problem(",
+         "problem and certificate_problem(", _in_a_directory(files.test_a_block_without_a_quorum_is_refused)),
+        ("a backup's payloads are verified", "BackupReader.blocks", "not block.matches_header()", "False", _ALTERED),
+        ("a backup's state is certified", "BackupReader.blocks", "final.certificate.result.state_hash", "state.hash",
+         _in_a_directory(files.test_a_state_with_another_app_hash_is_refused)),
+        ("a backup's validators follow from the genesis", "BackupReader.blocks", "state.validators == self._validators",
+         "True", _UNTRUSTED),
+        ("a backup has the trusted block", "BackupReader.blocks", "block.hash == trusted_hash", "bool(trusted_hash)",
+         _UNTRUSTED),
+    ],
+})
+# fmt: on
