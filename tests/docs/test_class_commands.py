@@ -34,3 +34,15 @@ def test_the_page_on_upgrades_runs(page: Page) -> None:
 @pytest.mark.page("docs/operate/call.md")
 def test_the_page_on_calls_runs(page: Page) -> None:
     run_on_free_ports(page)
+
+
+@pytest.mark.slow
+@pytest.mark.page("docs/operate/backup.md")
+def test_the_page_on_backups_runs(page: Page) -> None:
+    run_on_free_ports(page)
+
+
+@pytest.mark.slow
+@pytest.mark.page("docs/operate/blocks-and-proofs.md")
+def test_the_page_on_blocks_and_proofs_runs(page: Page) -> None:
+    run_on_free_ports(page)

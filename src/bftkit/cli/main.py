@@ -205,10 +205,16 @@ TASKS: Mapping[str, Mapping[str, str]] = {
         "status": "home.status:status",
         "doctor": "diagnosis.doctor:doctor",
         "audit": "diagnosis.audit:audit",
+        "blocks": "data.blocks:blocks",
+        "wal": "data.blocks:wal",
     },
     "Keep keys and data safe": {
         "keys": "keys.keys:keys",
         "signer": "keys.signer:signer",
+        "backup": "data.backup:backup",
+        "state": "data.state:state",
+        "prove": "data.proofs:prove",
+        "verify": "data.proofs:verify",
     },
     "Use and check an application": {
         "call": "replicated.call:call",

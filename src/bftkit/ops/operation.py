@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 
 from bftkit.chain import Validator
 from bftkit.ops.audit.recorder import audit_log
+from bftkit.ops.control import control_socket
 from bftkit.ops.health.process import process_health
 from bftkit.ops.home import Home
 
@@ -22,5 +23,5 @@ async def operate(validator: Validator, home: Home) -> AsyncIterator[None]:
     Yields:
         Nothing, once the tools have started.
     """
-    async with audit_log(validator, home), process_health(validator):
+    async with audit_log(validator, home), process_health(validator), control_socket(validator, home):
         yield

@@ -88,7 +88,7 @@ def run_node(path: Path, log_format: str, log_level: str, with_application: bool
             home = one_home(path)
             kind = kind_of(home)
             raise_open_file_limit(OPEN_FILES)
-            with home.claim() as report_start, _beside(home, kind.command(home) if with_application else None):
+            with home.claim() as report_start, beside(home, kind.command(home) if with_application else None):
                 if parent is not None:
                     threading.Thread(target=_stop_after, args=(parent,), name="parent watcher", daemon=True).start()
                 serve = partial(_serve, home, kind, report_start)
@@ -132,7 +132,7 @@ def _stop_after(parent: int) -> None:
 
 
 @contextmanager
-def _beside(home: "Home", command: list[str] | None) -> Iterator[None]:
+def beside(home: "Home", command: list[str] | None) -> Iterator[None]:
     """Run an application's process for the duration of the block, with its output in this process's."""
     if command is None:
         yield

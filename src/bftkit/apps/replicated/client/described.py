@@ -18,6 +18,8 @@ from bftkit.apps.replicated.model.schema import MethodSchema, Schema, decode_sch
 from bftkit.apps.replicated.model.shapes import fill_defaults
 from bftkit.apps.replicated.node.events import EventBlock
 from bftkit.apps.replicated.node.transaction import DEFAULT_LIFETIME_MS
+from bftkit.apps.replicated.proofs.proof import Proof
+from bftkit.apps.replicated.proofs.requests import ProofRequest
 from bftkit.errors import ConfigurationError
 
 REPEATABLE_MS: Final = PERIOD_MS - 10 * DEFAULT_LIFETIME_MS
@@ -100,6 +102,10 @@ class DescribedClient(BlockingClient):
         """Return the methods that callers may use, and the built-in ones."""
         schemas = self.schema(timeout).methods | {name: each.schema for name, each in BUILT_IN_PROCEDURES.items()}
         return {name: Method(name, each) for name, each in schemas.items() if not (each.is_internal or each.is_retired)}
+
+    def prove(self, request: ProofRequest, timeout: float) -> Proof:
+        """Get an unverified proof, as `Client.prove` does."""
+        return _finish(self._client.prove(request, timeout=timeout))
 
     def new_key(self) -> str:
         """Return a random idempotency key that contains the time."""

@@ -723,6 +723,11 @@ class State:
                 database.close()
 
 
+def stored_height(database: Database) -> int:
+    """Return the height of the state in a database that has one."""
+    return msgspec.msgpack.decode(stored_label(database), type=_Position).height
+
+
 def not_a_signer(transaction: Transaction) -> str:
     """Return the reason for refusing a transaction whose account lacks its key."""
     return f"the key {transaction.key.hex()} does not sign for the account {transaction.account!r}"

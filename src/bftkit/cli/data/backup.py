@@ -1,0 +1,130 @@
+"""`bftkit backup`: save, verify and restore the one file from which a node or a whole chain can continue."""
+
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import rich_click as click
+
+from bftkit.cli.data.options import FILE, genesis_at, time_text, trusted_hash_option
+from bftkit.cli.home.options import DIRECTORY, one_home
+from bftkit.cli.main import CommandGroup
+from bftkit.cli.options import Number, emit, json_option, wrapped
+from bftkit.cli.signals import ends_on_signals, run_until_signal
+from bftkit.log_lines import log_to_stderr
+
+if TYPE_CHECKING:
+    from bftkit.chain import BackupSummary
+
+_home = click.argument("path", metavar="HOME", type=DIRECTORY)
+_file = click.argument("file", type=FILE)
+
+
+@click.group(cls=CommandGroup)
+def backup() -> None:
+    """Save, verify and restore backups."""
+
+
+@backup.command()
+@_home
+@_file
+@click.option(
+    "--timeout",
+    type=Number(min=0, max=86_400),
+    default=60.0,
+    show_default=True,
+    help="How many seconds to wait for the application's snapshot.",
+)
+@json_option
+def save(path: Path, file: Path, timeout: float, as_json: bool) -> None:
+    """Save a backup of a running node, up to its last block, in a new FILE.
+
+    The file has the application's newest snapshot and the certified blocks after it, or else all blocks. It has no
+    keys or settings, and is not encrypted.
+    """
+    from bftkit.ops import save_backup
+
+    with ends_on_signals():
+        summary = save_backup(one_home(path), file, timeout=timeout)
+    notes = []
+    if not summary.is_from_genesis:
+        notes.append(
+            "This node has started from a snapshot, so the backup cannot be proved from the genesis. Keep the block "
+            "hash in another place: `verify` and `restore` need it as --trusted-hash."
+        )
+    _report(f"Saved {file}.", summary, notes, as_json=as_json)
+
+
+@backup.command()
+@_file
+@click.option(
+    "--genesis",
+    type=click.Path(path_type=Path),
+    default=".",
+    envvar="BFTKIT_HOME",
+    help="The chain's genesis.toml, or a home. The default is the current home.",
+)
+@trusted_hash_option
+@json_option
+def verify(file: Path, genesis: Path, trusted_hash: bytes | None, as_json: bool) -> None:
+    """Verify a backup without a node, and say what is proved and what is not."""
+    from bftkit.chain import verify_backup
+
+    summary = verify_backup(file, genesis_at(genesis), trusted_hash=trusted_hash)
+    source = "the genesis" if summary.is_from_genesis else "the trusted hash"
+    proved = ["the file is complete", f"its blocks are certified by validators that follow from {source}"]
+    unproved = ["that the chain has no later blocks"]
+    if summary.snapshot_height is not None:
+        unproved.append("the snapshot's content, whose hash only the application can compute; `restore` checks it")
+    if trusted_hash is None and summary.validator_changes:
+        unproved.append("that former validators have not signed another history; --trusted-hash rules that out")
+    if trusted_hash is None and summary.trusts_validators:
+        unproved.append("finality if a validator lies, because a mere majority has certified blocks")
+    notes = [*(f"Proved: {each}." for each in proved), *(f"Not proved: {each}." for each in unproved)]
+    _report(f"{file} is a backup of this chain.", summary, notes, as_json=as_json, proved=proved, not_proved=unproved)
+
+
+@backup.command()
+@_home
+@_file
+@trusted_hash_option
+@click.option("--with-application", is_flag=True, help="Also run the application's `command`, if node.toml has one.")
+@json_option
+def restore(path: Path, file: Path, trusted_hash: bytes | None, with_application: bool, as_json: bool) -> None:
+    """Restore a stopped node whose data directory and application are empty.
+
+    The command runs the node until the application has restored the snapshot and executed the blocks with the
+    certified results. The restored node does not vote at any height at which its key may have voted before. Make sure
+    that the old node never runs again.
+    """
+    from bftkit.cli.applications import has_kind, kind_of
+    from bftkit.cli.home.node import beside
+    from bftkit.ops import restore_backup
+
+    kind = kind_of(home) if has_kind(home := one_home(path)) else None
+    command = kind.command(home) if kind and with_application else None
+    with ends_on_signals(), log_to_stderr(as_json=False, level="WARNING"), beside(home, command):
+        summary = run_until_signal(partial(restore_backup, home, file, kind, trusted_hash=trusted_hash))
+    notes = [
+        "The application has the certified state."
+        if kind
+        else "Start your program now. It restores the snapshot, and stops if that is not the certified one.",
+        "If the chain is running, start the node: a validator votes again after the current leader's term. If all "
+        "nodes were lost, restore each from this file, and then run `bftkit genesis restart`.",
+    ]
+    _report(f"Restored {home.name}.", summary, notes, as_json=as_json, is_state_proved=kind is not None)
+
+
+def _report(title: str, summary: "BackupSummary", notes: list[str], *, as_json: bool, **more: object) -> None:
+    header = summary.header
+    snapshot = f"height {summary.snapshot_height}, {summary.snapshot_bytes:,} bytes"
+    lines = [
+        title,
+        f"  chain       {header.chain_id}",
+        f"  snapshot    {'none' if summary.snapshot_height is None else snapshot}",
+        f"  blocks      {summary.first_block} to {header.height}, of {time_text(header.time_ms)}",
+        f"  block hash  {header.hash.hex()}",
+    ]
+    document = {"chain_id": header.chain_id, "height": header.height, "time_ms": header.time_ms}
+    facts = {name: value for name, value in vars(summary).items() if name != "header"}
+    emit(document | {"hash": header.hash.hex()} | facts | more, "\n".join(lines + wrapped(notes)), as_json=as_json)

@@ -1,0 +1,65 @@
+"""Each kind of application is restored from a backup: one node of a running chain, and a chain that is lost."""
+
+import shutil
+
+import pytest
+
+from bftkit.ops import fetch_status
+from bftkit.ops.blocks import block_heights
+from tests.ops.in_process import command
+from tests.ops.networks import ABCI, CLASS, eventually, networks  # noqa: F401
+from tests.ops.test_control import JOURNAL
+
+pytestmark = pytest.mark.processes
+
+_CLASS = (*CLASS, "--empty-block-interval-ms=100", "--set", "limits.snapshot_interval_ms=2000")
+
+
+def lose_the_disk(network, home):
+    network.kill(home)
+    shutil.rmtree(home.data_dir)
+    shutil.rmtree(home.path / "application", ignore_errors=True)
+
+
+def saved_with_a_snapshot(home, directory):
+    def save():
+        (file := directory / "backup").unlink(missing_ok=True)
+        return command("backup", "save", home.path, file)["snapshot_height"] and file
+
+    eventually(lambda: 12 in block_heights(home))
+    return eventually(save)
+
+
+def test_an_abci_chain_is_restored_and_restarted_but_its_application_is_not_overwritten(networks, tmp_path):  # noqa: F811
+    [home] = (network := networks(*ABCI, validators=1)).homes
+    file = saved_with_a_snapshot(home, tmp_path)
+    height = command("backup", "verify", file, "--genesis", home.path)["height"]
+    network.stop()
+    shutil.rmtree(home.data_dir)
+    assert "still has a state" in command("backup", "restore", home.path, file, "--with-application", code=1)["error"]
+    lose_the_disk(network, home)
+    command("backup", "restore", home.path, file, "--with-application")
+    command("genesis", "restart", home.path)
+    network.start()
+    eventually(lambda: height + 3 in block_heights(home))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [JOURNAL, ABCI, _CLASS], ids=["own", "abci", "class"])
+def test_one_node_and_then_all_nodes_are_restored(networks, tmp_path, options):  # noqa: F811
+    first, second, _, lost = (network := networks(*options, "--term-ms=500")).homes
+    file = saved_with_a_snapshot(first, tmp_path)
+    lose_the_disk(network, lost)
+    command("backup", "restore", lost.path, file, "--with-application")
+    network.start(lost)
+    eventually(lambda: command("wal", lost.path)["last_vote"])
+    network.kill(second)
+    height = fetch_status(first).height
+    eventually(lambda: height + 5 in block_heights(first))  # this needs the restored validator
+    for home in network.homes:
+        lose_the_disk(network, home)
+    for home in network.homes:
+        height = command("backup", "restore", home.path, file, "--with-application")["height"]
+    command("genesis", "restart", first.path.parent)
+    network.start()
+    eventually(lambda: height + 3 in block_heights(lost))
