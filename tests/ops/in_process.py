@@ -12,12 +12,12 @@ from bftkit.ops.control import control_socket
 
 
 @contextmanager
-def node_in(home, backend="asyncio"):
-    """Run a node with its control socket. Yield a function that waits for a height."""
+def node_in(home, backend="asyncio", tools=control_socket):
+    """Run a node with its control socket or other tools. Yield a function that waits for a height."""
 
     @asynccontextmanager
     async def opened():
-        async with kind_of(home).open(home) as validator, control_socket(validator, home):
+        async with kind_of(home).open(home) as validator, tools(validator, home):
             yield validator
 
     with start_blocking_portal(backend) as portal, portal.wrap_async_context_manager(opened()) as validator:

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from bftkit.errors import BftkitError, NotReady
+from bftkit.ops import operate
+from bftkit.ops.audit.verify import read_entries
 from bftkit.ops.blocks import block_heights, read_blocks
 from bftkit.ops.control import MAX_CONNECTIONS, ControlRequest, _socket_path, ask
 from tests.ops.in_process import node_in
@@ -49,3 +51,11 @@ def test_a_node_runs_without_the_socket_if_it_cannot_create_it(tmp_path, caplog)
         with pytest.raises(NotReady, match="has no control socket"):
             block_heights(home)
     assert "cannot create" in caplog.text
+
+
+def test_the_audit_log_records_a_backup(tmp_path):
+    [home] = new_testnet(tmp_path, *JOURNAL, validators=1)
+    with node_in(home, tools=operate) as wait:
+        wait(2)
+        list(ask(home, ControlRequest("backup", timeout_ms=120_000)))
+    assert [each.outcome for each in read_entries(home.audit_dir) if each and each.action == "backup.saved"] == ["done"]

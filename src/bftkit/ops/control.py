@@ -157,9 +157,17 @@ async def _answer(request: ControlRequest, validator: Validator) -> AsyncGenerat
             async for change in changes:
                 yield encode(change)
     else:
-        async with aclosing(validator.backup(timeout=request.timeout_ms / 1_000)) as parts:
-            async for part in parts:
-                yield part
+        is_complete = False
+        try:
+            async with aclosing(validator.backup(timeout=request.timeout_ms / 1_000)) as parts:
+                async for part in parts:
+                    yield part
+            is_complete = True
+        finally:  # even a part of a backup discloses state
+            if is_complete:
+                validator.record("backup", "an operator has read a backup")
+            else:
+                validator.record("backup-failed", "an operator has asked for a backup, which has not been completed")
 
 
 # --- The client -------------------------------------------------------------------------------------------------------

@@ -56,6 +56,7 @@ _UNLIMITED: dict[str, tuple[str, Outcome]] = {
     "change-adopted": ("change.adopted", "done"),
     "upgrade": ("class.upgraded", "done"),
     "backup": ("backup.saved", "done"),
+    "backup-failed": ("backup.saved", "failed"),
 }
 """Likewise for the events that only this node's operator or a quorum can cause."""
 
