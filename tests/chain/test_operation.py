@@ -288,6 +288,11 @@ async def test_a_failing_signer_gives_a_warning_and_signs_again_later(sign, mess
         await validator.wait_for_height(1)
 
 
+async def test_a_node_whose_key_fails_at_the_start_says_why_it_has_no_peers(tmp_path):
+    async with Validator(ValidatorConfig(GENESIS, tmp_path), ExternalKey(unplugged), Notary()) as validator:
+        await until(lambda: any("before it can connect" in each.text for each in validator.status().troubles))
+
+
 async def test_a_hung_key_blocks_neither_the_start_nor_the_event_loop_nor_the_stop(tmp_path):
     released, threads = threading.Event(), []
 

@@ -155,6 +155,9 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """When a target may be dialled again, which is never during a dial, and its last delay."""
         self._failures: dict[_Target, tuple[int, Trouble]] = {}
         """The tick since which the dials of a target have failed, and the last reason."""
+        self._has_started = False
+        """Whether the key has signed this run's record. Until then, the transport neither dials nor accepts."""
+        self._key_trouble: Trouble | None = None
         self._listen, self._report, self._inbox, self._ticks = listen, report, Inbox(), 0
 
     def set_validators(self, powers: Mapping[bytes, int]) -> None:
@@ -185,6 +188,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     def troubles(self) -> list[Trouble]:
         """List the needed validators and seeds at which the last dials have failed."""
+        if not self._has_started:
+            return [] if self._key_trouble is None else [self._key_trouble]
         failures = (self._failures.get(target) for target in self._targets())
         return [each[1] for each in failures if each and each[0] + FAILING_TICKS <= self._ticks]
 
@@ -228,11 +233,13 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             try:
                 return self._start(await wait_for_key(identify), listener)
             except KeyUnavailable as error:
-                self._report("key-failed", f"{error}; this node needs one signature before it can connect to its peers")
+                text = f"{error}; this node needs one signature before it can connect to its peers"
+                self._key_trouble = Trouble(TroubleCode.CANNOT_SIGN, text)
+                self._report("key-failed", text)
             await anyio.sleep(delay_s := min(2 * delay_s, TICK_S))
 
     def _start(self, identity: Identity, listener: socket | None) -> None:
-        self._identity = identity
+        self._identity, self._has_started = identity, True
         if listener is not None:
             self._tasks.start_soon(accept_knocks, listener, self._strangers, self._on_knock, self._report)
         self._tasks.start_soon(self._maintain)
