@@ -130,7 +130,7 @@ def test_risks_are_named(homes, options, risks):
 def test_a_genesis_that_could_not_run_is_not_written(homes):
     for option in (
         *("--engine=paxos", "--engine-option=colour=1", "--majority-engine=pbft", "--depth=99", "--power=east=1"),
-        *("--power=dock=-1", "--account=dock=Dock", "--app-state=threshold=5", "--app-state=threshhold=1"),
+        *("--power=dock=-1", "--account=dock=Dock", "--app-state=threshold=5", "--app-state=colour=1"),
     ):
         found(homes[0], homes, option, code=2)
     assert not homes[0].genesis_file.exists()
