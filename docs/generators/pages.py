@@ -12,10 +12,12 @@ from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
-from docs.generators import api, command_line, configuration
+from docs.generators import api, command_line, configuration, metrics
 
 DOCS = Path(__file__).resolve().parents[1]
 GENERATORS: dict[str, Callable[..., str]] = {
+    "alerts": metrics.alerts,
+    "metrics": metrics.metrics,
     "api": api.describe,
     "command-line": command_line.verbs,
     "configuration": configuration.file_keys,

@@ -8,6 +8,7 @@ lists the public names.
 * `checking.py`: errors in the files of homes, and the risks of a genesis.
 * `local_network.py`: the processes of the nodes on one machine.
 * `control.py`, `blocks.py`, `backups.py`: a running node's private socket; its blocks and their proofs; backups.
+* `monitoring/`: alerts, a dashboard, and the export of traces.
 * `operation.py`: the tools that run inside a node's process.
 * `audit`, `health`, `doctor`: the audit log; the watchdog and the limits on disk space; the checks of `bftkit doctor`.
 * `status.py`: the status and the events of a running node.

@@ -8,6 +8,7 @@ from bftkit.ops.audit.recorder import audit_log
 from bftkit.ops.control import control_socket
 from bftkit.ops.health.process import process_health
 from bftkit.ops.home import Home
+from bftkit.ops.monitoring.traces import exported_traces
 
 
 @asynccontextmanager
@@ -23,5 +24,10 @@ async def operate(validator: Validator, home: Home) -> AsyncIterator[None]:
     Yields:
         Nothing, once the tools have started.
     """
-    async with audit_log(validator, home), process_health(validator), control_socket(validator, home):
+    async with (
+        audit_log(validator, home),
+        process_health(validator),
+        control_socket(validator, home),
+        exported_traces(validator, home.name),
+    ):
         yield
