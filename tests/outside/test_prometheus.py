@@ -1,12 +1,26 @@
-"""The alerts with the real `promtool`."""
+"""The alerts, the dashboard and the metrics with the real `prometheus` and `promtool`."""
 
 import json
 import re
 import subprocess
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
 
-from bftkit.ops import write_monitoring
+import anyio
+import httpx
+import pytest
+
+from bftkit.ops import dashboard, write_monitoring
 from bftkit.ops.monitoring.alerts import ALERTS
+from bftkit.testing import LocalChain
+from tests.chain.test_validator import AsyncNotary, include
 from tests.outside.programs import program
+from tests.ports import choose_ports
+
+PATIENCE_S = 180
 
 
 def promtool(*arguments: object, text: str = "") -> None:
@@ -141,3 +155,110 @@ def test_each_alert_fires_and_stays_silent_and_names_its_subject(tmp_path):
     (tmp_path / "tests.yml").write_text(json.dumps(document))
     promtool("check", "config", "--lint-fatal", files["prometheus"])
     promtool("test", "rules", tmp_path / "tests.yml")
+
+
+class Prometheus:
+    def __init__(self, http: httpx.AsyncClient, address: str) -> None:
+        self.http, self._address, self._began = http, address, time.time()
+
+    async def ask(self, path: str, **parameters):
+        answer = await self.http.get(f"http://{self._address}/api/v1/{path}", params=parameters)
+        assert answer.status_code not in (400, 422), (parameters, answer.text)
+        return answer.raise_for_status().json()["data"]
+
+    async def until(self, query: str) -> list[dict[str, str]]:
+        """Return the labels of a query's first result."""
+        with anyio.move_on_after(PATIENCE_S):
+            while True:
+                try:
+                    if found := (await self.ask("query", query=query))["result"]:
+                        return [each["metric"] for each in found]
+                except httpx.HTTPError:  # the server is starting
+                    pass
+                await anyio.sleep(0.5)
+        pytest.fail(f"no result for {query}; the alerts are {await self.ask('alerts')}")
+
+    async def until_firing(self, *names: str, instance: str = "") -> None:
+        """Wait until exactly these of the three alerts fire. On a slow machine, others may do so for a moment."""
+        firing = 'ALERTS{alertstate="firing",alertname=~"Bftkit(%s)"}'
+        wanted = [firing.replace("}", f',instance=~"|{instance}"}}') % name for name in names]
+        others = "|".join({"ChainHalted", "MarginLost", "NodeLagging"} - set(names))
+        await self.until(" and on () ".join([*wanted, f"absent({firing % others})"]))
+
+    async def since_the_start(self, query: str) -> list[dict[str, str]]:
+        """Return the labels of the series that have had a number, for a query of the dashboard."""
+        variables = {"$chain_id": "local", "$instance": ".*", "$__rate_interval": "1m", "$__interval": "2s"}
+        for name, value in variables.items():
+            query = query.replace(name, value)
+        found = await self.ask("query_range", query=query, start=self._began, end=time.time(), step=0.5)
+        return [each["metric"] for each in found["result"] if any(value != "NaN" for _, value in each["values"])]
+
+
+@asynccontextmanager
+async def prometheus(directory: Path, address: str, targets: list[str]) -> AsyncIterator[Prometheus]:
+    """Run the written configuration, in which a minute of the alerts lasts a second."""
+    files = write_monitoring(directory, targets=targets)
+    files["prometheus"].write_text(files["prometheus"].read_text().replace("15s", "1s"))
+    files["alerts"].write_text(re.sub(r"\b(\d+)m\b", r"\1s", files["alerts"].read_text()))
+    options = f"--config.file={files['prometheus']}", f"--storage.tsdb.path={directory}/data"
+    command = program("prometheus"), *options, f"--web.listen-address={address}"
+    with (directory / "log").open("wb") as log, subprocess.Popen(command, stderr=log) as process:
+        try:
+            async with httpx.AsyncClient(trust_env=False, timeout=PATIENCE_S) as http:
+                yield Prometheus(http, address)
+        finally:
+            process.kill()
+
+
+class Pausable(AsyncNotary):
+    """An application whose `execute` can hang."""
+
+    may_execute: anyio.Event | None = None
+
+    async def execute(self, block):
+        if self.may_execute is not None:
+            await self.may_execute.wait()
+        return await super().execute(block)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+async def test_prometheus_sees_a_lagging_node_a_lost_margin_and_a_halted_chain(tmp_path):
+    address, *targets = (f"127.0.0.1:{port}" for port in choose_ports(6))
+    chain = LocalChain([Pausable() for _ in targets], [1, 1, 1, 1, 0], leader_timeout_ms=4_000)
+    chain._configs = [
+        replace(config, data_dir=config.data_dir if node else tmp_path / "data", monitor=targets[node])
+        for node, config in enumerate(chain._configs)
+    ]
+    async with prometheus(tmp_path / "prometheus", address, targets) as server, chain:
+        await include(chain, b"first")
+        await server.until("sum(max_over_time(bftkit_chain_ready[1h] offset 3s)) == 5")
+        await server.until_firing()  # the chain is idle
+        promtool("check", "metrics", text=(await server.http.get(f"http://{targets[0]}/metrics")).text)
+
+        chain.applications[4].may_execute = resume = anyio.Event()
+        chain.configure("hotstuff")
+        await server.until_firing("NodeLagging", instance=targets[4])
+        resume.set()
+        await include(chain, b"second")
+        await server.until_firing()
+
+        await chain.stop(3)
+        await server.until_firing("MarginLost")
+        await chain.stop(2)
+        await server.until_firing("MarginLost", "ChainHalted")
+        await server.until(f'ALERTS{{alertname="BftkitNodeDown",alertstate="firing",instance="{targets[3]}"}}')
+        await chain.start(2)
+        await chain.start(3)
+        await include(chain, b"third")
+        await server.until_firing()
+
+        [group] = (await server.ask("rules"))["groups"]
+        assert {rule["health"] for rule in group["rules"]} == {"ok"}
+        board = dashboard()
+        queries = [target["expr"] for panel in board["panels"] for target in panel.get("targets", ())]
+        empty = [query for query in queries if not await server.since_the_start(query)]
+        assert empty == [query for query in queries if re.search("bftkit_(class|http)_", query)]
+        await server.since_the_start(board["annotations"]["list"][0]["expr"])
