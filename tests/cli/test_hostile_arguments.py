@@ -53,6 +53,10 @@ VALID_FOR = {
     "keys new": {"file": "fresh.key"},
     "keys rotate": {"path": "homes/n0"},
     "signer init": {"address": "127.0.0.1:1"},
+    **{verb: {"path": "homes/n0"} for verb in ("blocks", "wal", "backup restore", "state check")},
+    **{verb: {"path": "homes/n0", "file": "fresh"} for verb in ("backup save", "state export")},
+    "prove": {"home": "homes/n0", "file": "fresh"},
+    **{verb: {"genesis": "homes/n0"} for verb in ("verify", "backup verify")},
     "engine new": {"name": "fresh"},
 }
 

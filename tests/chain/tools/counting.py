@@ -70,7 +70,7 @@ class Nodes:
         """What each node's key has signed since its last start."""
 
     def config(self, number, name=""):
-        return ValidatorConfig(self.genesis, self.root / (name or f"n{number}"), leader_timeout_ms=200, workers=0)
+        return ValidatorConfig(self.genesis, self.root / (name or f"n{number}"), leader_timeout_ms=400, workers=0)
 
     @asynccontextmanager
     async def opened(self, number, application, name=""):

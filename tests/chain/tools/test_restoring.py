@@ -93,6 +93,7 @@ async def test_a_restored_validator_signs_nothing_until_a_later_epoch(tmp_path):
         # With its own answer, it would have a quorum for its barrier and for block 8.
         await nodes.start(4, Counting(), "new")
         await nodes.validators[4].wait_for_height(7)
+        assert nodes.validators[4].status().leader is None  # it runs no engine
         for number in (4, 1):
             with anyio.move_on_after(0.4):
                 await nodes.validators[number].barrier()
@@ -107,7 +108,6 @@ async def test_a_restored_validator_signs_nothing_until_a_later_epoch(tmp_path):
         await nodes.start(4, nodes.applications[4], "new")
         for validator in (nodes.validators[4], nodes.validators[1]):
             await until(lambda each=validator: "restored" in [trouble.code for trouble in each.status().troubles])
-        assert nodes.validators[4].status().leader is None  # it runs no engine
         await nodes.grow(8)
         block, certificate = await nodes.validators[4].block(8)
         assert certificate.result.signed_bytes() not in nodes.signed[4]
