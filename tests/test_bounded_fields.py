@@ -52,7 +52,7 @@ EXEMPT = {
     ("core.codec", "union_type"): "`Codec` checks its type itself",
     ("apps.replicated.node.transaction", "list[bytes] | Positive"): "it splits a payload, which the genesis bounds",
     ("apps.replicated.http.documents", "self.arguments"): "the class's own types, within a bounded body",
-    ("apps.replicated.http.api", "_Method"): "the start of a bounded body, whose name must then be the URL's",
+    ("apps.replicated.node.call_meter", "_Method"): "the start of a bounded call, whose name must then be a known one",
     **{
         (f"apps.replicated.client.{module}", kind): "a response of a bounded length, to which a newer node may add"
         for module, kinds in {
