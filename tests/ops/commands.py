@@ -8,9 +8,9 @@ from typing import Any
 from bftkit.cli.main import run
 
 
-def bftkit(*words: object, code: int = 0) -> Any:
-    """Run a command with `--json`, check its exit code, and return its document."""
+def bftkit(*words: object, code: int | None = 0) -> Any:
+    """Run a command with `--json`, check its exit code unless that is None, and return its document."""
     with redirect_stdout(io.StringIO()) as output, redirect_stderr(io.StringIO()) as errors:
         actual = run([*map(str, words), "--json"])
-    assert actual == code, f"exit code {actual}: {output.getvalue()}{errors.getvalue()}"
+    assert code in (actual, None), f"exit code {actual}: {output.getvalue()}{errors.getvalue()}"
     return json.loads(output.getvalue())

@@ -1,27 +1,17 @@
 """Each kind of application is restored from a backup: one node of a running chain, and a chain that is lost."""
 
-import json
 import shutil
-import sys
-from pathlib import Path
 
 import pytest
 
 from bftkit.ops import fetch_status
 from bftkit.ops.blocks import block_heights
 from tests.ops.in_process import command
-from tests.ops.networks import ABCI, CLASS, eventually, networks  # noqa: F401
+from tests.ops.networks import ABCI, ABCI_WITHOUT_JAIL, CLASS, eventually, networks  # noqa: F401
 from tests.ops.test_control import JOURNAL
 
 pytestmark = pytest.mark.processes
 
-_WITHOUT_JAIL = (
-    f"import asyncio, sys; sys.path.insert(0, {str(Path(__file__).parents[2] / 'examples')!r}); import abci_app; "
-    "abci_app.MAX_ABSENCES = 0; asyncio.run(abci_app.main(*sys.argv[1:]))"
-)
-"""The example would take the power of a validator that misses ten blocks."""
-_COMMAND = json.dumps([sys.executable, "-c", _WITHOUT_JAIL, "{port}", "application"])
-_ABCI = ("--abci", "--set", f"command={_COMMAND}", "--block-interval-ms=100")
 _CLASS = (*CLASS, "--empty-block-interval-ms=100", "--set", "limits.snapshot_interval_ms=2000")
 
 
@@ -55,7 +45,7 @@ def test_an_abci_chain_is_restored_and_restarted_but_its_application_is_not_over
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [JOURNAL, _ABCI, _CLASS], ids=["own", "abci", "class"])
+@pytest.mark.parametrize("options", [JOURNAL, ABCI_WITHOUT_JAIL, _CLASS], ids=["own", "abci", "class"])
 def test_one_node_and_then_all_nodes_are_restored(networks, tmp_path, options):  # noqa: F811
     first, second, _, lost = (network := networks(*options, "--term-ms=500")).homes
     file = saved_with_a_snapshot(first, tmp_path)
