@@ -88,7 +88,10 @@ async def test_systemd_learns_of_the_start_the_liveness_and_the_stop(tmp_path, m
                     received.append(manager.recv(100))
                 while True:
                     manager.recv(100)
-        assert [*received, manager.recv(100)] == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1", b"STOPPING=1"]
+        assert received == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1"]
+        with contextlib.suppress(BlockingIOError):
+            while True:  # after STOPPING=1, systemd would kill a node that reopens with its next key
+                assert manager.recv(100) == b"WATCHDOG=1"
     systemd.notify("READY=1")  # the manager is gone
     monkeypatch.setenv("WATCHDOG_PID", str(os.getpid() + 1))
     assert systemd.watchdog_s() == 0

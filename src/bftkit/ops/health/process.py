@@ -94,8 +94,6 @@ async def process_health(validator: Validator) -> AsyncIterator[None]:
             if isinstance(directory := validator.config.data_dir, str | PathLike):
                 tasks.start_soon(_limit_disk_space, validator, Path(directory))
             systemd.notify("READY=1")
-            try:
-                yield
-            finally:
-                systemd.notify("STOPPING=1")
+            # No STOPPING=1 follows: systemd would then kill a node that only reopens, as after a key rotation.
+            yield
             tasks.cancel_scope.cancel()

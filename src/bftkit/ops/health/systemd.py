@@ -1,4 +1,4 @@
-"""Notify systemd of a node's start, its liveness and its stop. See sd_notify(3)."""
+"""Notify systemd of a node's start and of its liveness. See sd_notify(3)."""
 
 import os
 import socket
