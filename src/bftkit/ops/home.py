@@ -190,11 +190,12 @@ class Home:
 
         self.settings()  # names the file in an error
         try:
-            _update(document := tomlkit.parse(self.config_file.read_text(encoding="utf-8")), settings)
+            _update(document := tomlkit.parse(old := self.config_file.read_text(encoding="utf-8")), settings)
             tomllib.loads(text := tomlkit.dumps(document))
         except (ValueError, TypeError, tomlkit.exceptions.TOMLKitError) as error:
             raise ConfigurationError(f"cannot edit {self.config_file}: {error}") from error
-        replace_file(self.config_file, text.encode())
+        if text != old:  # the file may be read-only, as in a pod
+            replace_file(self.config_file, text.encode())
 
     # --- The process -------------------------------------------------------------------------------------------------
 
