@@ -161,7 +161,7 @@ def pure(session: nox.Session) -> None:
 
 @nox.session(reuse_venv=True, default=False)
 def outside(session: nox.Session) -> None:
-    """Test with the programs of other projects: ABCI applications and clients, Node.js and SoftHSM."""
+    """Test with the programs of other projects: ABCI applications and clients, Node.js, SoftHSM, nginx and Helm."""
     synchronize(session)
     run_tests(session, 3, "tests/outside", *session.posargs)
 

@@ -9,6 +9,7 @@ lists the public names.
 * `local_network.py`: the processes of the nodes on one machine.
 * `control.py`, `blocks.py`, `backups.py`: a running node's private socket; its blocks and their proofs; backups.
 * `monitoring/`: alerts, a dashboard, and the export of traces.
+* `deploy/`: systemd units, a container image, a proxy and a Helm chart.
 * `operation.py`: the tools that run inside a node's process.
 * `audit`, `health`, `doctor`: the audit log; the watchdog and the limits on disk space; the checks of `bftkit doctor`.
 * `status.py`: the status and the events of a running node.

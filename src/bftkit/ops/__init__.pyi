@@ -1,4 +1,5 @@
 from .backups import restore_backup as restore_backup, save_backup as save_backup
+from .deploy.writing import write_deployment as write_deployment
 from .founding import create_testnet as create_testnet
 from .home import Home as Home, homes_at as homes_at
 from .kind import Kind as Kind

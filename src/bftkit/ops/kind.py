@@ -3,6 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 from typing import Any
 
 from bftkit.chain import Validator
@@ -106,6 +107,19 @@ class Kind(ABC):
             The URL of each server, by its setting, such as `{"http": "http://127.0.0.1:26657"}`.
         """
         return {}
+
+    def in_container(self, home: Home, ports: Ports) -> tuple[dict[str, Any], dict[str, Path]]:
+        """Adapt `[application]` to a container whose image has the application's code.
+
+        Args:
+            home: The node's directory on this machine.
+            ports: The container's ports.
+
+        Returns:
+            The table, and the application's files by their paths within the container's home. They are treated as
+            secrets, and need not exist.
+        """
+        return {name: value for name, value in home.application().items() if name != "python_path"}, {}
 
     def command(self, home: Home) -> list[str] | None:
         """Find the program that `bftkit up` starts beside the node, with the home as its working directory.

@@ -98,6 +98,14 @@ class AbciKind(Kind):
         rpc = {"rpc": f"http://{settings.rpc.removeprefix('tcp://')}"} if settings.rpc else {}
         return rpc | {"abci": settings.address}
 
+    def in_container(self, home: Home, ports: Ports) -> tuple[dict[str, Any], dict[str, Path]]:
+        """Expect the application in a sidecar, and serve the RPC on all interfaces."""
+        table = {name: value for name, value in home.application().items() if name != "command"}
+        table["abci"] = f"tcp://127.0.0.1:{ports.application}"
+        if table.get("rpc"):
+            table["rpc"] = f"0.0.0.0:{ports.api}"
+        return table, {name: home.path / name for name in ("config/genesis.json", COMETBFT_KEY_FILE)}
+
     def command(self, home: Home) -> list[str] | None:
         """Return the setting `command`."""
         return abci_home(home).settings().arguments() or None

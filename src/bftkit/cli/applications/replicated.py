@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import fields
 from functools import partial
+from pathlib import Path
 from typing import Any, Literal
 
 import anyio
@@ -196,6 +197,16 @@ class ClassKind(Kind):
         """Return the URL of the HTTP API."""
         http = http_config(home)
         return {} if http is None else {"http": f"{'https' if http.tls_certificate else 'http'}://{http.listen}"}
+
+    def in_container(self, home: Home, ports: Ports) -> tuple[dict[str, Any], dict[str, Path]]:
+        """Serve HTTP on all interfaces, and move the call key and the files of the API into the home."""
+        table, files = super().in_container(home, ports)[0], {"call.key": home.call_key_file}
+        if http_config(home) is not None:
+            names = {name: TOKEN_FILE if name == "tokens" else f"{name}.pem" for name in _HTTP_PATHS}
+            names = {setting: name for setting, name in names.items() if setting in table["http"]}
+            files |= {name: home.path / table["http"][setting] for setting, name in names.items()}
+            table["http"] |= names | {"listen": f"0.0.0.0:{ports.api}"}
+        return table, files
 
     @asynccontextmanager
     async def open(self, home: Home) -> AsyncIterator[Validator]:

@@ -26,6 +26,7 @@ class Config(LazyGroup):
         "check": "home.config:check",
         "set": "home.config:set_values",
         "allow": "home.config:allow",
+        "deploy": "home.deploy:deploy",
         "monitoring": "home.monitoring:monitoring",
     }
 

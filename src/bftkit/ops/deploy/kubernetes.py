@@ -1,0 +1,76 @@
+"""Describe homes to the Helm chart, with the addresses and paths that they have in their pods."""
+
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from bftkit.errors import ConfigurationError
+from bftkit.ops.addresses import Address, Ports
+from bftkit.ops.deploy.pod import SLASH
+from bftkit.ops.founding import FIRST_PORT
+from bftkit.ops.home import Home
+from bftkit.ops.identity import Identity
+from bftkit.ops.kind import Kind
+
+PORTS = Ports.starting_at(FIRST_PORT)
+"""The ports of every pod. The chart has the same numbers."""
+
+_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
+
+
+def chart_values(nodes: Sequence[tuple[Home, Kind]]) -> dict[str, Any]:
+    """Return the values that describe some nodes of one chain, or raise ConfigurationError. No key is read.
+
+    A node with a loopback address, as in a testnet, gets the address of its Service. Every other node keeps its own.
+    """
+    identities = [Identity.read(home.public_file) for home, _ in nodes]
+    if len({home.config().genesis.hash for home, _ in nodes}) > 1:
+        raise ConfigurationError("the homes have different geneses, but a release of the chart runs one chain")
+    for each in identities:
+        if not _LABEL.fullmatch(each.name):
+            raise ConfigurationError(f"Kubernetes needs a name of up to 40 of a-z, 0-9 and '-', not {each.name!r:.80}")
+        if sum(each.name == other.name or each.key == other.key for other in identities) > 1:
+            raise ConfigurationError(f"another home has the name or the key of {each.name}")
+    addresses = [str(home.config().advertise or home.config().listen or "localhost:0") for home, _ in nodes]
+    moved = {
+        each.name: f"bftkit-{each.name}:{PORTS.peers}" if Address.parse(address).is_loopback else address
+        for each, address in zip(identities, addresses, strict=True)
+    }
+    return {"nodes": {home.name: _node(home, kind, moved) for home, kind in nodes}}
+
+
+def _node(home: Home, kind: Kind, addresses: Mapping[str, str]) -> dict[str, Any]:
+    import tomlkit
+
+    config, address = home.config(), addresses[home.name]
+    is_validator = home.public_key() in config.genesis.validators
+    # A seed is trusted with blocks, and all these nodes have one operator.
+    seeds = [seed for seed in config.seeds if not Address.parse(seed).is_loopback and seed not in addresses.values()]
+    seeds += [f"bftkit-{name}:{Address.parse(each).port}" for name, each in addresses.items() if name != home.name]
+    settings = {name: value for name, value in home.settings().items() if name not in ("data_dir", "genesis")} | {
+        "listen": f"0.0.0.0:{PORTS.peers}",
+        "advertise": address,
+        "seeds": seeds,
+        "monitor": f"0.0.0.0:{PORTS.monitor}",
+        "application": kind.in_container(home, PORTS)[0],
+    }
+    settings.setdefault("workers", 0)  # "auto" would count the machine's cores, and not the pod's
+    files = {
+        "node.toml": tomlkit.dumps(settings),
+        "genesis.toml": home.genesis_file.read_text(encoding="utf-8"),
+        "public.toml": home.public_file.read_text(encoding="utf-8"),
+    }
+    port, has_sidecar = Address.parse(address).port, "abci" in kind.addresses(home)
+    return {"validator": is_validator, "port": port, "sidecar": has_sidecar, "files": files}
+
+
+def secrets_script(nodes: Sequence[tuple[Home, Kind]]) -> str:
+    """Return a shell script that creates each node's Secret from the files in its home."""
+    lines = ["#!/bin/sh", "# Creates a Secret for each node, and replaces none. Arguments go to kubectl.", "failed=0"]
+    for home, kind in nodes:
+        further = {name: path for name, path in kind.in_container(home, PORTS)[1].items() if path.exists()}
+        sources = {"node.key": home.key_file} | further
+        options = [f"--from-file={name.replace('/', SLASH)}={path}" for name, path in sources.items()]
+        lines.append(f'kubectl create secret generic bftkit-{home.name} {shlex.join(options)} "$@" || failed=1')
+    return "\n".join([*lines, 'exit "$failed"', ""])
