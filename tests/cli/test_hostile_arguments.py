@@ -120,6 +120,7 @@ STARTS = (
     "apps.abci.node.connected",
     "cli.home.node.run_until_signal",
     "cli.keys.signer.run_until_signal",
+    "ops.page.server.serve_page",
     "bench.experiment.runner.Runner.warm_up",
     "bench.real.testnet.Testnet.__init__",
     "testing.campaign.dask_executor.dask_executor",

@@ -203,6 +203,7 @@ TASKS: Mapping[str, Mapping[str, str]] = {
     },
     "Watch and diagnose": {
         "status": "home.status:status",
+        "web": "home.web:web",
         "doctor": "diagnosis.doctor:doctor",
         "audit": "diagnosis.audit:audit",
         "blocks": "data.blocks:blocks",

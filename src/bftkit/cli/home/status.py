@@ -45,7 +45,7 @@ def status(places: tuple[str, ...], wait: float | None, height: int, watch: bool
     """
     if watch and wait is not None:
         raise click.UsageError("Give either --watch or --wait.")
-    nodes, names = _find(places or (os.environ.get("BFTKIT_HOME") or ".",))
+    nodes, names = find_nodes(places or (os.environ.get("BFTKIT_HOME") or ".",))
     if watch:
         with until_signal():
             for _ in count():
@@ -62,7 +62,7 @@ def status(places: tuple[str, ...], wait: float | None, height: int, watch: bool
     return code
 
 
-def _find(places: Sequence[str]) -> tuple[dict[str, "Home | str"], dict[str, str]]:
+def find_nodes(places: Sequence[str]) -> tuple[dict[str, "Home | str"], dict[str, str]]:
     """Return the nodes by name, and the names by key. A home's neighbours also have names."""
     from bftkit.ops import homes_at
 

@@ -10,6 +10,7 @@ import rich_click as click
 
 from bftkit.cli.home.create import described
 from bftkit.cli.home.options import path_argument
+from bftkit.cli.home.web import live_page, sleep_forever
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Number, emit, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals, until_signal
@@ -35,8 +36,9 @@ FOLLOW_S = 0.1
     show_default=True,
     help="How long the nodes may take to start, in seconds.",
 )
+@click.option("--web", is_flag=True, help="Also serve the live page, on a free port of this machine.")
 @json_option
-def up(path: Path, detach: bool, timeout: float, as_json: bool) -> int:
+def up(path: Path, detach: bool, web: bool, timeout: float, as_json: bool) -> int:
     """Start the node in PATH, or all nodes in its subdirectories, and show their logs until Ctrl-C.
 
     Nodes that already run are left alone. If a node cannot start, its error is shown and the others are stopped again.
@@ -45,6 +47,8 @@ def up(path: Path, detach: bool, timeout: float, as_json: bool) -> int:
     """
     from bftkit.ops import LocalNetwork, homes_at
 
+    if web and detach:
+        raise click.UsageError("--web ends with this command; for detached nodes, run `bftkit web`.")
     homes = homes_at(path)
     nodes, lines = described(homes)
     network = LocalNetwork(homes, detach=detach)
@@ -61,8 +65,12 @@ def up(path: Path, detach: bool, timeout: float, as_json: bool) -> int:
         lines = [line + ("" if home in started else " (was running)") for home, line in zip(homes, lines, strict=True)]
         if unready:
             lines.append(f"waiting for peers or blocks: {', '.join(home.name for home in unready)}")
-        lines.append(f"stop with: bftkit down {path}" if detach or not started else "stop with Ctrl-C")
-        emit({"nodes": nodes}, "\n".join(lines), as_json=as_json)
+        page = {"url": stack.enter_context(live_page([str(path.absolute())]))} if web else {}
+        lines += [f"live page: {url}" for url in page.values()]
+        lines.append(f"stop with: bftkit down {path}" if detach or not (started or web) else "stop with Ctrl-C")
+        emit({"nodes": nodes, **page}, "\n".join(lines), as_json=as_json)
+        if web and not started:
+            sleep_forever()
         if not detach:
             return _follow(network, {home: logs[home] for home in started})
     return FINE

@@ -1,0 +1,110 @@
+"""Turn the events of several nodes into one timeline. Any node may lie, so each entry names its witnesses."""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Literal, get_args
+
+import msgspec
+
+from bftkit.chain import ValidatorEvent
+
+MAX_TEXT = 300
+"""Number of characters after which a node's text is cut."""
+
+KEPT_ENTRIES = 24
+"""Number of entries that are kept of each kind from each node, so that no node and no kind displaces another."""
+
+SAME_EVENT_S = 15.0
+"""The time within which equal reports of different nodes are one entry, in seconds."""
+
+_KEY_DIGITS = 12
+_KEY = re.compile(rf"\b[0-9a-f]{{{_KEY_DIGITS}}}(?:[0-9a-f]{{52}})?\b")
+_UNLISTED = ("connected", "trouble-ended", "stall-ended")
+
+EntryKind = Literal["lie", "invalid", "request", "swap", "validators", "down", "start", "trouble", "note"]
+"""What an entry is about. `static/marks.js` has a symbol for each kind."""
+
+KINDS: tuple[EntryKind, ...] = get_args(EntryKind)
+ACCUSATIONS: tuple[EntryKind, ...] = ("lie", "invalid")
+"""The kinds that name a culprit. Nodes repeat them while the fault lasts."""
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """Something that has happened."""
+
+    time: float
+    """The page's clock, in Unix seconds."""
+    kind: EntryKind
+    title: str
+    text: str = ""
+    culprit: str | None = None
+    """The key of the accused node."""
+    witnesses: tuple[str, ...] = ()
+    """The names of the nodes that report it."""
+
+
+class Names:
+    """Writes keys as the names that the operator's homes give them. No node can choose a name."""
+
+    def __init__(self, names: Mapping[str, str]) -> None:
+        self._names = {**names, **{key[:_KEY_DIGITS]: name for key, name in names.items()}}
+
+    def of(self, key: str) -> str:
+        """Return the name of a key, or its first digits."""
+        return self._names.get(key) or key[:_KEY_DIGITS]
+
+    def within(self, text: object) -> str:
+        """Return the beginning of a node's text, with names in place of keys."""
+        text = text if isinstance(text, str | int) else "?"
+        named = _KEY.sub(lambda key: self._names.get(key[0], key[0]), str(text)[:MAX_TEXT])
+        return "".join(each if each.isprintable() else " " for each in named)
+
+
+def entry_of(event: ValidatorEvent, time: float, witness: str, names: Names) -> Entry | None:
+    """Return the entry for a node's event, or None if the timeline does not show it."""
+    peer, text = names.of(event.peer or "") or "A peer", names.within(event.text)
+    engine, before, height = map(names.within, map(event.details.get, ("engine", "previous_engine", "first_height")))
+
+    def entry(kind: EntryKind, title: str, text: str = "") -> Entry:
+        culprit = event.peer[:64] if event.peer and kind in ACCUSATIONS else None
+        return Entry(time, kind, title, text, culprit, (witness,))
+
+    if event.kind == "equivocation":
+        return entry("lie", f"{peer} equivocated", text)
+    if event.kind == "invalid-message":
+        return entry("invalid", f"{peer} sent an invalid message", text)
+    if event.kind == "swap-request":
+        return entry("request", f"{peer} asks for {engine}")
+    if event.kind == "epoch" and event.details.get("is_swap"):
+        return entry("swap", f"Hot swap to {engine}", f"from {before}, at block {height}")
+    if event.kind == "epoch" and "is_swap" in event.details:
+        count = len(each) if isinstance(each := event.details.get("validators"), dict) else "?"
+        return entry("validators", "Validators changed", f"{count} validators from block {height}")
+    if event.kind == "start":
+        return Entry(time, "start", f"{witness} started")
+    if event.kind == "epoch" or event.kind in _UNLISTED:
+        return None
+    return entry("note" if event.level == "info" else "trouble", text)
+
+
+def keep(kept: list[Entry], entry: Entry) -> None:
+    """Add an entry to a node's entries of that kind. Only the first accusation of a culprit counts."""
+    if entry.culprit is None or all(each.culprit != entry.culprit for each in kept):
+        kept[:] = [*kept, entry][-KEPT_ENTRIES:]
+
+
+def merged(entries: Iterable[Entry]) -> list[Entry]:
+    """Return the entries newest first, with equal reports of different nodes as one."""
+    timeline: list[Entry] = []
+    latest: dict[tuple[str, str, str | None], int] = {}
+    for entry in sorted(entries, key=lambda each: each.time):
+        topic = entry.kind, entry.title, entry.culprit or entry.text
+        first = timeline[latest[topic]] if topic in latest else None
+        is_new_witness = first is not None and entry.witnesses and entry.witnesses[0] not in first.witnesses
+        if first is not None and is_new_witness and (entry.culprit or entry.time - first.time < SAME_EVENT_S):
+            witnesses = tuple(sorted(first.witnesses + entry.witnesses))
+            timeline[latest[topic]] = msgspec.structs.replace(first, witnesses=witnesses)
+        else:
+            latest[topic] = len(timeline)
+            timeline.append(entry)
+    return timeline[::-1]
