@@ -161,8 +161,8 @@ def pure(session: nox.Session) -> None:
 
 @nox.session(reuse_venv=True, default=False)
 def outside(session: nox.Session) -> None:
-    """Test with the programs of other projects: ABCI applications and clients, Node.js, SoftHSM, nginx and Helm."""
-    synchronize(session)
+    """Test with the programs of other projects: ABCI applications, Chromium, Node.js, SoftHSM, nginx and Helm."""
+    synchronize(session, "--group=outside")
     run_tests(session, 3, "tests/outside", *session.posargs)
 
 

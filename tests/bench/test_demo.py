@@ -1,91 +1,72 @@
-"""The demo's audit, on blocks that a test signs. tests/cli/test_demo.py runs the demo with processes."""
+"""The demo's check of its calls, and its class. tests/cli/test_demo.py runs the demo with processes."""
 
-from struct import pack
+from collections import Counter
 
 import pytest
-from msgspec.structs import replace
 
-from bftkit.bench.application import TallyChain
-from bftkit.bench.demo import TRANSACTION_BYTES, Audit
-from bftkit.bench.real.messages import Final
-from bftkit.chain import Block, BlockResult, Certificate, Evidence, Genesis, Header
-from bftkit.chain.protocol.block import body_hashes, vote_bytes
-from bftkit.signatures import SigningKey
-
-KEY, OTHER = SigningKey(bytes(32)), SigningKey(b"1" * 32)
-GENESIS = Genesis("demo", {KEY.public_key: 1})
-NOW_MS = 10**14
+from bftkit.apps.replicated import Call
+from bftkit.bench.demo import callers
+from bftkit.bench.demo.tally import Tally, TallyV2
+from bftkit.errors import NotReady, OutcomeUnknown, Rejected
+from bftkit.testing import Sandbox
+from tests.ops.networks import eventually
 
 
-def result_of(height, block_hash):
-    return BlockResult(GENESIS.hash, height, block_hash, GENESIS.validator_set.hash, bytes(32), b"")
+class Chain:
+    """Answers calls by a script, which has the change of the count or an error for each attempt."""
+
+    def __init__(self, *script):
+        self.script, self.counts, self.resubmitted = list(script), Counter(), []
+
+    def call(self, _, caller):
+        if isinstance(step := self.script.pop(0) if self.script else Rejected("the end"), Exception):
+            raise step
+        self.counts[caller] += step
+        return self.counts[caller]
+
+    def resubmit(self, method, call):
+        self.resubmitted.append(call)
+        return self.call(method, 0)
 
 
-def final(*calls, parent=None, evidence=(), signer=KEY):
-    """Return a certified block with some calls."""
-    payload = b"".join(pack("!II", *call).ljust(TRANSACTION_BYTES, b"\0") for call in calls)
-    last = parent.certificate if parent else Certificate(result_of(0, GENESIS.hash), ())
-    height = last.height + 1
-    header = Header(
-        "demo", height, NOW_MS + height, KEY.public_key, last.block_hash, *body_hashes(payload, last, evidence, ()),
-        0, GENESIS.validator_set.hash, GENESIS.engine_choice, "1", False,
-    )  # fmt: skip
-    result = result_of(height, header.hash)
-    vote = KEY.public_key, signer.sign(result.signed_bytes())
-    return Final(Block(header, payload, last, evidence), Certificate(result, (vote,)))
+@pytest.fixture
+def called(monkeypatch):
+    monkeypatch.setattr(callers, "CALLERS", 1)
+    monkeypatch.setattr(callers, "RETRY_S", 0)
 
+    def called(chain):
+        (load := callers.Callers([chain])).start()
+        eventually(lambda: not load.in_flight)
+        assert load.errors == ["a call has failed: the end"]
+        return load
 
-def evidence_against(key, signer):
-    first, second = ((each, signer.sign(vote_bytes(GENESIS.hash, 1, each))) for each in (bytes(32), b"1" * 32))
-    return (Evidence(key.public_key, 1, first, second),)
-
-
-def test_lost_and_repeated_transactions_are_counted_and_each_block_only_once():
-    audit, first = Audit(GENESIS), final((0, 0), (1, 0))
-    for member in (0, 1):
-        for each in (first, final((0, 1), (1, 0), parent=first)):
-            audit.on_final(member, each)
-    assert (audit.violations, audit.height_of(1), audit.height_of(2)) == ({}, 2, 0)
-    assert [audit.lost_and_repeated(streams) for streams in ([2, 1], [3, 1, 1])] == [(0, 1), (2, 1)]
+    return called
 
 
 @pytest.mark.parametrize(
-    ("wrong", "words"),
+    ("script", "last", "expected"),
     [
-        (final((0, 1)), "differs from that of another validator"),
-        (final((0, 0), signer=OTHER), "not proven final"),
-        (final(parent=final((0, 0))), "out of order"),
-        (Final(replace(final((0, 0)).block, payload=b""), final((0, 0)).certificate), "does not match its header"),
+        ((1, 1, 1), 3, (0, 0)),
+        ((1, 0, 1), 2, (1, 0)),
+        ((1, 3, 1), 5, (0, 2)),
+        ((1, 0, 2), 3, (1, 1)),
+        ((1, 1, 1), 1, (2, 0)),
+        ((1, 1, 1), 4, (0, 1)),
     ],
 )
-def test_a_wrong_block_is_a_violation(wrong, words):
-    audit = Audit(GENESIS)
-    audit.on_final(0, final((0, 0)))
-    audit.on_final(1, wrong)
-    assert ([*audit.violations], audit.height_of(1), len(audit.blocks)) == ([1], 0, 1)
-    assert words in audit.violations[1]
+def test_lost_and_repeated_calls_are_counted_and_do_not_cancel_out(called, script, last, expected):
+    assert called(Chain(*script)).lost_and_repeated({0: last}) == expected
 
 
-@pytest.mark.parametrize("is_forged", [False, True])
-def test_only_evidence_with_the_offenders_signatures_convicts(is_forged):
-    audit = Audit(GENESIS)
-    audit.on_final(0, final(evidence=evidence_against(OTHER, KEY if is_forged else OTHER)))
-    assert (OTHER.public_key in audit.convictions, bool(audit.violations)) == (not is_forged, is_forged)
+def test_a_call_with_an_unknown_outcome_is_resubmitted_until_it_is_answered(called):
+    call = Call("n0", "lane", 1, 0, b"")
+    chain = Chain(NotReady("down"), OutcomeUnknown("late", call=call), NotReady("down"), 1, 1)
+    assert (called(chain).answered, chain.resubmitted) == ([2], [call, call])
 
 
-@pytest.mark.parametrize("stakes", [None, {KEY.public_key: 1, OTHER.public_key: 1}])
-def test_only_the_demos_application_takes_away_an_offenders_power(stakes):
-    tally, convicting = TallyChain(TRANSACTION_BYTES, print, stakes), final(evidence=evidence_against(OTHER, OTHER))
-    assert tally.execute(convicting.block).validators == (stakes and {KEY.public_key: 1})
-
-
-def test_a_call_counts_from_its_proposal_but_is_answered_only_after_its_commit():
-    replies, first, second = [], final((0, 0)), final((0, 1))
-    tally = TallyChain(TRANSACTION_BYTES, replies.extend)
-    assert [tally.validate(each.block, [first.block]) for each in (first, second)] == [False, True]
-    tally.execute(first.block)
-    assert [tally.validate(each.block, []) for each in (first, second)] == [False, True]
-    tally.add(0, 0)
-    assert not replies
-    tally.commit(first.block, first.certificate)
-    assert replies == [(0, 0)]
+def test_the_second_version_keeps_the_counts_and_notes_evidence():
+    sandbox = Sandbox(TallyV2(), version=1)
+    sandbox.call(Tally.add, 7)
+    sandbox.upgrade()
+    sandbox.report_evidence(bytes(32))
+    assert (sandbox.call(Tally.add, 7), sandbox.call(TallyV2.convicted)) == (2, [bytes(32)])

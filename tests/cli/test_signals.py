@@ -15,7 +15,7 @@ from bftkit.cli.signals import ends_on_signals, run_until_signal
     ("line", "work", "is_endless"),
     [
         ("sim run", "bftkit.testing.campaign.campaign.run_campaign", False),
-        ("demo", "bftkit.bench.demo.run_demo", False),
+        ("demo", "bftkit.bench.demo.script.prepared_demo", False),
         ("node run", "bftkit.cli.home.node.one_home", True),
     ],
 )

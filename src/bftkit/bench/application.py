@@ -9,7 +9,7 @@ no signatures, and all have the same length.
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from hashlib import sha256
 from itertools import chain, islice
 from struct import Struct as Layout
@@ -40,13 +40,10 @@ class TallyChain:
     Args:
         call_bytes: The length of each call.
         reply: Answers final calls.
-        stakes: The first validators, if a validator that equivocates is to lose its power.
     """
 
-    def __init__(
-        self, call_bytes: int, reply: Callable[[list[Call]], None], stakes: Mapping[bytes, int] | None = None
-    ) -> None:
-        self._size, self._reply, self._stakes = call_bytes, reply, dict(stakes or {})
+    def __init__(self, call_bytes: int, reply: Callable[[list[Call]], None]) -> None:
+        self._size, self._reply = call_bytes, reply
         self._pool: dict[int, int] = {}
         """The newest call of each stream, oldest first."""
         self._calls: list[Call] = []
@@ -93,11 +90,10 @@ class TallyChain:
         return len(dict(calls)) == len(calls) and all(sequence == next_of(stream) for stream, sequence in calls)
 
     def execute(self, block: Block) -> Executed:
-        """Hash the block's calls, and remove the stakes of the validators that its evidence convicts."""
+        """Hash the block's calls."""
         self._calls = calls_in(block, self._size)
         app_hash = sha256(self.app_hash + block.header.payload_hash).digest() if self._calls else self.app_hash
-        removed = [self._stakes.pop(each.validator, 0) for each in block.evidence]
-        self.executed = Executed(block.height, app_hash, validators=self._stakes if any(removed) else None)
+        self.executed = Executed(block.height, app_hash)
         return self.executed
 
     def commit(self, block: Block, certificate: Certificate) -> None:

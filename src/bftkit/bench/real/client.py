@@ -14,7 +14,7 @@ from typing import Any
 
 from bftkit.bench.application import Call
 from bftkit.bench.load.generator import Load
-from bftkit.bench.real.messages import FROM_MEMBER, HOST, Final, Orders, Replies, Status, Submit, framed, take_messages
+from bftkit.bench.real.messages import FROM_MEMBER, HOST, Orders, Replies, Status, Submit, framed, take_messages
 from bftkit.bench.real.testnet import Testnet
 
 RETRY_S = 0.05
@@ -44,9 +44,9 @@ class Client:
         self._timers: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._order = count()
 
-    def connect(self, load: Load, on_final: Callable[[int, Final], None] = lambda member, final: None) -> None:
-        """Start all members, and stay connected to them. Their replies go to `load`, and their blocks to `on_final`."""
-        self._load, self._on_final = load, on_final
+    def connect(self, load: Load) -> None:
+        """Start all members, and stay connected to them. Their replies go to `load`."""
+        self._load = load
         for member in range(len(self.orders)):
             self._testnet.start(member)
             self._dial(member)
@@ -158,9 +158,6 @@ class Client:
         for message in take_messages(line.received, FROM_MEMBER):
             if isinstance(message, Replies):
                 self._load.on_replies(message.calls)
-            elif isinstance(message, Final):
-                self.orders[member].first_block = message.block.height + 1
-                self._on_final(member, message)
             else:
                 if member not in self.statuses:  # behind a relay, only an answer shows that the member is up
                     line.unsent += framed(self.orders[member]) + self._resend()

@@ -1,4 +1,4 @@
-"""One validator of a real benchmark or of the demo: ``python -m bftkit.bench.real.member PARENT_PID DIRECTORY``.
+"""One validator of a real benchmark: ``python -m bftkit.bench.real.member PARENT_PID DIRECTORY``.
 
 The directory holds an ordinary configuration and key. The code for equivocation is in this process, not in `Validator`.
 """
@@ -102,8 +102,7 @@ class _Member:
         config, key = read_config(file := directory / CONFIG_FILE), read_private_key(directory / KEY_FILE)
         settings = msgspec.convert(msgspec.toml.decode(file.read_bytes())["application"], MemberSettings)
         self._port, self._clients = settings.port, set[_Outbox]()
-        stakes = config.genesis.validators if settings.removes_offenders else None
-        self._tally = TallyChain(settings.call_bytes, self._reply, stakes)
+        self._tally = TallyChain(settings.call_bytes, self._reply)
         """It stays empty beside a class."""
         self._parts: Sequence[AbstractAsyncContextManager[object]]
         if settings.http_port is None:
@@ -132,7 +131,7 @@ class _Member:
         self._clients.add(outbox)
         try:
             async with socket, outbox, queued, anyio.create_task_group() as tasks:
-                tasks.start_soon(self._receive, socket, outbox)
+                tasks.start_soon(self._receive, socket)
                 tasks.start_soon(self._send_statuses, outbox)
                 try:
                     async for data in queued:
@@ -142,27 +141,19 @@ class _Member:
         except* (anyio.EndOfStream, anyio.BrokenResourceError):
             pass  # the load generator has closed the connection
 
-    async def _receive(self, socket: SocketStream, outbox: _Outbox) -> None:
-        validator, received, sends_blocks = self._validator, bytearray(), False
-        async with anyio.create_task_group() as tasks:
-            while True:
-                received += await socket.receive(1 << 20)
-                for message in messages.take_messages(received, messages.TO_MEMBER):
-                    if isinstance(message, messages.Submit):
-                        self._tally.add(*message.call)
-                        continue
-                    validator.orders, engine = message, message.engine
-                    if engine not in (None, validator.config.engine_choice):
-                        options = json.loads(engine.options)
-                        validator.config = replace(validator.config, engine=engine.name, engine_options=options)
-                    if message.first_block is not None and not sends_blocks:
-                        sends_blocks = True
-                        tasks.start_soon(self._send_blocks, outbox, message.first_block)
-                validator.wake()
-
-    async def _send_blocks(self, outbox: _Outbox, first: int) -> None:
-        async for block, certificate in self._validator.blocks(first):
-            outbox.send_nowait(messages.framed(messages.Final(block, certificate)))
+    async def _receive(self, socket: SocketStream) -> None:
+        validator, received = self._validator, bytearray()
+        while True:
+            received += await socket.receive(1 << 20)
+            for message in messages.take_messages(received, messages.TO_MEMBER):
+                if isinstance(message, messages.Submit):
+                    self._tally.add(*message.call)
+                    continue
+                validator.orders, engine = message, message.engine
+                if engine not in (None, validator.config.engine_choice):
+                    options = json.loads(engine.options)
+                    validator.config = replace(validator.config, engine=engine.name, engine_options=options)
+            validator.wake()
 
     async def _send_statuses(self, outbox: _Outbox) -> None:
         validator = self._validator

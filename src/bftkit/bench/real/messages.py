@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from bftkit.bench.application import Call
-from bftkit.chain import Block, Certificate, EngineChoice
+from bftkit.chain import EngineChoice
 
 HOST = "127.0.0.1"
 STATUS_INTERVAL_S = 0.1
@@ -26,21 +26,12 @@ class Orders(msgspec.Struct, array_like=True, tag=True):
     """The engine to put into the validator's configuration."""
     equivocates: bool = False
     reports_counts: bool = False
-    first_block: int | None = None
-    """The height from which to send the final blocks."""
 
 
 class Replies(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The calls that a validator has committed."""
 
     calls: list[Call]
-
-
-class Final(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A final block."""
-
-    block: Block
-    certificate: Certificate
 
 
 class Counters(msgspec.Struct, array_like=True):
@@ -69,7 +60,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True, tag=True, kw_only=Tru
 
 
 TO_MEMBER = msgspec.msgpack.Decoder(Submit | Orders)
-FROM_MEMBER = msgspec.msgpack.Decoder(Replies | Final | Status)
+FROM_MEMBER = msgspec.msgpack.Decoder(Replies | Status)
 
 
 def framed(message: msgspec.Struct) -> bytes:

@@ -37,7 +37,6 @@ class MemberSettings(msgspec.Struct, frozen=True):
     port: int
     """Where the member accepts the load generator."""
     call_bytes: int
-    removes_offenders: bool = False
     http_port: int | None = None
     """Where the member serves the class in `WORKLOAD_FILE`, if it runs one."""
 
