@@ -85,7 +85,7 @@ def has_finding(directory, check):
 def test_an_application_is_operated_with_the_common_commands(networks, tmp_path, kind):  # noqa: F811
     application = kind()
     network = networks(*application.options(tmp_path))
-    first, second, third, last = network.homes
+    first, second, _, last = network.homes
     directory, backup = first.path.parent, tmp_path / "backup"
     network.wait_until_ready()
     application.write(first)
@@ -96,8 +96,7 @@ def test_an_application_is_operated_with_the_common_commands(networks, tmp_path,
     application.write(first)
 
     bftkit("engine", "swap", "hotstuff", directory)
-    for home in (first, second, third):
-        eventually(lambda home=home: is_true(home, lambda status: status.engine == "hotstuff"))
+    eventually(lambda: all(is_true(home, lambda status: status.engine == "hotstuff") for home in network.homes[:3]))
     application.write(first)
 
     bftkit("backup", "save", first.path, backup)

@@ -132,13 +132,14 @@ class _Inspection:
                     read_config(file, genesis=genesis)
                 except ConfigurationError as error:
                     self.add("error", str(error).replace(str(file), str(self.home.config_file)))
+        config = None
         with self._noting():
-            self.config = read_config(self.home.config_file, genesis=genesis)
+            self.config = config = read_config(self.home.config_file, genesis=genesis)
         if isinstance(engine := self.settings.get("engine"), str):
             with self._noting("engine"):
                 load_engine(engine)
-                if self.config is not None and self.genesis is not None:
-                    options = self.config.engine_options or {}
+                if config is not None and self.genesis is not None:
+                    options = config.engine_options or {}
                     check_genesis(Genesis("check", self.genesis.validators, engine=engine, engine_options=options))
 
     def _check_addresses(self) -> None:

@@ -6,7 +6,7 @@ import re
 import anyio
 import httpx
 import pytest
-import yaml
+import yaml  # type: ignore[import-untyped]
 from prometheus_client.parser import text_string_to_metric_families
 
 from bftkit import Node

@@ -128,4 +128,5 @@ def test_node_run_exports_traces(monkeypatch, networks):
         network = networks(*CLASS, "--engine=hotstuff", "--empty-block-interval-ms=100", validators=1)
         resource = eventually(lambda: next((each for each, span in list(received) if span.name == "block"), None))
         network.kill()
+    assert resource is not None
     assert (resource["service.name"], resource["service.instance.id"]) == ("bftkit", network.homes[0].name)
