@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import tomllib
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -76,24 +77,26 @@ def add_data(home: Home, directory: str = "chain") -> None:
     (home.data_dir / directory / "blocks.db").touch()
 
 
-def test_a_node_without_data_starts_only_once_for_each_permission(tmp_path):
-    home = Home(tmp_path)
-    add_data(home, "unfinished-restore/chain")
-    assert "has no data" in (pod.obstacle(home, tmp_path) or "")
-    (tmp_path / pod.FIRST_START_FILE).touch()
-    assert pod.obstacle(home, tmp_path) is None
-    add_data(home)
-    assert pod.obstacle(home, tmp_path) is None
-    shutil.rmtree(home.data_dir)
-    assert "has no data" in (pod.obstacle(home, tmp_path) or "")
+def test_a_node_without_data_starts_only_once_for_each_permission():
+    with TemporaryDirectory() as directory:
+        home = Home(directory)
+        add_data(home, "unfinished-restore/chain")
+        assert "has no data" in (pod.obstacle(home, home.path) or "")
+        (home.path / pod.FIRST_START_FILE).touch()
+        assert pod.obstacle(home, home.path) is None
+        add_data(home)
+        assert pod.obstacle(home, home.path) is None
+        shutil.rmtree(home.data_dir)
+        assert "has no data" in (pod.obstacle(home, home.path) or "")
 
 
-def test_a_node_waits_for_a_restore_and_while_it_is_paused(tmp_path):
-    add_data(home := Home(tmp_path))
-    with home.claim():
-        assert "restore" in (pod.obstacle(home, tmp_path) or "")
-    (tmp_path / pod.PAUSED_FILE).touch()
-    assert "paused" in (pod.obstacle(home, tmp_path) or "")
+def test_a_node_waits_for_a_restore_and_while_it_is_paused():
+    with TemporaryDirectory() as directory:
+        add_data(home := Home(directory))
+        with home.claim():
+            assert "restore" in (pod.obstacle(home, home.path) or "")
+        (home.path / pod.PAUSED_FILE).touch()
+        assert "paused" in (pod.obstacle(home, home.path) or "")
 
 
 def test_a_rotated_key_and_a_restarted_genesis_survive_the_next_start(tmp_path, capsys):
