@@ -6,6 +6,7 @@ The files in the home are the only state, and each step is one atomic rename. So
 2. `change_over` keeps node.key as old.key, and renames next.key to node.key, and then next.toml to public.toml.
 
 Each key has its own log of votes, and the next key signs no vote before step 2. So neither key can sign twice.
+A copy of the home may be older than step 2. After a restore from a backup, the next key therefore abstains too.
 """
 
 from collections.abc import Mapping

@@ -5,7 +5,7 @@ from hashlib import sha256
 import anyio
 import pytest
 
-from bftkit.chain import inspect_log, restart_genesis, stage_backup, verify_backup
+from bftkit.chain import admit_next_key, inspect_log, restart_genesis, stage_backup, verify_backup
 from bftkit.errors import ApplicationError, NotReady
 from tests.chain.parts import public_key
 from tests.chain.tools.counting import Counting, Finalizing, running, until
@@ -115,3 +115,22 @@ async def test_a_restored_validator_signs_nothing_until_a_later_epoch(tmp_path):
         await nodes.stop(3)
         await nodes.grow(10)  # needs its votes
         assert verify_backup(await nodes.save(4), nodes.genesis).header.height == 10
+
+
+async def test_a_restored_node_that_changes_over_again_does_not_vote_with_its_next_key(tmp_path):
+    powers, old, new = {1: {public_key(2): 1}}, public_key(1), public_key(2)
+    async with running(tmp_path, [application := Counting(powers=powers)]) as nodes:
+        await nodes.grow(1)
+        await nodes.stop()
+        assert admit_next_key(nodes.config(1), old, new)
+        await nodes.start(2, application, "n1")
+        await nodes.grow(2)
+        path = await nodes.save(2)
+        await nodes.grow(3)
+        await nodes.stop()
+
+        stage_backup(path, nodes.config(1, "new"), old)  # the copy of the home still has both keys
+        assert admit_next_key(nodes.config(1, "new"), old, new)
+        await nodes.start(2, Counting(powers=powers), "new")
+        await nodes.grow(2)
+        assert nodes.validators[2].status().leader is None, "it would certify a second block 3"

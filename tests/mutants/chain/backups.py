@@ -47,6 +47,10 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
     "protocol.consensus.abstention": [
         ("a key may have voted above the barrier", "Abstention.on_barrier", "state.height + 1", "state.height", _LOST),
     ],
+    "storage.store": [
+        ("a next key inherits a lost log", "ChainStore.add_signer", "self.live.lost is not None", "False",
+         _in_a_directory(restoring.test_a_restored_node_that_changes_over_again_does_not_vote_with_its_next_key)),
+    ],
     "tools.staging": [
         ("a restore overwrites no state", "require_no_state", "tip >= genesis.initial_height", "False",
          _in_a_directory(restoring.test_an_application_that_has_a_state_is_not_overwritten)),

@@ -41,7 +41,8 @@ def admit_next_key(config: ValidatorConfig, key: bytes, next_key: bytes) -> bool
     Args:
         config: The node's configuration.
         key: The public key with which the node has run.
-        next_key: A public key that has never voted on this chain, in this or any other directory.
+        next_key: A public key that has never voted on this chain, in this or any other directory. If the node was
+            restored from a backup, the key may have voted in the lost directory, and abstains like the present one.
 
     Returns:
         Whether the next key has the power.

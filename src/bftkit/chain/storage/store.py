@@ -208,9 +208,15 @@ class ChainStore:
         return signers
 
     def add_signer(self, storage: Storage, key: bytes) -> None:
-        """Let a validator's key that has never voted run in this directory, although another key has its log here."""
+        """Let a node's next key run in this directory, although its present key has its log here.
+
+        A restored node may have changed over before it lost its data, so the next key inherits the lost log.
+        """
         if key not in self._signers:
-            self._signers[key] = create_log(storage, self.directory, key, self.state), self.state.height
+            with closing(create_log(storage, self.directory, key, self.state)) as log:
+                if self.live.lost is not None:
+                    log.append(_RECORD_KIND, 0, self._record(self.live.lost))
+                self._signers[key] = log.flush_and_sync(), self.state.height
             self._database.commit({_SIGNERS: _encoded(self._signers)})
             self._database.sync()
 
