@@ -9,8 +9,10 @@ from bftkit.chain.keys import stopped_node
 from bftkit.chain.protocol.consensus.signing import QUESTIONS_PER_TIMEOUT, Signing
 from bftkit.chain.protocol.events import Barrier, Fresh, Sign, Signed, Tick
 from bftkit.chain.protocol.messages import FetchHeight, SignedHeight, Vote
+from bftkit.chain.protocol.records import LostLog
 from bftkit.chain.signer.guard import Guard, write_record
 from bftkit.chain.storage.memory import MemoryStorage
+from bftkit.errors import StorageError
 from bftkit.signatures import SigningKey
 from bftkit.testing.simulator.signing import RealSignatures
 from bftkit.testing.simulator.world import ChainWorld
@@ -118,3 +120,14 @@ def test_an_import_covers_the_open_vote_and_a_late_one_that_the_log_lacks():
     assert lone.accepts(lone.block())
     lone.restart()
     assert stopped_node.last_vote(lone.store) == (2, lone.sent(Vote)[-1].result.hash)
+
+
+def test_an_import_from_a_restored_node_covers_the_votes_of_its_lost_log():
+    lone = Lone()
+    lone.grow()
+    for lost, expected in ((0, (1, lone.state.certificate.result.hash)), (1, (1, bytes(32))), (2, (2, bytes(32)))):
+        lone.store.live.lost = LostLog(lost)
+        assert stopped_node.last_vote(lone.store) == expected
+    lone.store.live.lost = LostLog(None)
+    with pytest.raises(StorageError, match="last vote is unknown"):
+        stopped_node.last_vote(lone.store)

@@ -37,6 +37,8 @@ MUTANTS = mutants_of("signer", "bftkit.chain", {
     ],
     "keys.stopped_node": [
         ("an import covers the open vote", "last_vote", "vote.height >= final.height", "False", _IMPORT),
+        ("an import covers a lost log", "last_vote", "lost.height >= result.height", "False",
+         simulated.test_an_import_from_a_restored_node_covers_the_votes_of_its_lost_log),
     ],
     "protocol.barrier": [
         ("a barrier's question waits for the signer", "Barriers.on_question", "signing.is_guarded", "False", _AFTER),

@@ -6,6 +6,8 @@ from contextlib import closing, contextmanager
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.storage.atomic_write import join
 from bftkit.chain.storage.store import BLOCKS_FILE, ChainStore, directory_of, storage_at
+from bftkit.core.ids import ZERO_DIGEST
+from bftkit.errors import StorageError
 
 
 @contextmanager
@@ -26,10 +28,20 @@ def stopped_store(config: ValidatorConfig, key: bytes) -> Iterator[ChainStore | 
 def last_vote(store: ChainStore) -> tuple[int, bytes]:
     """Return the height and the result's hash of the last vote that may have left a node.
 
-    A late vote for a stored block is not in the log, so the last stored block counts as signed.
+    A late vote for a stored block is not in the log, so the last stored block counts as signed. If a lost log may
+    have had a later vote, the hash is one that no result has.
+
+    Raises:
+        StorageError: The node was restored from a backup, and has not yet learned how far its key may have voted.
     """
     vote, final = store.live.vote, store.state.certificate.result
     result = vote.result if vote is not None and vote.height >= final.height else final
+    if (lost := store.live.lost) is not None:
+        if lost.height is None:
+            text = "the node was restored from a backup, so its key's last vote is unknown"
+            raise StorageError(f"{text}; first run the node until it has caught up with a quorum", store.directory)
+        if lost.height >= result.height:
+            return lost.height, ZERO_DIGEST
     return result.height, result.hash
 
 

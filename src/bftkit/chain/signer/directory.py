@@ -52,7 +52,7 @@ def create_signer(
 
     Raises:
         ConfigurationError: An argument is invalid, or the directory or the URI has another key.
-        StorageError: The node or the signer is running, or neither of them has a record of the key's votes.
+        StorageError: The node or the signer is running, or the key's last vote is unknown.
     """
     check_address(address)
     path = Path(directory)
