@@ -198,5 +198,6 @@ async def test_a_class_whose_time_is_in_the_future_gets_the_true_time(tmp_path):
 
     assert [await count(0), await count(YEAR_S)] == [1, 2]
     assert "--time 2" in str(bftkit("genesis", "restart", home.path, code=1))
+    assert "--time is" in str(bftkit("genesis", "restart", home.path, "--time", "2999-01-01T00:00:00Z", code=1))
     bftkit("genesis", "restart", home.path, "--time", datetime.now(UTC).isoformat())
     assert await count(0) == 3

@@ -19,7 +19,7 @@ from bftkit.ops.home import Home
 from bftkit.plain_file import replace_file
 
 FUTURE_MS = 60_000
-"""How far the last block may be ahead of the clock before a restart needs a new time. The chain waits that long."""
+"""How far the time of the new genesis may be ahead of the clock. The chain waits that long."""
 
 
 @dataclass(frozen=True)
@@ -141,9 +141,10 @@ def _common(made: dict[Home, Genesis]) -> Genesis:
 
 
 def _check_time(genesis: Genesis, *, has_time: bool) -> None:
-    if not has_time and (ahead_ms := genesis.time_ms - int(time.time() * 1_000)) > FUTURE_MS:
+    if (ahead_ms := genesis.time_ms - int(time.time() * 1_000)) > FUTURE_MS:
+        subject = "--time" if has_time else "the last block"
         raise BftkitError(
-            f"the last block is {ahead_ms // 1_000:,} s ahead of this machine's clock, so the chain would stay halted; "
+            f"{subject} is {ahead_ms // 1_000:,} s ahead of this machine's clock, so the chain would stay halted; "
             f"if the clock is right, agree on a time such as --time {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
         )
 
