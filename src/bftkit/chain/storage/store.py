@@ -321,7 +321,7 @@ class ChainStore:
                 self.chunks.clear()
             else:
                 self.chunks.write(output, self.durable_height)
-        self._files.sweep(self.durable_height, lambda height: _block_in(self._database.blob(height)))
+        self._files.sweep(self.durable_height, lambda height: _block_in(self._database.blob(height), height))
         if self._growth > self._growth_limit:
             self._compact()
 
@@ -354,7 +354,7 @@ class ChainStore:
         first_block = max(first_block, self._oldest)  # `_make_room` may have overtaken a queued commit
         while deleted_bytes > 0 and (height := self._oldest) < first_block:
             blob = self._database.blob(height)
-            deleted[height] = block = _block_in(blob)
+            deleted[height] = block = _block_in(blob, height)
             deleted_bytes -= max(MIN_BLOCK_BYTES, len(blob or b"") + (self._files.size(block) if block else 0))
             # A snapshot leaves a gap after the blocks that it replaces.
             following = height + 1 if blob else self._database.next_number(height + 1)
@@ -397,7 +397,7 @@ class ChainStore:
         for height in range(first, min(self.durable_height + 1, first + count)):
             try:
                 blob = self._database.blob(height) or b""
-                final, _ = _decoded(_blocks, blob, f"block {height}")
+                final, _ = _decoded_block(blob, height)
                 room -= len(blob) + self._files.size(final.block)
                 if blocks and room < 0:
                     break
@@ -482,7 +482,7 @@ class ChainStore:
         """Return a block, possibly without its payload, and the state before it, without votes."""
         if not self.first_block <= height <= self.durable_height or not (blob := self._database.blob(height)):
             return None
-        final, before = _decoded(_blocks, blob, f"block {height}")
+        final, before = _decoded_block(blob, height)
         return final, _states.decode(before)
 
     def arguments_of(self, call: Call) -> tuple[Any, ...]:
@@ -507,7 +507,7 @@ def stored_heights(database: Database, genesis: Genesis) -> range:
 
 def stored_block(database: Database, height: int) -> tuple[FinalBlock, ChainState]:
     """Return a block, possibly without its payload, and the state before it, without votes."""
-    final, before = _decoded(_blocks, database.blob(height) or b"", f"block {height}")
+    final, before = _decoded_block(database.blob(height), height)
     return final, _states.decode(before)
 
 
@@ -523,12 +523,20 @@ def _next_step(step_bytes: int) -> int:
     return min(MAX_STEP_BYTES, step_bytes * 3 // 2)
 
 
-def _block_in(blob: bytes | None) -> Block | None:
+def _block_in(blob: bytes | None, height: int) -> Block | None:
     """Return a block as the database has it. A damaged block must not prevent its own pruning."""
     try:
-        return _decoded(_blocks, blob or b"", "a block")[0].block
+        return _decoded_block(blob, height)[0].block
     except StorageError:
         return None
+
+
+def _decoded_block(blob: bytes | None, height: int) -> tuple[FinalBlock, bytes]:
+    """Decode the row of a height. A damaged database may return another row, whose checksum is valid."""
+    found = _decoded(_blocks, blob or b"", f"block {height}")
+    if found[0].block.height != height:
+        raise StorageError(f"block {height} in {BLOCKS_FILE} is missing or damaged", BLOCKS_FILE)
+    return found
 
 
 def _encoded(value: object) -> bytes:

@@ -73,6 +73,8 @@ class ChainNode:
     """Whether the node stays down."""
     may_halt: bool = False
     """Whether such an error is expected. Otherwise it is a violation."""
+    has_damage: bool = False
+    """Whether the disk has silently changed stored data, so that the node may stop with a `StorageError`."""
     key_fails: Callable[[], bool] | None = None
     """Returns whether a request to the key fails. With this or the next two, the key is outside the process."""
     key_us: int | None = None
@@ -225,6 +227,10 @@ class ChainNode:
         try:
             function(*arguments)
         except (SimulatedCrash, StorageError) as error:
+            if isinstance(error, StorageError) and self.has_damage:
+                self.error, self.is_retired = error, True
+                self.crash(CrashMode.KILL)
+                return
             if isinstance(error, StorageError) and not self.disk.failed and self.disk.capacity_bytes is None:
                 raise Violation(f"the store has failed on a healthy disk: {error}") from error
             if isinstance(error, StorageError) and self._store is not None:
