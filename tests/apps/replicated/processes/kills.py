@@ -5,6 +5,9 @@
 Four validators and a full node belong to two accounts. Each round sends SIGKILL to one node, to several or to all, and
 some rounds first freeze a node. Meanwhile, the accounts swap through the engines, exchange a validator for the full
 node, and upgrade the class. With --stale, the readers skip the barrier, so the check must fail.
+
+With --network, each round begins with a fault of the links between the nodes. The clients still reach all nodes.
+With --rolling, the run ends with an orderly restart of one node after another.
 """
 
 import argparse
@@ -14,7 +17,7 @@ import time
 from collections import Counter
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
-from itertools import count, pairwise
+from itertools import count, pairwise, permutations
 from pathlib import Path
 
 import anyio
@@ -24,6 +27,7 @@ from bftkit.apps.replicated import Call, Change, Governance, encode_call
 from bftkit.errors import CallExpired, NotReady, OutcomeUnknown
 from bftkit.testing.linearizability import Model, Operation, check_history
 from tests.apps.replicated.processes.journal import PAGE, Journal, Upgraded, Written
+from tests.apps.replicated.processes.links import Links
 from tests.apps.replicated.processes.nodes import ACCOUNTS, CLERK, KEYS, PATIENCE_S, Layout, Nodes, started
 
 REGISTERS = 3
@@ -31,6 +35,7 @@ MODEL = Model("", lambda state, text: (text or state, state), lambda text, _: te
 """A register. The input is the text that a swap writes, or None for a read. Both return the previous text."""
 CHANGES = "hotstuff", "validators", "raft", "version", "pbft"
 ROUNDS_PER_CHANGE = 4
+LINK_FAULTS = "isolated nodes", "splits", "deaf nodes", "torn connections", "slow networks"
 
 
 @dataclass
@@ -75,10 +80,11 @@ class History:
 class Run:
     """The clients, the governance and the faults of one run."""
 
-    def __init__(self, nodes: Nodes, seed: int, *, stale: bool) -> None:
+    def __init__(self, nodes: Nodes, seed: int, *, stale: bool, rolling: bool) -> None:
         self.nodes, self.history, self.stale = nodes, History(), stale
         self.faults, self.rng = random.Random(seed), random.Random(seed)
         self.rounds, self.is_ending = 0, False
+        self.links, self.rolling = Links(nodes), rolling
 
     # --- Clients ---
 
@@ -196,10 +202,41 @@ class Run:
         goal = len(self.history.places) + 10
         await self.nodes.until(lambda: len(self.history.places) >= goal, "progress")
 
+    async def disturb_links(self, kind: str) -> None:
+        """Inject one fault. The chain must continue during it, unless it is split, and after it."""
+        nodes, links, rng = self.nodes, self.links, self.faults
+        pairs, side = list(permutations(nodes.all, 2)), rng.sample(nodes.all, 2 if kind == "splits" else 1)
+        if kind == "torn connections":
+            links.torn = set(pairs)
+        elif kind == "slow networks":
+            links.delay_s = 0.1
+        else:
+            held, cut = links.held, [(one, other) for one, other in pairs if (one in side) != (other in side)]
+            links.cut = [link for link in cut if kind != "deaf nodes" or link[1] in side]
+            await nodes.until(lambda: links.held > held, "traffic on a cut link")
+        if kind != "splits":
+            await self.progress()
+        await anyio.sleep(rng.uniform(1, 6))
+        links.cut, links.torn, links.delay_s = (), set(), 0.0
+        await nodes.wait_until_current()
+        self.history.counts[kind] += 1
+
+    async def restart_in_turn(self) -> None:
+        """Restart all nodes as for an upgrade of bftkit. The others must serve calls while each is down."""
+        for index in self.nodes.all:
+            await self.nodes.wait_until_current()
+            await self.nodes.stop(index)
+            await self.progress()
+            self.nodes.start(index)
+            self.history.counts["orderly restarts"] += 1
+
     async def disturb(self, rounds: int) -> None:
         nodes, rng, counts = self.nodes, self.faults, self.history.counts
         for self.rounds in range(rounds):
             await self.progress()
+            if nodes.layout.is_proxied:
+                await nodes.wait_until_current()
+                await self.disturb_links(LINK_FAULTS[self.rounds % len(LINK_FAULTS)])
             if self.rounds % 4 == 0:
                 with nodes.frozen(rng.choice(nodes.all)):
                     await self.progress()
@@ -220,8 +257,10 @@ class Run:
 
     async def run(self, rounds: int) -> History:
         nodes, history, urls = self.nodes, self.history, self.nodes.urls
-        await nodes.wait_until_current()
         async with anyio.create_task_group() as followers:
+            if nodes.layout.is_proxied:
+                await self.links.start(followers)
+            await nodes.wait_until_current()
             for index in nodes.all:
                 followers.start_soon(self.follow_events, nodes.client(index, fails_over=True))
             followers.start_soon(self.watch, nodes.client(4, fails_over=True))
@@ -239,6 +278,8 @@ class Run:
                     await self.disturb(rounds)
                     tasks.cancel_scope.deadline = anyio.current_time() + len(CHANGES) * PATIENCE_S
                 assert not tasks.cancel_scope.cancelled_caught, "a change has not taken effect"
+                if self.rolling:
+                    await self.restart_in_turn()
                 await self.progress()
                 self.is_ending = True
             for index in nodes.all:
@@ -254,10 +295,18 @@ class Run:
         return history
 
 
-def kills(rounds: int, *, seed: int = 1, stale: bool = False, home: Path | None = None) -> History:
+def kills(
+    rounds: int,
+    *,
+    seed: int = 1,
+    stale: bool = False,
+    network: bool = False,
+    rolling: bool = False,
+    home: Path | None = None,
+) -> History:
     """Run the nodes and the clients, and return the unchecked history."""
-    with started(Layout(), home) as nodes:
-        return anyio.run(Run(nodes, seed, stale=stale).run, rounds)
+    with started(Layout(is_proxied=network), home) as nodes:
+        return anyio.run(Run(nodes, seed, stale=stale, rolling=rolling).run, rounds)
 
 
 if __name__ == "__main__":
@@ -265,6 +314,8 @@ if __name__ == "__main__":
     parser.add_argument("rounds", type=int)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--stale", action="store_true")
+    parser.add_argument("--network", action="store_true")
+    parser.add_argument("--rolling", action="store_true")
     parser.add_argument("--home", type=Path, help="an empty directory in which the data and the logs stay")
     result = kills(**vars(parser.parse_args()))
     sys.stdout.write(result.summary())

@@ -6,7 +6,8 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -14,6 +15,7 @@ import msgspec
 
 from bftkit import Client, Genesis, Node, SigningKey, ValidatorConfig
 from bftkit.apps.replicated.http import HttpConfig, TokenFile, serve
+from bftkit.chain.network import sockets, tls
 from tests.apps.replicated.processes.journal import Journal, Upgraded
 from tests.house.sources import ROOT
 from tests.ports import choose_ports
@@ -36,6 +38,8 @@ class Layout(msgspec.Struct, frozen=True):
     majority_engines: tuple[str, ...] = ()
     readers: int = 0
     """The number of WebSockets for which each node needs further room."""
+    is_proxied: bool = False
+    """Whether the nodes reach each other only through `Links`."""
 
     @property
     def size(self) -> int:
@@ -58,8 +62,9 @@ class Nodes:
 
     def __init__(self, home: Path, layout: Layout) -> None:
         self.home, self.layout, self.all = home, layout, range(layout.size)
-        self._ports = choose_ports(2 * layout.size)
-        self.urls = [f"http://127.0.0.1:{port}" for port in self._ports[layout.size :]]
+        self.ports = choose_ports(3 * layout.size)
+        """The ports for the peers, then those for HTTP, and then those of the proxies."""
+        self.urls = [f"http://127.0.0.1:{port}" for port in self.ports[layout.size : 2 * layout.size]]
         tokens = TokenFile(home / "tokens.json")
         self.tokens = [tokens.add(each, each, "read", "write", "relay", "govern") for each in ACCOUNTS]
         self.running: dict[int, subprocess.Popen[bytes]] = {}
@@ -68,7 +73,7 @@ class Nodes:
 
     def start(self, *indices: int) -> None:
         for index in indices:
-            arguments = msgspec.json.encode([str(self.home), self.layout, index, self._ports.start, self.version])
+            arguments = msgspec.json.encode([str(self.home), self.layout, index, self.ports.start, self.version])
             with (self.home / f"{index}.log").open("ab") as log:
                 command = [sys.executable, "-m", __name__, arguments.decode()]
                 self.running[index] = subprocess.Popen(
@@ -80,6 +85,16 @@ class Nodes:
             self.running[index].kill()
         for index in indices:
             self.running.pop(index).communicate()
+
+    async def stop(self, index: int) -> None:
+        """Let a node shut down in order."""
+        process = self.running[index]
+        process.stdin.close()
+        with anyio.fail_after(PATIENCE_S):
+            while process.poll() is None:
+                await anyio.sleep(0.02)
+        del self.running[index]
+        assert process.returncode == 0, f"node {index} has not stopped cleanly:\n{self.log(index)[-4_000:]}"
 
     @contextmanager
     def frozen(self, index: int) -> Iterator[None]:
@@ -132,12 +147,23 @@ def started(layout: Layout, home: Path | None = None) -> Iterator[Nodes]:
             nodes.kill(*nodes.running)
 
 
+async def connect_as(index: int, ips: list[str], port: int):
+    """Connect to a proxy, and send it this node's index. All nodes have one IP address, and TLS hides their keys."""
+    client, address = await sockets.connect(ips, port)
+    with suppress(OSError):  # the handshake will report it
+        client.send(bytes([index]))
+    return client, address
+
+
 async def run_node(home: str, layout: Layout, index: int, port: int, version: int) -> None:
-    addresses = [f"127.0.0.1:{port + each}" for each in range(layout.size)]
+    if layout.is_proxied:
+        tls.connect = partial(connect_as, index)
+    addresses = [f"127.0.0.1:{port + 2 * layout.size * layout.is_proxied + each}" for each in range(layout.size)]
     config = ValidatorConfig(
         layout.genesis(),
         Path(home, str(index)),
-        listen=addresses.pop(index),
+        listen=f"127.0.0.1:{port + index}",
+        advertise=addresses.pop(index),
         seeds=addresses,
         allowed_peers=[key.public_key for key in KEYS],
         workers=0,

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from bftkit.testing.linearizability import Operation
 from tests.apps.replicated.processes.journal import Journal, Written
-from tests.apps.replicated.processes.kills import History, kills
+from tests.apps.replicated.processes.kills import LINK_FAULTS, History, kills
 from tests.apps.replicated.processes.nodes import PATIENCE_S, Layout, started
 
 
@@ -15,6 +15,14 @@ from tests.apps.replicated.processes.nodes import PATIENCE_S, Layout, started
 @pytest.mark.network
 def test_the_history_is_linearizable_through_kills_swaps_new_validators_and_an_upgrade():
     kills(2).check()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.network
+@pytest.mark.timeout(1_200)
+def test_the_history_is_linearizable_through_faults_of_the_network_and_a_rolling_restart():
+    kills(len(LINK_FAULTS), network=True, rolling=True).check()
 
 
 @pytest.mark.processes
