@@ -6,7 +6,7 @@ import os
 import platform
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -17,6 +17,7 @@ from bftkit.platform import (
     allowed_cores,
     cpu_limit,
     cpu_model,
+    cpu_seconds,
     file_system,
     memory_and_load,
     other_cpu_seconds,
@@ -43,12 +44,20 @@ The bftkit version may differ.
 class OtherLoad:
     """Measures the CPU time that goes to anything but this process and its descendants."""
 
-    def __init__(self) -> None:
-        self._began, self._before = time.monotonic(), other_cpu_seconds()
+    def __init__(self, pids: Sequence[int] = ()) -> None:
+        """Also leave out the given processes with their descendants, unless they are descendants of this process."""
+        import psutil
+
+        own = {each.pid for each in psutil.Process().children(recursive=True)} | {os.getpid()}
+        self._pids = [pid for pid in pids if pid not in own]
+        self._began, self._before = time.monotonic(), self._seconds()
+
+    def _seconds(self) -> float:
+        return other_cpu_seconds() - sum(cpu_seconds(pid) or 0 for pid in self._pids)
 
     def share(self) -> float:
         """Return the share of the allowed cores that was taken since this object was created, from 0 to 1."""
-        taken = other_cpu_seconds() - self._before
+        taken = self._seconds() - self._before
         return min(1.0, max(0.0, taken / (time.monotonic() - self._began) / allowed_cores()))
 
 

@@ -15,7 +15,8 @@ from bftkit.bench.percentiles import Latency
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
-Mode = Literal["real", "simulated"]
+Mode = Literal["real", "simulated", "running"]
+"""Whether a run has its own processes, uses virtual time, or loads a chain that was already running."""
 FAILED_SWAP = "failed swap"
 """The `RunEvent.kind` of a hot swap that did not complete."""
 MAX_REASONS = 100
@@ -136,8 +137,8 @@ class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
     """Those that were answered, but are missing from the chain's state."""
     duplicated: int
     """Those that the state counts more than once."""
-    equal_state: bool
-    """Whether all validators have the same app hash."""
+    equal_state: bool | None
+    """Whether all validators have the same app hash, or None if nothing was checked."""
     unknown: int = 0
     """Those that got no reply, and may or may not be final."""
     wrong_answers: int = 0
@@ -146,7 +147,7 @@ class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_safe(self) -> bool:
         """Whether the check found no safety violation. An unknown outcome is not a violation."""
-        return not self.lost and not self.duplicated and not self.wrong_answers and self.equal_state
+        return not self.lost and not self.duplicated and not self.wrong_answers and self.equal_state is not False
 
 
 class Run(CheckedResult, frozen=True, kw_only=True):

@@ -24,6 +24,7 @@ from bftkit.extras import missing_extra
 if TYPE_CHECKING:
     from bftkit.apps.replicated.model.machine import TypedMachine
 
+T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 PLAIN_WIDTH = 80
@@ -370,7 +371,12 @@ def lines_of(file: Path) -> list[tuple[str, str]]:
 
 
 def encode_lines(application: "TypedMachine", lines: Sequence[tuple[str, str]], numbers: int) -> list[bytes]:
-    """Encode the output of `lines_of` as commands, splitting each line as a shell would.
+    """Encode the output of `lines_of` as commands of a class, as `expand_lines` does."""
+    return expand_lines(lines, numbers, lambda words: to_command(application, words))
+
+
+def expand_lines(lines: Sequence[tuple[str, str]], numbers: int, encode: Callable[[list[str]], T]) -> list[T]:
+    """Split each line from `lines_of` as a shell would, and encode its words.
 
     If any line contains {n}, all lines are repeated `numbers` times with a counter in place of {n}.
 
@@ -386,7 +392,7 @@ def encode_lines(application: "TypedMachine", lines: Sequence[tuple[str, str]], 
     commands = []
     for number, (place, line) in product(range(rounds), lines):
         try:
-            commands.append(to_command(application, shlex.split(line.replace("{n}", str(number)))))
-        except (ValueError, Rejected) as error:
+            commands.append(encode(shlex.split(line.replace("{n}", str(number)))))
+        except (ValueError, Rejected, ConfigurationError) as error:
             raise ConfigurationError(f"{place}: {error}") from error
     return commands

@@ -15,8 +15,8 @@ from bftkit.bench.load.window import Batching, Timeline, Window
 from bftkit.bench.results import CheckedResult
 
 
-class Clock(Protocol):
-    """Real or virtual time in seconds, with the loop that runs everything that is scheduled in it."""
+class Timers(Protocol):
+    """Real or virtual time in seconds."""
 
     def now(self) -> float:
         """Return the current time."""
@@ -25,6 +25,10 @@ class Clock(Protocol):
     def after(self, seconds: float, function: Callable[..., None], *arguments: Any) -> None:
         """Schedule a call of a function."""
         ...
+
+
+class Clock(Timers, Protocol):
+    """Timers with the loop that runs them."""
 
     def wait(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
         """Run the loop for a while, and return whether it has stopped early because a condition came true."""
@@ -41,7 +45,7 @@ class Load:
         submit: Sends a call. `on_replies` must follow.
     """
 
-    def __init__(self, clock: Clock, batching: Batching, rate: float | None, submit: Callable[[Call], None]) -> None:
+    def __init__(self, clock: Timers, batching: Batching, rate: float | None, submit: Callable[[Call], None]) -> None:
         self._clock, self._batching, self._submit = clock, batching, submit
         self._due_times = DueTimes(batching.payloads_per_call / rate) if rate else None
         self.streams: list[int] = []

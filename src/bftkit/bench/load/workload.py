@@ -1,6 +1,7 @@
-"""The settings of a load on a replicated class, and the calls that a user's class generates for itself."""
+"""The settings of a load on a replicated class, and the calls from a script or from the class's samplers."""
 
 from collections.abc import Callable
+from itertools import cycle
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -55,16 +56,34 @@ class Ycsb(msgspec.Struct, frozen=True):
         return f"{self.name} ({self.records:,} records, {self.keys})"
 
 
+class Script(msgspec.Struct, frozen=True):
+    """Calls that the user has written, which are sent in a loop."""
+
+    calls: tuple[tuple[str, bool, bytes], ...]
+    """For each call, the name of its method, whether it is a query, and its encoding."""
+    description: str
+    """Identifies the calls in a report."""
+
+    def __str__(self) -> str:
+        return self.description
+
+
 class OwnClass(msgspec.Struct, frozen=True):
-    """A user's class, with calls from its samplers."""
+    """A user's class, with calls from a script or from its samplers."""
 
     application: str
     queries: float = 0
     """The percentage of the calls that are queries."""
     genesis_arguments: dict[str, Any] = {}
+    script: Script | None = None
+
+    def load(self) -> "SampledLoad | ScriptedLoad":
+        """Return the source of the calls, with the errors of `SampledLoad`."""
+        return SampledLoad(self) if self.script is None else ScriptedLoad(self.script)
 
     def __str__(self) -> str:
-        parts = [f"{self.queries:g}% queries", *(f"{name}={value}" for name, value in self.genesis_arguments.items())]
+        calls = str(self.script or f"{self.queries:g}% queries")
+        parts = [calls, *(f"{name}={value}" for name, value in self.genesis_arguments.items())]
         return f"{self.application} ({', '.join(parts)})"
 
 
@@ -76,7 +95,31 @@ class _SmallNumbers(Random):
         return super().randint(low, high) if low <= high else super().randint(a, b)
 
 
-class SampledLoad:
+class _OwnLoad:
+    """What the loads on a user's class have in common."""
+
+    async def load(self, target: Target) -> None:
+        """Do nothing: `@genesis` makes the first state."""
+
+    async def verdict(self, target: Target) -> dict[str, int]:
+        """Return no findings, because only the class's author knows what its state should be."""
+        return {"lost": 0, "duplicated": 0}
+
+
+class ScriptedLoad(_OwnLoad):
+    """Starts the calls of a `Script` in order. With several callers, they may run in another order."""
+
+    def __init__(self, script: Script) -> None:
+        self._calls = cycle(script.calls)
+
+    async def execute(self, target: Target) -> str:
+        """Make one call, and return the name of its method."""
+        name, is_query, call = next(self._calls)
+        await (target.query if is_query else target.submit)(call)
+        return name
+
+
+class SampledLoad(_OwnLoad):
     """Makes the calls of an `OwnClass`, the same ones in each run. Without a sampler, their arguments are random.
 
     Raises:
@@ -108,16 +151,9 @@ class SampledLoad:
             raise ConfigurationError(f"@sample_{kind} of {name} must return `encode_call` of a {kind}: {call!r:.80}")
         return procedure.name, call
 
-    async def load(self, target: Target) -> None:
-        """Do nothing: `@genesis` makes the first state."""
-
     async def execute(self, target: Target) -> str:
         """Make one call, and return the name of its method."""
         is_query = 100 * self._choice.random() < self._settings.queries
         name, call = self._sample(is_query=is_query)
         await (target.query if is_query else target.submit)(call)
         return name
-
-    async def verdict(self, target: Target) -> dict[str, int]:
-        """Return no findings, because only the class's author knows what its state should be."""
-        return {"lost": 0, "duplicated": 0}

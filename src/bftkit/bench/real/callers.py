@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from itertools import cycle
 from math import inf
+from time import monotonic
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -14,9 +15,9 @@ from bftkit.apps.replicated.client.client import Client as HttpClient
 from bftkit.apps.replicated.node.transaction import LanePool
 from bftkit.bench.application import Call
 from bftkit.bench.experiment.runner import TIMEOUT_S
-from bftkit.bench.load.workload import OwnClass, SampledLoad, Ycsb
+from bftkit.bench.load.workload import OwnClass, SampledLoad, ScriptedLoad, Ycsb
 from bftkit.bench.load.ycsb import YcsbLoad
-from bftkit.bench.percentiles import Histogram
+from bftkit.bench.percentiles import Histogram, percentiles
 from bftkit.bench.real.client import Client
 from bftkit.bench.real.messages import HOST
 from bftkit.bench.real.node import write_workload
@@ -30,29 +31,33 @@ LIFETIME_S = 3_000
 """A call must outlast any fault, or its outcome could remain unknown."""
 CLOSE_S = 2.0
 """How long the cleanup waits for a task. Ctrl-C can interrupt the loop where it loses a task's wake-up."""
+CALL_ERRORS = (ClientError, TransactionRejected, ValueError)
+"""The failures of a call that end a run."""
+
+Workload = YcsbLoad | SampledLoad | ScriptedLoad
 
 
 class Nodes:
     """A `Target` that spreads its calls evenly over the nodes, and repeats a call after each timeout."""
 
     def __init__(self, clients: Sequence[HttpClient]) -> None:
-        self._clients, self._lanes = cycle(clients), LanePool()
+        self._clients = cycle([(each, LanePool()) for each in clients])  # lanes belong to a client's account
         self.results: int = 0
         """The number of calls that have returned."""
         self.timeouts: int = 0
 
     async def submit(self, command: bytes) -> bytes:
         """Return the result of a command, which runs at most once."""
-        client = next(self._clients)
-        call = self._lanes.new_call(command, client.now_ms(), LIFETIME_S)
+        client, lanes = next(self._clients)
+        call = lanes.new_call(command, client.now_ms(), LIFETIME_S)
         try:
             return await self._until_answered(partial(client.submit_call, call))
         finally:  # any outcome other than a result ends the run
-            self._lanes.release(call)
+            lanes.release(call)
 
     async def query(self, request: bytes) -> bytes:
         """Return the answer to a query."""
-        return await self._until_answered(partial(next(self._clients).query, request))
+        return await self._until_answered(partial(next(self._clients)[0].query, request))
 
     async def _until_answered(self, send: Callable[[], Awaitable[bytes]]) -> bytes:
         while True:
@@ -68,6 +73,45 @@ class Nodes:
                 return result
 
 
+class Ledger:
+    """Makes a workload's calls, and records their outcomes and their latencies by operation."""
+
+    def __init__(self, workload: Workload, nodes: Nodes) -> None:
+        self._workload, self._nodes = workload, nodes
+        self._outcomes, self._began = Outcomes(), inf
+        self._latencies_us: dict[str, Histogram] = defaultdict(Histogram)
+
+    def measure(self) -> None:
+        """Discard the outcomes of the warm-up, and start recording latencies."""
+        self._outcomes, self._began, self._nodes.timeouts = Outcomes(), monotonic(), 0
+
+    async def execute(self, due: float) -> None:
+        """Make the next call, which was due at the given monotonic time."""
+        try:
+            operation = await self._workload.execute(self._nodes)
+        except Rejected as error:
+            self._outcomes.rejected += 1
+            self._outcomes.add_reason(f"rejected: {error}")
+        except CommandFailed as error:
+            self._outcomes.failed += 1
+            self._outcomes.add_reason(f"failed with {error.kind}")
+        else:
+            self._outcomes.succeeded += 1
+            if due >= self._began:
+                self._latencies_us[operation].record(round((monotonic() - due) * 1e6))
+
+    def figures(self, advice: str) -> dict[str, Any]:
+        """Return the fields of `Run` for the calls since `measure`. If none has succeeded, raise NotReady."""
+        outcomes = replace(self._outcomes, timeouts=self._nodes.timeouts)
+        if outcomes.reasons and not outcomes.succeeded:
+            raise NotReady(
+                f"none of the {outcomes.rejected + outcomes.failed:,} measured calls succeeded, so there is no "
+                f"throughput to report ({outcomes.commonest()}); {advice}"
+            )
+        operations = {name: percentiles(each) for name, each in sorted(self._latencies_us.items())}
+        return {"outcomes": outcomes, "operations": operations}
+
+
 class Callers(Client):
     """A `Client` that makes a workload's calls over HTTP, in an event loop that runs whenever the clock waits.
 
@@ -75,23 +119,19 @@ class Callers(Client):
     """
 
     def __init__(self, testnet: Testnet, workload: Ycsb | OwnClass) -> None:
-        self.workload: YcsbLoad | SampledLoad = (
-            YcsbLoad(workload) if isinstance(workload, Ycsb) else SampledLoad(workload)
-        )
+        self.workload: Workload = YcsbLoad(workload) if isinstance(workload, Ycsb) else workload.load()
         super().__init__(testnet, 0)
         self._token = write_workload(testnet.directory, workload)
         self._loop, self._clients = asyncio.new_event_loop(), list[HttpClient]()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._error: BaseException | None = None
-        self._outcomes, self._began = Outcomes(), inf
-        self.latencies_us: dict[str, Histogram] = defaultdict(Histogram)
-        """The latency of the successful calls that were due after `measure`, by operation."""
 
     def open(self) -> None:
         """Open two clients for each node, for 200 calls in flight. They use the other nodes while theirs fails."""
         urls = [f"http://{HOST}:{port}" for port in self._testnet.http_ports]
         self._clients += (HttpClient(urls[at:] + urls[:at], self._token) for at in [*range(len(urls))] * 2)
         self.nodes: Nodes = Nodes(self._clients)
+        self.ledger: Ledger = Ledger(self.workload, self.nodes)
         for client in self._clients:
             self.complete(client.__aenter__())
 
@@ -127,27 +167,8 @@ class Callers(Client):
         """Start the workload's next call."""
         self._start(self._execute(call))
 
-    def measure(self) -> None:
-        """Discard the outcomes of the warm-up, and start recording latencies."""
-        self._outcomes, self._began, self.nodes.timeouts = Outcomes(), self.now(), 0
-
-    def outcomes(self) -> Outcomes:
-        """Return what has become of the calls since `measure`."""
-        return replace(self._outcomes, timeouts=self.nodes.timeouts)
-
     async def _execute(self, call: Call) -> None:
-        try:
-            operation = await self.workload.execute(self.nodes)
-        except Rejected as error:
-            self._outcomes.rejected += 1
-            self._outcomes.add_reason(f"rejected: {error}")
-        except CommandFailed as error:
-            self._outcomes.failed += 1
-            self._outcomes.add_reason(f"failed with {error.kind}")
-        else:
-            self._outcomes.succeeded += 1
-            if (due := self._load.in_flight[call]) >= self._began:
-                self.latencies_us[operation].record(round((self.now() - due) * 1e6))
+        await self.ledger.execute(self._load.in_flight[call])
         self._load.on_replies([call])
 
     def _resend(self) -> bytes:
@@ -170,7 +191,7 @@ class Callers(Client):
 
     def _poll(self, seconds: float) -> None:
         self._run_loop(seconds)
-        if isinstance(self._error, ClientError | TransactionRejected | ValueError):
+        if isinstance(self._error, CALL_ERRORS):
             raise NotReady(f"a call has ended the run: {self._error}") from self._error
         if self._error is not None:
             raise self._error

@@ -226,7 +226,7 @@ class ClassRun(RealRun):
         self._client.complete(self._client.workload.load(self._client.nodes))
 
     def _costs(self, seconds: float) -> dict[str, Any]:
-        self._client.measure()
+        self._client.ledger.measure()
         return super()._costs(seconds) | {"payloads_per_block": None}
 
     def _is_settled(self) -> bool:
@@ -242,16 +242,9 @@ class ClassRun(RealRun):
         return min(heights) >= self._last_height
 
     def _verdict(self) -> dict[str, Any]:
-        client, outcomes = self._client, self._client.outcomes()
-        if outcomes.reasons and not outcomes.succeeded:
-            raise NotReady(
-                f"none of the {outcomes.rejected + outcomes.failed:,} measured calls succeeded, so there is no "
-                f"throughput to report ({outcomes.commonest()}); give the class a @sample_command with calls that it "
-                "accepts"
-            )
+        client = self._client
         return {
-            "outcomes": outcomes,
-            "operations": {name: percentiles(each) for name, each in sorted(client.latencies_us.items())},
+            **client.ledger.figures("give the class a @sample_command with calls that it accepts, or use --command"),
             "equal_state": self._is_settled(),
             "unknown": len(self._load.in_flight),
             **client.complete(client.workload.verdict(client.nodes)),

@@ -153,6 +153,8 @@ def notes_of(result: Runs) -> Iterator[str]:
 
 
 def _load_note(run: Run) -> str:
+    if run.mode == "running":
+        return "a payload is one call of the class; the figures include the Python client and the way to the nodes"
     if run.workload:
         return (
             "a payload is one call of the class; the figures include the Python client, HTTP without TLS, the nodes' "
@@ -219,7 +221,8 @@ def runs_table(runs: Sequence[Run]) -> ReportTable:
     columns |= _latency_columns(runs)
     if runs[0].mode == "simulated" and any(run.link_delays for run in runs):
         columns["link delays"] = [DELAYS.text(run.link_delays) for run in runs]
-    columns["safe"] = ["yes" if run.is_safe else "NO" for run in runs]
+    if runs[0].equal_state is not None:
+        columns["safe"] = ["yes" if run.is_safe else "NO" for run in runs]
     return _by_run(runs, columns)
 
 
@@ -327,7 +330,8 @@ def csv_of(result: Runs) -> str:
 
 
 def _run_rows(run: Run) -> Iterator[dict[str, Any]]:
-    checks = {"safe": run.is_safe, "warnings": " ".join(run.warnings), "fewest_run_samples": run.latency_ms.samples}
+    is_safe = None if run.equal_state is None else run.is_safe
+    checks = {"safe": is_safe, "warnings": " ".join(run.warnings), "fewest_run_samples": run.latency_ms.samples}
     events = dict(enumerate(run.spread.events if run.spread else []))
     for at, timeline in enumerate((run.spread.timelines if run.spread else []) or [run.timeline]):
         whole = {

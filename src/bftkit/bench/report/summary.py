@@ -40,7 +40,7 @@ def median_run(repeats: Sequence[Run]) -> Run:
         unknown=sum(run.unknown for run in repeats),
         wrong_answers=sum(run.wrong_answers for run in repeats),
         outcomes=middle.outcomes and _total([run.outcomes for run in repeats if run.outcomes]),
-        equal_state=all(run.equal_state for run in repeats),
+        equal_state=middle.equal_state and all(run.equal_state for run in repeats),
         latency_ms=replace(middle.latency_ms, samples=min(run.latency_ms.samples for run in repeats)),
         warnings=[each for each in Caveat if any(each in _warnings(run) for run in repeats)],
         other_cpu_share=max((run.other_cpu_share for run in repeats if run.other_cpu_share is not None), default=None),

@@ -28,7 +28,8 @@ SHORTEST_PAYLOAD = 16
 """A call needs room for its two numbers, and for a byte that an equivocating validator changes."""
 SET_BY_CALLERS = ("--outstanding", "--envelope")
 
-ONLY_TYPED = ("--html", "--plots", "--csv", "--json", "--save", "--dask", "--application")
+ONLY_TYPED = {"--html", "--plots", "--csv", "--json", "--save", "--dask", "--application", "--command", "--commands"}
+ONLY_TYPED |= {"--home", "--url", "--token-file", "--tls-ca", "--tls-certificate"}
 """What a file from someone else must not decide."""
 REPLACES: dict[str, tuple[str, ...]] = {
     "--network": ("--regions", "--link-ms", "--link-mbit"),

@@ -11,6 +11,7 @@ import rich_click as click
 from bftkit.cli.bench.experiment import ExperimentCommand, axes_of, experiment_options, plans_from
 from bftkit.cli.bench.options import directory_option, listed
 from bftkit.cli.bench.output import Output, output_options, repeating_command
+from bftkit.cli.bench.running import ACCESS, CALLERS, measure_chain, running_options, script_of
 from bftkit.cli.options import Number, genesis_argument_option, print_progress, refuse_options
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option
@@ -19,9 +20,6 @@ from bftkit.extras import missing_extra
 
 if TYPE_CHECKING:
     from bftkit.bench.load.workload import OwnClass, Ycsb
-
-CALLERS = 64
-"""The default number of calls in flight to a replicated class."""
 
 
 @click.command("run", cls=ExperimentCommand)
@@ -53,7 +51,9 @@ CALLERS = 64
     help="How --workload chooses keys: zipfian, uniform or latest. The default is latest for ycsb-d, else zipfian.",
 )
 @click.option(
-    "--application", metavar="MODULE:CLASS", help="Load your replicated class over HTTP, with calls from its samplers."
+    "--application",
+    metavar="MODULE:CLASS",
+    help="Load your replicated class over HTTP, with its samplers or --command.",
 )
 @click.option(
     "--queries",
@@ -64,6 +64,7 @@ CALLERS = 64
     help="The percentage of the calls to --application that are queries.",
 )
 @genesis_argument_option
+@running_options
 @directory_option
 @dask_option
 @output_options
@@ -77,10 +78,17 @@ def run(
 
     With --workload or --application, the validators run a replicated class, and the Python client calls it over HTTP.
     A payload is then one call, and there are 64 --callers by default.
+
+    With --home or --url, no validator is started: the calls of --command or --commands go to a running chain of a
+    class, and change its state.
     """
     from bftkit.bench.plan import RunPlan
     from bftkit.bench.sweep import Measurement, Sweep, axis, environment_of_workers, notes_on
 
+    if given["home"] or given["urls"]:
+        with ends_on_signals():
+            return output.write(measure_chain(given, repeat))
+    refuse_options(ACCESS, "needs --home or --url")
     if (workloads := _workloads(given)) and not (given["callers"] or given["outstanding"] or given["rate"]):
         given["outstanding"] = [CALLERS]
     axes = [*axes_of(given), axis("workers", given["workers"]), axis("workload", workloads)]
@@ -104,12 +112,13 @@ def run(
 
 def _workloads(given: Mapping[str, Any]) -> "list[Ycsb | OwnClass]":
     """Return the loads for a replicated class, if any, after checking all that needs no process."""
-    from bftkit.bench.load.workload import OwnClass, SampledLoad, Ycsb
+    from bftkit.bench.load.workload import OwnClass, Ycsb
 
     if not given["workload"]:
         refuse_options(["--records", "--distribution"], "needs --workload")
     if not given["application"]:
         refuse_options(["--queries", "--genesis-argument"], "needs --application")
+        refuse_options(["--command", "--commands"], "needs --application, --home or --url")
         if not given["workload"]:
             return []
     refuse_options(["--payload", "--envelope"], "does not apply to a replicated class, whose calls are sent one by one")
@@ -120,7 +129,16 @@ def _workloads(given: Mapping[str, Any]) -> "list[Ycsb | OwnClass]":
         chosen = product(given["workload"], given["records"], given["distribution"] or [None])
         return [Ycsb(*each) for each in chosen]
     refuse_options(["--workload"], "cannot be combined with --application")
+    if given["lines"] or given["file"]:
+        from bftkit.apps.replicated.client.described import Method
+        from bftkit.apps.replicated.loading import load_application
+
+        refuse_options(["--queries"], "does not apply to given calls, which may include queries")
+        interface = load_application(given["application"]).interface
+        procedures = (*interface.commands.procedures, *interface.queries.procedures)
+        methods = {each.name: Method(each.name, each.schema) for each in procedures if not each.is_internal}
+        return [OwnClass(given["application"], 0, given["genesis_arguments"], script_of(given, methods))]
     own = [OwnClass(given["application"], share, given["genesis_arguments"]) for share in given["queries"]]
     for each in own:
-        SampledLoad(each)
+        each.load()
     return [*own]

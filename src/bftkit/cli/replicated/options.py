@@ -21,6 +21,24 @@ if TYPE_CHECKING:
 
 TOKEN_VARIABLE = "BFTKIT_TOKEN"
 
+ACCESS_OPTIONS = (
+    click.option(
+        "--token-file",
+        type=EXISTING_FILE,
+        help=f"A file with the token. The default is ${TOKEN_VARIABLE}, and then the token of the home's operator.",
+    ),
+    click.option("--tls-ca", type=EXISTING_FILE, help="The authorities to trust instead of the system's."),
+    click.option("--tls-certificate", type=EXISTING_FILE, help="A client certificate with its key, in PEM."),
+    click.option(
+        "--timeout",
+        type=Number(min=0, min_open=True),
+        default=30,
+        show_default=True,
+        help="How long to wait for each answer, in seconds.",
+    ),
+)
+"""The options of a `Target` other than its place."""
+
 
 def target_options(function: F) -> F:
     """Add `--json`, and the options from which a `Target` is made."""
@@ -32,20 +50,7 @@ def target_options(function: F) -> F:
             help="A node's home, or a local network. The default is $BFTKIT_HOME or the working directory.",
         ),
         click.option("--url", "urls", multiple=True, help="A node's API, instead of a home. May be repeated."),
-        click.option(
-            "--token-file",
-            type=EXISTING_FILE,
-            help=f"A file with the token. The default is ${TOKEN_VARIABLE}, and then the token of the home's operator.",
-        ),
-        click.option("--tls-ca", type=EXISTING_FILE, help="The authorities to trust instead of the system's."),
-        click.option("--tls-certificate", type=EXISTING_FILE, help="A client certificate with its key, in PEM."),
-        click.option(
-            "--timeout",
-            type=Number(min=0, min_open=True),
-            default=30,
-            show_default=True,
-            help="How long to wait for each answer, in seconds.",
-        ),
+        *ACCESS_OPTIONS,
         json_option,
     ]
     return add_options(function, options)

@@ -33,6 +33,11 @@ class _Unsuspended(Client):
         self._starting = threading.Lock()
         return super()._begin()
 
+    def twin(self, first: int) -> Client:
+        """Return an asynchronous client with the same settings, which starts at the URL with the given index."""
+        urls, options = self._route.urls, dict[str, Any](key=self._key, account=self._account, tls=self._tls)
+        return Client(urls[first:] + urls[:first], self._token, genesis_hash=self._genesis_hash or None, **options)
+
     def background(self) -> Background:
         """Return the event loop for locks and jobs, which starts at its first use, or raise NotReady."""
         if self._open is not None:
@@ -41,9 +46,7 @@ class _Unsuspended(Client):
             if self._open is None:
                 raise closed()
             if self._background is None:
-                options: dict[str, Any] = {"key": self._key, "account": self._account, "tls": self._tls}
-                twin = Client(self._route.urls, self._token, genesis_hash=self._genesis_hash or None, **options)
-                self._background = Background(twin)
+                self._background = Background(self.twin(0))
             return self._background
 
     async def __aexit__(self, *_: object) -> None:

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from bftkit.apps.replicated.client.blocking import BlockingClient, _finish, _iterate
+from bftkit.apps.replicated.client.client import Client
 from bftkit.apps.replicated.client.connections import Request
 from bftkit.apps.replicated.execution.lanes import PERIOD_MS, Call
 from bftkit.apps.replicated.execution.results import value_of
@@ -106,6 +107,10 @@ class DescribedClient(BlockingClient):
     def prove(self, request: ProofRequest, timeout: float) -> Proof:
         """Get an unverified proof, as `Client.prove` does."""
         return _finish(self._client.prove(request, timeout=timeout))
+
+    def asynchronous(self) -> list[Client]:
+        """Return one new asynchronous client for each URL, which uses the other URLs only while its own fails."""
+        return [self._client.twin(first) for first in range(len(self._client._route.urls))]
 
     def new_key(self) -> str:
         """Return a random idempotency key that contains the time."""
