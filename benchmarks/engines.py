@@ -1,26 +1,26 @@
-"""Simulate the benchmarks for the pages about engines and throughput, and regenerate their tables and figures.
+"""Run the benchmarks for the pages about engines and throughput, and regenerate their tables and figures.
 
 `python -m benchmarks.engines tables figures` gives the same results on every machine, and takes a few minutes. You can
 also name individual series or built-in experiments.
+
+`python -m benchmarks.engines real` measures real processes, and needs an idle machine for about ten minutes. A page
+shows that table if it has the marker `<!-- benchmarks.engines: real -->`.
 """
 
 import argparse
 import re
-import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from benchmarks.networks import bench, caveats, measured
 from bftkit import load_engine
 from bftkit.bench.report.plots import plots_of
 from bftkit.bench.results import Run, Runs
 from bftkit.cli.bench.experiment import CLASSICS
-
-T = TypeVar("T")
 
 SAVED = Path(__file__).with_suffix(".json")
 DOCS = Path(__file__).parents[1] / "docs"
@@ -36,23 +36,16 @@ SERIES = {
     "large": f"{ALL} --validators 100 --callers 1 --seconds 1",
 }
 """The options of `bftkit bench simulate` for each series."""
+REAL = {
+    "loaded": f"{ALL} --seconds 3 --repeat 5",
+    "alone": f"{ALL} --callers 1 --seconds 3 --repeat 5",
+    "distant": f"{ALL} --link-ms 50 --callers 1 --seconds 10",
+}
+"""Likewise for `bftkit bench run`."""
 
 
 def saved() -> dict[str, Runs]:
     return msgspec.json.decode(SAVED.read_bytes(), type=dict[str, Runs])
-
-
-def measure(arguments: str) -> Runs:
-    """Run `bftkit bench simulate`."""
-    command = [sys.executable, "-m", "bftkit", "bench", "simulate", *arguments.split(), "--json"]
-    return msgspec.json.decode(subprocess.check_output(command), type=Runs)
-
-
-def measured(figure: T | None) -> T:
-    """Return a metric's value, or exit if it was not measured."""
-    if figure is None:
-        raise SystemExit("a required metric was not measured; use a longer run")
-    return figure
 
 
 def _table(title: str, *rows: Sequence[str]) -> str:
@@ -65,9 +58,19 @@ def tables(found: dict[str, Runs]) -> dict[str, str]:
     """Return the tables of both pages by name."""
 
     def row(series: str, label: str, figure: Callable[[Run], float | None]) -> list[str]:
+        label += caveats(*found[series].runs)
         return [label, *(f"{float(f'{measured(figure(run)):.3g}'):,.10g}" for run in found[series].runs)]
 
-    return {
+    real = {}
+    if REAL.keys() <= found.keys():
+        real["real"] = _table(
+            "real processes, four validators",
+            row("loaded", "payloads per second, 6,400 in flight", lambda run: run.throughput_tx_s),
+            row("alone", "one caller: median latency, ms", lambda run: run.latency_ms.p50),
+            row("alone", "one caller: CPU time of all validators, ms", lambda run: run.cpu_s_per_1000_tx),
+            row("distant", "links of 50 ms: median latency in message delays", lambda run: run.link_delays),
+        )
+    return real | {
         "delays": _table(
             "simulated, median latency in message delays",
             row("sparse", "a call to an idle chain", lambda run: run.link_delays),
@@ -97,12 +100,14 @@ def filled(page: Path, found: dict[str, Runs]) -> str:
 
 
 def main() -> int:
-    groups = {"tables": [*SERIES], "figures": [*CLASSICS], "pages": []}
+    groups = {"tables": [*SERIES], "figures": [*CLASSICS], "real": [*REAL], "pages": []}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("names", nargs="+", choices=[*groups, *SERIES, *CLASSICS])
+    parser.add_argument("names", nargs="+", choices=[*groups, *SERIES, *REAL, *CLASSICS])
     found = saved()
     for name in [name for given in parser.parse_args().names for name in groups.get(given, [given])]:
-        result = measure(SERIES.get(name, name))
+        result = (
+            bench("run", *REAL[name].split()) if name in REAL else bench("simulate", *SERIES.get(name, name).split())
+        )
         if name in CLASSICS:
             (DOCS / "_static" / f"{name}.svg").write_bytes(plots_of(result)[0].render("svg"))
         else:

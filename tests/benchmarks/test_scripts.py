@@ -7,8 +7,11 @@ import sys
 import anyio
 import pytest
 
-from benchmarks import engines, event_readers, large_state, storage
+from benchmarks import ablation, engines, event_readers, large_state, networks, storage
+from bftkit.bench.results import Runs
 from bftkit.cli.main import FINE
+from tests.bench.report.measured import made_up
+from tests.cli.bench.test_run import MEASURED
 from tests.house.sources import ROOT
 
 
@@ -17,6 +20,28 @@ def test_the_engine_tables_match_the_saved_results(page):
     text = page.read_text(encoding="utf-8")
     assert engines.TABLE.search(text)
     assert text == engines.filled(page, engines.saved())
+
+
+def run_with(speed, **more):
+    figures = {"throughput_tx_s": speed, "cpu_s_per_1000_tx": 100 / speed, "link_delays": 6}
+    return made_up(
+        **MEASURED | {"engine": "pbft", "validators": 4, "payload_bytes": 128, "outstanding": 1} | figures | more
+    )
+
+
+def test_the_table_of_real_processes_keeps_its_warnings():
+    runs = Runs(mode="real", runs=[run_with(1234), run_with(20, warnings=["busy_machine"]), run_with(30)])
+    table = engines.tables(engines.saved() | dict.fromkeys(engines.REAL, runs))["real"]
+    assert "in flight (busy_machine) | 1,230 | 20 | 30 |" in table
+
+
+def test_the_ablation_compares_a_variant_with_its_neighbours():
+    rows = ablation.rows_of(["fsync", "tls"], [*map(run_with, [100, 300, 200, 150, 100])])
+    assert [row[1] for row in rows] == ["100", "2.00 times", "1.00 times", "2.00 times"]
+
+
+def output_of(words):
+    return subprocess.check_output([sys.executable, "-m", *f"benchmarks.{words}".split()], cwd=ROOT, text=True)
 
 
 def test_storage(capsys):
@@ -58,3 +83,24 @@ class TestWithProcesses:
     def test_transactions(self, words):
         command = [sys.executable, "-m", "benchmarks.transactions", *words.split()]
         assert json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)
+
+    @pytest.mark.parametrize("change", ablation.CHANGES.values(), ids=ablation.CHANGES)
+    def test_each_variant_orders_calls(self, change):
+        with networks.network(*change.options, validators=2, prepare=change.prepare) as nodes:
+            assert networks.puts(networks.path_of(nodes), 1, callers=4).outcomes.succeeded
+
+    def test_ablation(self):
+        assert "| no syncs" in output_of("ablation fsync --repeat 1 --seconds 3 --callers 8")
+
+    def test_loop_pauses(self):
+        assert len(json.loads(output_of("loop_pauses --seconds 1 --callers 4"))["nodes"]) == 4
+
+    def test_each_full_node_follows_only_the_one_before_it(self):
+        lag = json.loads(output_of("full_nodes --seconds 2 --rate 10 --full-nodes 2"))["lag"]
+        assert [each["peers"] for each in lag.values()] == [2, 1]
+
+    def test_overload(self):
+        assert json.loads(output_of("overload --seconds 1 --connections 20"))["flooded"]["answers"].keys() >= {
+            "200",
+            "400",
+        }

@@ -1,0 +1,151 @@
+"""Compare writes of 128 bytes to a replicated `Dict` and to etcd: `python -m benchmarks.comparison`.
+
+Each run starts a new cluster on this machine, and the runs alternate. The table has the medians. CPU time is that of
+all members, without the client. The script needs `etcd`, `etcdctl` and `h2load` (on Debian: etcd-server, etcd-client
+and nghttp2-client).
+
+Both sides overwrite one key, and sync their logs. The work differs: etcd's leader gets all calls over gRPC from a
+client in C, and its peers use no TLS. bftkit's nodes get the calls in turn over HTTP from the Python client, use TLS,
+sign calls and votes, and keep a Merkle tree of the state. Under Raft, both have three members and need a majority.
+"""
+
+import json
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from benchmarks.networks import (
+    VALUE,
+    caveats,
+    disk_directory,
+    measured,
+    network,
+    parser_for,
+    path_of,
+    print_table,
+    puts,
+    rounded,
+)
+from bftkit.bench.environment import OtherLoad, version_of
+from bftkit.bench.percentiles import Histogram, percentiles
+from bftkit.bench.plan import WARM_UP_S
+from bftkit.bench.report.summary import median_run
+from bftkit.bench.results import Run
+from bftkit.platform import cpu_seconds
+from tests.ops.networks import eventually
+from tests.ports import choose_ports
+
+MEMBERS = 3
+PUT = b"\x0a\x03key\x12\x80\x01" + VALUE.encode()
+"""A `PutRequest` of etcd in protobuf encoding."""
+
+
+def _status(url: str) -> dict[str, Any]:
+    """Return the status of an etcd member, or an empty dictionary if the member does not answer."""
+    command = ["etcdctl", "--endpoints", url, "endpoint", "status", "-w", "json"]
+    done = subprocess.run(command, capture_output=True, check=False)
+    return {} if done.returncode else json.loads(done.stdout)[0]["Status"]
+
+
+def _leads(url: str) -> bool:
+    return bool(status := _status(url)) and status.get("leader") == status["header"]["member_id"]
+
+
+@contextmanager
+def etcd_cluster(directory: Path) -> Iterator[tuple[str, list[int]]]:
+    """Run an etcd cluster, and yield the leader's URL and the members' process IDs."""
+    urls = [f"http://127.0.0.1:{port}" for port in choose_ports(2 * MEMBERS)]
+    clients, peers, pids = urls[:MEMBERS], urls[MEMBERS:], []
+    cluster = ",".join(f"n{at}={url}" for at, url in enumerate(peers))
+    with ExitStack() as stack:
+        for at, (client, peer) in enumerate(zip(clients, peers, strict=True)):
+            command = (
+                f"etcd --name n{at} --listen-client-urls {client} --advertise-client-urls {client} "
+                f"--listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --initial-cluster {cluster}"
+            )
+            member = stack.enter_context(subprocess.Popen(command.split(), cwd=directory, stderr=subprocess.DEVNULL))
+            stack.callback(member.kill)
+            pids.append(member.pid)
+        eventually(lambda: all(map(_status, clients)))
+        yield eventually(lambda: next(filter(_leads, clients), "")), pids
+
+
+def measure_etcd(callers: int, seconds: int) -> Run:
+    """Write to etcd's leader in a closed loop. Only new revisions count, because gRPC reports errors with 200 too."""
+    with disk_directory() as directory, etcd_cluster(directory) as (url, pids):
+        (directory / "body").write_bytes(len(PUT).to_bytes(5) + PUT)  # gRPC prefixes a zero flag and the length
+
+        def load(duration: int, log: str) -> None:
+            command = (
+                f"h2load -D {duration} -c {callers} -m 1 -d body --log-file {log} "
+                f"-H content-type:application/grpc -H te:trailers {url}/etcdserverpb.KV/Put"  # codespell:ignore te
+            )
+            subprocess.run(command.split(), cwd=directory, stdout=subprocess.DEVNULL, check=True)
+
+        def counters() -> tuple[int, float]:
+            return _status(url)["header"]["revision"], sum(measured(cpu_seconds(pid)) for pid in pids)
+
+        load(round(WARM_UP_S), "warm-up")
+        before, others = counters(), OtherLoad()
+        load(seconds, "log")
+        share, (writes, cpu_s) = others.share(), (late - early for early, late in zip(before, counters(), strict=True))
+        latencies = Histogram()
+        for _, code, microseconds in map(str.split, (directory / "log").read_text(encoding="ascii").splitlines()):
+            if code == "200":
+                latencies.record(int(microseconds))
+    return Run(
+        mode="running",
+        engine="etcd",
+        validators=MEMBERS,
+        payload_bytes=len(VALUE),
+        outstanding=callers,
+        seconds=seconds,
+        committed=int(writes),
+        throughput_tx_s=writes / seconds,
+        latency_ms=percentiles(latencies),
+        cpu_s_per_1000_tx=1000 * cpu_s / writes if writes else None,
+        other_cpu_share=share,
+        lost=0,
+        duplicated=0,
+        equal_state=None,
+    )
+
+
+def measure(system: str, callers: int, seconds: int) -> Run:
+    """Measure etcd, or bftkit with the engine of that name."""
+    if system == "etcd":
+        return measure_etcd(callers, seconds)
+    options, validators = (["--majority-engine=raft"], MEMBERS) if system == "raft" else ([], 4)
+    with network(f"--engine={system}", *options, validators=validators) as nodes:
+        return puts(path_of(nodes), seconds, callers=callers, keys="")
+
+
+def main() -> None:
+    parser = parser_for(__doc__, seconds=5)
+    parser.add_argument("--repeat", type=int, default=5)
+    parser.add_argument("--callers", type=int, nargs="+", default=[1, 60])
+    parser.add_argument("--engines", nargs="+", default=["raft", "pbft"])
+    options = parser.parse_args()
+    if missing := [name for name in ("etcd", "etcdctl", "h2load") if not shutil.which(name)]:
+        parser.error(f"these programs are missing: {', '.join(missing)}")
+    loads = [(system, callers) for callers in options.callers for system in ("etcd", *options.engines)]
+    rounds = [{load: measure(*load, options.seconds) for load in loads} for _ in range(options.repeat)]
+    runs, rows = {load: median_run([each[load] for each in rounds]) for load in loads}, []
+    for (system, callers), run in runs.items():
+        cpu_ms = measured(run.cpu_s_per_1000_tx)
+        ratio = cpu_ms / measured(runs["etcd", callers].cpu_s_per_1000_tx)
+        client_ms = run.generator_cpu_share and 1000 * run.generator_cpu_share / run.throughput_tx_s
+        figures = callers, run.throughput_tx_s, run.latency_ms.p50, cpu_ms, ratio, client_ms
+        rows.append([f"{system}, {run.validators} members{caveats(run)}", *map(rounded, figures)])
+    head = ["", "callers", "writes per second", "median ms", "CPU ms per write", "times etcd's", "client's CPU ms"]
+    print_table(head, rows)
+    etcd = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
+    print(f"\nbftkit {version_of('bftkit')}, etcd {etcd}, medians of {options.repeat} runs, {time.strftime('%F')}")
+
+
+if __name__ == "__main__":
+    main()
