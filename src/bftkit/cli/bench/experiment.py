@@ -2,6 +2,7 @@
 
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,7 +14,7 @@ from bftkit.cli.bench.options import MAX_OUTSTANDING, MAX_VALIDATORS, listed
 from bftkit.cli.bench.output import Output
 from bftkit.cli.help import Command
 from bftkit.cli.options import Decorator, F, Number, add_options, in_a_dir, named_values, refuse_options
-from bftkit.errors import ConfigurationError
+from bftkit.errors import BftkitError, ConfigurationError, NotReady
 
 if TYPE_CHECKING:
     from bftkit.bench.experiment.network import Topology
@@ -168,6 +169,15 @@ _OPTIONS = (
 def experiment_options(function: F) -> F:
     """Add the shared options to a command, which passes their values to `axes_of`."""
     return add_options(function, _OPTIONS)
+
+
+@contextmanager
+def own_validators() -> Iterator[None]:
+    """Report a failure of the benchmark's own validators as a failed check, and not as an unreachable node."""
+    try:
+        yield
+    except NotReady as error:
+        raise BftkitError(str(error)) from error
 
 
 def plans_from(

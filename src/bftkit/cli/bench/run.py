@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
-from bftkit.cli.bench.experiment import ExperimentCommand, axes_of, experiment_options, plans_from
+from bftkit.cli.bench.experiment import ExperimentCommand, axes_of, experiment_options, own_validators, plans_from
 from bftkit.cli.bench.options import directory_option, listed
 from bftkit.cli.bench.output import Output, output_options, repeating_command
 from bftkit.cli.bench.running import ACCESS, CALLERS, measure_chain, running_options, script_of
@@ -94,7 +94,7 @@ def run(
     axes = [*axes_of(given), axis("workers", given["workers"]), axis("workload", workloads)]
     plans, left_out = plans_from(RunPlan, axes, save, output)
     measurement = Measurement(directory=directory)
-    with ends_on_signals(), cluster_at(scheduler) as workers:
+    with own_validators(), ends_on_signals(), cluster_at(scheduler) as workers:
         machine = environment_of_workers(measurement, workers) if workers else measurement.environment()
         work = partial(measurement.on_worker, machine) if workers else partial(measurement.here, print_progress)
         fields = {

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import rich_click as click
 
-from bftkit.cli.bench.experiment import ExperimentCommand, axes_of, experiment_options, plans_from
+from bftkit.cli.bench.experiment import ExperimentCommand, axes_of, experiment_options, own_validators, plans_from
 from bftkit.cli.bench.output import Output, output_options, repeating_command
 from bftkit.cli.main import UNSAFE
 from bftkit.cli.options import Integer, Number, emit, print_progress
@@ -70,7 +70,7 @@ def simulate(
         "command": repeating_command(),
     }
     sweep = Sweep(plans, repeat, fields, save)
-    with ends_on_signals(), ExitStack() as stack:
+    with own_validators(), ends_on_signals(), ExitStack() as stack:
         executor: Any = stack.enter_context(cluster_at(scheduler))
         if executor is None and (count := min(jobs or allowed_cores(), len(sweep.missing))) > 1:
             executor = stack.enter_context(worker_pool(count))
