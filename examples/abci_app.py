@@ -3,7 +3,8 @@
     python abci_app.py PORT DIRECTORY
 
 A transaction is `key=value`. A proposal must be sorted, so the proposer sorts its own and refuses any other. A
-validator that misses `MAX_ABSENCES` votes in a row is jailed. With `--unsorted`, it proposes invalid blocks.
+validator that misses `MAX_ABSENCES` votes in a row is jailed for ever, except with `--no-jail`. With `--unsorted`, it
+proposes invalid blocks.
 """
 
 import asyncio
@@ -33,8 +34,8 @@ def app_hash(state: Fields) -> bytes:
 class KeyValueStore:
     """Each method takes the body of a request, and returns the fields of its response."""
 
-    def __init__(self, directory: Path, *, unsorted: bool = False) -> None:
-        self.directory, self.unsorted = directory, unsorted
+    def __init__(self, directory: Path, *, unsorted: bool = False, jails: bool = True) -> None:
+        self.directory, self.unsorted, self.jails = directory, unsorted, jails
         directory.mkdir(exist_ok=True)
         self.state: Fields = {"height": 0, "values": {}, "validators": {}, "absences": {}}
         if (file := directory / "state.json").exists():
@@ -83,7 +84,7 @@ class KeyValueStore:
             address = vote.validator.address.hex()
             if vote.block_id_flag == ABSENT and address in validators:
                 absences[address] = self.state["absences"].get(address, 0) + 1
-                if absences[address] == MAX_ABSENCES:
+                if absences[address] == MAX_ABSENCES and self.jails:
                     updates.append({"pub_key": {"ed25519": bytes.fromhex(validators.pop(address))}, "power": 0})
         self.pending = {"height": request.height, "values": values, "validators": validators, "absences": absences}
         return {"tx_results": results, "validator_updates": updates, "app_hash": app_hash(self.pending)}
@@ -142,7 +143,7 @@ class KeyValueStore:
 
 
 async def main(port: str, directory: str, *flags: str) -> None:
-    application = KeyValueStore(Path(directory), unsorted="--unsorted" in flags)
+    application = KeyValueStore(Path(directory), unsorted="--unsorted" in flags, jails="--no-jail" not in flags)
     async with await asyncio.start_server(application.serve, "127.0.0.1", int(port)) as server:
         await server.serve_forever()
 

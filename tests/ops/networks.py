@@ -27,18 +27,10 @@ T = TypeVar("T")
 CLASS = ("--class", "bftkit.apps.replicated.batteries:Counter")
 FACTORY = ("--factory", f"{Path(__file__).with_name('ticker.py')}:open_node")
 """An application that makes a block every 100 ms."""
-_ABCI_COMMAND = [sys.executable, str(Path(__file__).parents[2] / "examples/abci_app.py"), "{port}", "application"]
+_EXAMPLE = Path(__file__).parents[2] / "examples/abci_app.py"
+_ABCI_COMMAND = [sys.executable, str(_EXAMPLE), "{port}", "application", "--no-jail"]
 ABCI = ("--abci", "--set", f"command={json.dumps(_ABCI_COMMAND)}", "--block-interval-ms=100")
 """The example's key-value store, which makes a block every 100 ms and a snapshot every 10 blocks."""
-_WITHOUT_JAIL = (
-    f"import asyncio, sys; sys.path.insert(0, {str(Path(__file__).parents[2] / 'examples')!r}); import abci_app; "
-    "abci_app.MAX_ABSENCES = 0; asyncio.run(abci_app.main(*sys.argv[1:]))"
-)
-ABCI_WITHOUT_JAIL = (
-    *("--abci", "--block-interval-ms=100", "--set"),
-    f"command={json.dumps([sys.executable, '-c', _WITHOUT_JAIL, '{port}', 'application'])}",
-)
-"""The same, but a validator that misses ten blocks keeps its power."""
 
 
 def new_testnet(directory: Path, *options: str, validators: int = 4, full_nodes: int = 0) -> list[Home]:

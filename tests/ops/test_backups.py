@@ -7,7 +7,7 @@ import pytest
 from bftkit.ops import fetch_status
 from bftkit.ops.blocks import block_heights
 from tests.ops.in_process import command
-from tests.ops.networks import ABCI, ABCI_WITHOUT_JAIL, CLASS, eventually, networks  # noqa: F401
+from tests.ops.networks import ABCI, CLASS, eventually, networks  # noqa: F401
 from tests.ops.test_control import JOURNAL
 
 pytestmark = pytest.mark.processes
@@ -45,7 +45,7 @@ def test_an_abci_chain_is_restored_and_restarted_but_its_application_is_not_over
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [JOURNAL, ABCI_WITHOUT_JAIL, _CLASS], ids=["own", "abci", "class"])
+@pytest.mark.parametrize("options", [JOURNAL, ABCI, _CLASS], ids=["own", "abci", "class"])
 def test_one_node_and_then_all_nodes_are_restored(networks, tmp_path, options):  # noqa: F811
     first, second, _, lost = (network := networks(*options, "--term-ms=500")).homes
     file = saved_with_a_snapshot(first, tmp_path)

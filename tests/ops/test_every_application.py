@@ -15,7 +15,7 @@ from bftkit.errors import BftkitError
 from bftkit.ops import Home, fetch_status
 from tests.docs.pages import ROOT, blocks_of, text_of
 from tests.ops.commands import bftkit
-from tests.ops.networks import ABCI_WITHOUT_JAIL, eventually, networks  # noqa: F401
+from tests.ops.networks import ABCI, eventually, networks  # noqa: F401
 
 pytestmark = pytest.mark.processes
 
@@ -42,7 +42,7 @@ class Abci:
         self._values = count()
 
     def options(self, _: Path):
-        return ABCI_WITHOUT_JAIL
+        return ABCI
 
     def write(self, home: Home):
         before = self.read(home)
