@@ -100,7 +100,7 @@ def try_command() -> None:
     assert set(ENGINES) <= {each["name"] for each in json.loads(command("engine list --json"))["engines"]}
     command("bench run --engine raft --validators 3 --callers 1 --seconds 1")
     command("check-app bftkit.apps.replicated.batteries.counter:Counter")
-    assert "pip install 'bftkit[abci]'" in command("abci init", 2)
+    assert "pip install 'bftkit[abci]'" in command("init node --abci", 2)
     assert "pip install 'bftkit[dask]'" in command("sim run --engine raft --seeds 0:1 --dask tcp://127.0.0.1:1", 2)
 
 
