@@ -47,7 +47,7 @@ def test_a_replacement_moves_the_power_and_only_the_old_nodes_call_key():
         validators=moved, accounts={"dock": [], "east": [call_key(EAST)]}
     )
     shared = replace(STATUS, accounts=STATUS.accounts | {"dock": [call_key(DOCK), b"k" * 32]})
-    assert changes.replacement(shared, DOCK, EAST).accounts["dock"] == [b"k" * 32]
+    assert changes.replacement(shared, DOCK, EAST, is_local=True).accounts["dock"] == [b"k" * 32]
     assert changes.replacement(STATUS, DOCK, member("dock", 5)).accounts == {"dock": [call_key(EAST)]}
     for old, new in (DOCK, DOCK), (DOCK, ACME), (member("west", 6), EAST):
         with pytest.raises(Rejected, match="a validator"):
@@ -57,6 +57,27 @@ def test_a_replacement_moves_the_power_and_only_the_old_nodes_call_key():
 def test_a_new_node_cannot_take_over_an_account_by_its_name():
     with pytest.raises(Rejected, match="account with other keys"):
         changes.replacement(STATUS, DOCK, member("acme", 5))
+
+
+def test_a_replacement_gives_no_organization_a_second_account():
+    with_spare_key = replace(STATUS, accounts=STATUS.accounts | {"dock": [call_key(DOCK), b"k" * 32]})
+    without_call_key = Identity.signed("dock", "127.0.0.1:1", SigningKey(bytes([4]) * 32))
+    for status, old in (with_spare_key, DOCK), (STATUS, without_call_key):
+        with pytest.raises(Rejected, match="a further account"):
+            changes.replacement(status, old, EAST)
+    prepared = replace(STATUS, accounts=STATUS.accounts | {"dock": [call_key(DOCK), call_key(EAST)]})
+    assert changes.replacement(prepared, DOCK, EAST).accounts == {"dock": [call_key(EAST)]}
+
+
+def test_an_operator_is_warned_if_an_account_outlasts_its_node_or_claims_a_new_one():
+    assert not changes.surprises(STATUS, [DOCK], [EAST]) + changes.surprises(STATUS, [DOCK], [member("dock", 5)])
+    for keys in [call_key(DOCK), b"k" * 32], [b"k" * 32]:
+        [warning] = changes.surprises(replace(STATUS, accounts=STATUS.accounts | {"dock": keys}), [DOCK], [])
+        assert "no account is removed with dock" in warning
+    claiming = replace(STATUS, accounts=STATUS.accounts | {"acme": [call_key(ACME), call_key(EAST)]})
+    for leaving in [], [DOCK]:
+        [warning] = changes.surprises(claiming, leaving, [EAST])
+        assert "east gets no account" in warning and "acme" in warning
 
 
 def test_a_change_must_leave_a_quorum_of_validators_that_are_heard():

@@ -21,6 +21,13 @@ MUTANTS = [
         fails(changes.test_a_new_node_cannot_take_over_an_account_by_its_name),
     ),
     Mutant(
+        "a replacement adds an account",
+        "An organization cannot gain approvals by replacing its own node.",
+        f"{CHANGES}:replacement",
+        rewriting("and not is_local", "and False"),
+        fails(changes.test_a_replacement_gives_no_organization_a_second_account),
+    ),
+    Mutant(
         "a change counts the validators that are not heard",
         "A command refuses a change after which the chain has no quorum.",
         f"{CHANGES}:require_quorum",

@@ -53,11 +53,12 @@ def membership(
     return {"validators": validators, "accounts": changed}
 
 
-def replacement(status: GovernanceStatus, old: Identity, new: Identity) -> Change | None:
+def replacement(status: GovernanceStatus, old: Identity, new: Identity, *, is_local: bool = False) -> Change | None:
     """Return the change that moves a member's power and account to another, or None if that has happened.
 
     Raises:
-        Rejected: The old node is not a validator, or the new one is.
+        Rejected: The old node is not a validator, or the new one is. Or the member would gain an account, which does
+            not matter in a local network, because one operator has all accounts there.
     """
     is_old_in, is_new_in = (each.public_key in status.validators for each in (old, new))
     if is_new_in and not is_old_in:
@@ -65,7 +66,38 @@ def replacement(status: GovernanceStatus, old: Identity, new: Identity) -> Chang
     if is_new_in or not is_old_in:
         raise Rejected(f"{new.name} is already a validator" if is_new_in else f"{old.name} is not a validator")
     validators = {old.public_key: 0, new.public_key: status.validators[old.public_key]}
-    return Change(validators=validators, accounts=membership(status, [old], [new])["accounts"])
+    accounts = membership(status, [old], [new])["accounts"]
+    if sum(map(bool, (status.accounts | accounts).values())) > len(status.accounts) and not is_local:
+        raise Rejected(
+            f"{new.name} would be a further account, because that of {old.name} has other keys and stays; that account "
+            "first adds the new call key with `bftkit call bftkit.change_keys`, or use `bftkit cluster approve`"
+        )
+    return Change(validators=validators, accounts=accounts)
+
+
+def surprises(status: GovernanceStatus, leaving: Collection[Identity], joining: Collection[Identity]) -> list[str]:
+    """Return a warning for each account that does not leave or come with its node.
+
+    An account can list any key, and a node signs its own public file, so another organization can arrange both.
+    """
+    changed = membership(status, leaving, joining)["accounts"]
+
+    def accounts_of(node: Identity) -> list[str]:
+        return [name for name, keys in status.accounts.items() if bytes.fromhex(node.call_key) in keys]
+
+    passed_on = {names[0] for names in map(accounts_of, leaving) if len(names) == 1}
+    warnings = [
+        f"{each.name} gets no account, because its call key is in the account {', '.join(accounts_of(each))}"
+        for each in joining
+        if each.public_key not in status.validators and set(accounts_of(each)) - {each.name} - passed_on
+    ]
+    return warnings + [
+        f"no account is removed with {each.name}, so its organization may still approve changes"
+        for each in leaving
+        if each.public_key in status.validators
+        and not joining
+        and all(changed.get(name, True) for name in accounts_of(each))
+    ]
 
 
 def is_in_effect(change: Change, status: GovernanceStatus, node: Mapping[str, Any]) -> bool:

@@ -164,6 +164,7 @@ def approve(
     earlier approval. VALIDATOR is a key, 8 digits of it, or a public.toml.
     """
     from bftkit.apps.replicated import Change
+    from bftkit.cli.replicated.changes import surprises
     from bftkit.ops.identity import Identity
 
     target = Target(**{each: given.pop(each) for each in Target.__dataclass_fields__})
@@ -180,7 +181,15 @@ def approve(
         change = Change() if cancel else _built(accounts, given) if is_built else _proposed(accounts, name)
         if is_built and change == Change():  # which would cancel the pending change
             return emit({"state": "done"}, "the change is in effect", as_json=as_json)
-        return _carry_out(accounts, change, ask=not (cancel or is_built), yes=yes, wait=wait, as_json=as_json)
+        ask = _warn(surprises(accounts.status, given["remove"], given["add"])) or not (cancel or is_built)
+        return _carry_out(accounts, change, ask=ask, yes=yes, wait=wait, as_json=as_json)
+
+
+def _warn(warnings: Sequence[str]) -> bool:
+    """Print warnings, and return whether there are any, so that the operator must confirm."""
+    for each in warnings:
+        print_progress(f"warning: {each}")
+    return bool(warnings)
 
 
 def _proposed(accounts: "Accounts", name: str | None) -> "Change":
@@ -254,7 +263,7 @@ def replace(old: Path, new: Path, address: str | None, yes: bool, wait: float, a
     NEW first follows the chain as a full node. The power moves only when it has caught up, and a quorum of the next
     validators has confirmed. If NEW lies in the directory of a local network, this command creates and starts it.
     """
-    from bftkit.cli.replicated.changes import replacement, silent_in
+    from bftkit.cli.replicated.changes import replacement, silent_in, surprises
     from bftkit.ops import Home, LocalNetwork
     from bftkit.ops.identity import Identity
 
@@ -270,11 +279,12 @@ def replace(old: Path, new: Path, address: str | None, yes: bool, wait: float, a
                 _create_sibling(new, address)
             joining = Identity.verified(new)
             accounts.names = {joining.public_key: joining.name, **accounts.names}
-            if (change := replacement(accounts.status, leaving, joining)) is None:
+            if (change := replacement(accounts.status, leaving, joining, is_local=is_local)) is None:
                 return emit({"state": "done"}, "the change is in effect", as_json=as_json)
-            silent = silent_in(accounts.node)
-            if is_doubtful := bool(silent) and leaving.public_key not in silent:
-                print_progress(f"warning: this node hears {leaving.name}, but not {silent[0].hex()}")
+            silent, warnings = silent_in(accounts.node), surprises(accounts.status, [leaving], [joining])
+            if silent and leaving.public_key not in silent:
+                warnings.append(f"this node hears {leaving.name}, but not {silent[0].hex()}")
+            is_doubtful = _warn(warnings)
             if is_local:
                 LocalNetwork([Home(new)], detach=True).start()
             return _carry_out(accounts, change, ask=is_doubtful, yes=yes, wait=wait, as_json=as_json)
