@@ -200,6 +200,34 @@ async def test_a_flood_costs_few_entries_and_hides_nothing_else(home):
         assert [each.action for each in record("other")] == ["audit.missed"]
 
 
+async def test_neither_one_account_nor_the_callers_of_an_application_can_push_old_entries_out(tmp_path):
+    (home,) = new_testnet(tmp_path / "class", *CLASS, validators=1)
+    home.edit(listen=None, monitor=None, seeds=None)
+    numbers = itertools.count(1)
+
+    def record(kind, text, details):
+        return list(recorder.on_event(ValidatorEvent(next(numbers), 0, "info", kind, text, 0, None, details), 0))
+
+    def epoch(powers):
+        return record("epoch", "", {"validators": powers, "engine": "pbft", "engine_options": "{}", "first_height": 1})
+
+    def block(before, *calls, **changes):
+        notes = notes_of(1, calls, before, replace(before, revision=b"next", **changes))
+        return [entry for note in notes for entry in record(*note)]
+
+    async with (node := node_of(home)):
+        recorder, state = Recorder(node.validator, "n0", {}), node._state.committed
+        own_keys = SimpleNamespace(account="n0"), encode_call(Governance.change_keys, [b"k" * 32], [])
+        assert sum(len(block(state, own_keys, accounts={"n0": [b"k" * 32]})) for _ in range(100)) == BURST
+        assert all(block(state, accounts={"n0": [b"k" * 32]}) for _ in range(100))  # by a quorum
+
+        governs = replace(state, charter=msgspec.structs.replace(state.charter, application_governs=True))
+        assert sum(len(block(governs, accounts={})) for _ in range(100)) == BURST
+
+        assert sum(len(epoch({A: power})) for power in range(1, 100)) == BURST
+        assert epoch({A: 1, B: 1})[0].details["powers"] == {A: 1, B: 1}
+
+
 def test_the_commands_show_and_verify_a_log(home, capsys):
     async def run_once():
         async with open_node(home) as validator, operate(validator, home):

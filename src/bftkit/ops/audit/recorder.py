@@ -38,9 +38,13 @@ MAX_TEXT = 1_000
 
 _REFUSALS = ("peer-refused", "unlisted-key", "other-key", "other-network", "own-key")
 
+_VALIDATORS = "validators-changed"
+
 _LIMITED: dict[str, tuple[str, Outcome]] = {
     "swap-request": ("swap.requested", "done"),
     "approval": ("change.approved", "done"),
+    **dict.fromkeys(("keys-changed", "change-by-class"), ("change.adopted", "done")),
+    _VALIDATORS: ("validators.changed", "done"),
     "equivocation": ("validator.equivocated", "refused"),
     **dict.fromkeys(("invalid-message", "peer-malformed", "refused-block"), ("message.invalid", "refused")),
     **dict.fromkeys(_REFUSALS, ("access.refused", "refused")),
@@ -120,7 +124,7 @@ class Recorder:
         if event.kind == "validator-failed":
             self._failure = self._failure or str(event.details.get("error"))
         elif _is_epoch(event):
-            yield from self._on_epoch(event)
+            yield from self._on_epoch(event, now_s)
         elif event.kind == "state-sync" and "snapshot_height" in event.details:
             yield self._from_event(event, "state.synced")
         elif event.kind in _UNLIMITED:
@@ -145,7 +149,7 @@ class Recorder:
             return self._entry("node.stopped", f"the node has stopped after {failure}", outcome="failed")
         return self._entry("node.stopped", "the node has stopped")
 
-    def _on_epoch(self, event: ValidatorEvent) -> Iterator[AuditEntry]:
+    def _on_epoch(self, event: ValidatorEvent, now_s: float) -> Iterator[AuditEntry]:
         details = dict(event.details)
         before, self._powers = self._powers, details.pop("validators", {})
         if details.pop("is_swap", False):
@@ -156,7 +160,10 @@ class Recorder:
         if before and (changed := {key: power for key, power in changed.items() if power != before.get(key, 0)}):
             text = ", ".join(f"{key[:8]} has power {power}" for key, power in changed.items())
             details = {"first_height": details["first_height"], "powers": changed}
-            yield self._from_event(replace(event, text=text, details=details), "validators.changed")
+            # Any caller may be able to move stake in each block. That must not hide a validator that joins or leaves.
+            event = replace(event, kind=_VALIDATORS, text=text, details=details)
+            if self._throttle.allows((_VALIDATORS, before.keys() == self._powers.keys()), event, now_s):
+                yield self._limited(event)
 
     def _limited(self, event: ValidatorEvent) -> AuditEntry:
         action, outcome = _LIMITED.get(event.kind, ("application.event" if event.kind else "audit.missed", "done"))

@@ -422,6 +422,11 @@ def approval_in(call: bytes) -> tuple[Change | None] | None:
     return (arguments.change,) if procedure is BUILT_IN_PROCEDURES[BUILT_IN + "approve"] else None
 
 
+def changes_keys(call: bytes) -> bool:
+    """Return whether a valid call of a built-in command is one of `change_keys`."""
+    return _COMMANDS.decode(call)[0] is BUILT_IN_PROCEDURES[BUILT_IN + "change_keys"]
+
+
 class Governor(Governance):
     """What the machine and the node do with the governance."""
 
