@@ -183,7 +183,7 @@ class Peers:
         return {key: peer for key, peer in self._peers.items() if key in heard or self._is_on_time(key, peer)}
 
     def _is_on_time(self, key: bytes, peer: Peer) -> bool:
-        timeout_ms = peer.status.vitals.timeout_ms if peer.status and key in self.named else 0
+        timeout_ms = peer.status.vitals.timeout_ms if peer.status and key in self.connected else 0
         return (self._tick - peer.heard) * self._context.timeout_ms < AWAY_AFTER_TICKS * timeout_ms
 
     def get(self, key: bytes) -> Peer | None:

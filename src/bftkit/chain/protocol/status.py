@@ -109,12 +109,13 @@ def status_of(machine: Machine) -> ValidatorStatus:
     """Report the node's progress, the swap requests and the fault tolerance."""
     validators, engine = machine.state.validators, machine.state.engine
     crashes = tolerated_crashes(validators, validators.keys)
-    waiting_for, waiting_on = _what_is_missing(machine)
     download, execution = machine.download, machine.execution
     snapshot = download.current if download else None
     restored = execution.backlog[0].certificate.result if execution.is_restoring and execution.backlog else None
     own, node, health, powers = machine.context.key, machine.observe(), machine.health, validators.powers
     heard = health.heard(machine.state)
+    chain_height = health.chain_height(node, heard)
+    waiting_for, waiting_on = _what_is_missing(machine, chain_height)
     troubles, is_catching_up = health.diagnose(node, heard)
     nodes = _nodes(machine, heard, troubles)
     voting = [key for key, each in nodes.items() if each.is_voting]
@@ -128,7 +129,7 @@ def status_of(machine: Machine) -> ValidatorStatus:
     return ValidatorStatus(
         is_ready=not any(each.prevents_readiness for each in troubles),
         troubles=tuple(troubles),
-        blocks_behind=max(0, health.chain_height(node, heard) - execution.height),
+        blocks_behind=max(0, chain_height - execution.height),
         heard_power=sum(power for key, power in powers.items() if nodes[key].is_heard),
         voting_power=voting_power,
         crash_margin=margin if own in powers else None,
@@ -192,7 +193,7 @@ def _is_byzantine(machine: Machine, engine: EngineChoice) -> bool:
         return False  # a full node needs no engine
 
 
-def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
+def _what_is_missing(machine: Machine, chain_height: int) -> tuple[str, list[bytes]]:
     state, peers, height = machine.state, machine.peers, machine.state.height + 1
     if isinstance(machine.call, Call):
         return f"the application's {machine.call.__struct_config__.tag}", []
@@ -201,7 +202,10 @@ def _what_is_missing(machine: Machine) -> tuple[str, list[bytes]]:
     is_validator = machine.context.key in state.validators  # it reports no claim of a key without power
     if not is_validator and not peers.heard():
         return "a peer that is running and admits this node", []
-    ahead = [key for key in peers.reaching(height) if key in state.validators or not is_validator]
+    # One peer's claim must not make an idle chain look halted. A validator without a quorum is waiting anyway.
+    is_waiting = chain_height >= height or (is_validator and not peers.hears_quorum())
+    claiming = peers.reaching(height) if is_waiting else []
+    ahead = [key for key in claiming if key in state.validators or not is_validator]
     if ahead and not any(peers.keeps(key, height) for key in ahead):
         return (
             f"a peer that has not pruned block {height}{machine.catch_up.why_no_snapshot(machine.first_block)}",

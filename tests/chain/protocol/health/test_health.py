@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from bftkit.chain import TroubleCode as Code, ValidatorStatus
 from bftkit.chain.protocol.events import Connected, Received
-from bftkit.chain.protocol.messages import CODEC, Status, Vitals, Vote
+from bftkit.chain.protocol.messages import CODEC, MAX_LAGS, Status, Vitals, Vote
 from bftkit.chain.protocol.status import status_of
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.worlds import EXACT, engines
@@ -204,6 +204,57 @@ def test_one_liar_makes_no_node_unready(victim, heard):
     lie(world, 3, height=2**62, time_ms=2**62, vitals=Vitals(2**62, lags=((world.keys[victim][:8], 2**50),)))
     assert stays(world, lambda: status(world, victim).is_ready and not status(world, victim).blocks_behind)
     assert {code for code, peer in troubles(world, victim) if peer != 3} <= {Code.NO_MARGIN}
+
+
+@pytest.mark.parametrize("first_block", [0, 1_000])
+def test_one_liar_does_not_make_an_idle_chain_look_halted(first_block):
+    world = settled((1, 1, 1, 1, 0))
+    lie(world, 3, height=10**6, first_block=first_block)
+    assert stays(world, lambda: not any(status(world, node).waiting_for for node in (0, 4)), 2_000)
+
+
+def test_one_validator_that_is_ahead_is_credible_if_the_chain_trusts_its_validators():
+    world = settled((1, 1, 1), "raft", is_busy=True, majority_engines=("raft",))
+    stale, other = (node for node in range(3) if world.keys[node] != status(world).leader)
+    world.nodes[stale].crash()
+    world.run(2_000)
+    world.nodes[other].crash()
+    world.drops = lambda sender, receiver, message: receiver == stale and not isinstance(message, Status)
+    world.nodes[stale].start()
+    world.run(SETTLED_MS)
+    assert status(world, stale).blocks_behind > 5 and not status(world, stale).is_ready
+
+
+def _admit_as_strangers(world: ChainWorld, *others: bytes) -> None:
+    """Let node 0 know node 1 and some other keys only as strangers."""
+    keys = (*others, world.keys[1])
+    world.nodes[0].submit(Connected(keys, frozenset(keys)))
+
+
+def test_a_stranger_without_a_clock_does_not_cut_off_the_other_followers_of_a_public_node():
+    world, others = settled((1, 0)), [bytes([index]) * 32 for index in range(MAX_LAGS)]
+    world.nodes[1].crash()
+    world.run(SETTLED_MS)
+    for turn in range(50):
+        _admit_as_strangers(world, *others)
+        for time_ms, key in enumerate(others):
+            world.nodes[0].submit(Received(key, CODEC.encode(Status(0, time_ms=time_ms))))
+        world.run(100)
+        if turn == 5:
+            world.start()
+    assert status(world, 1).is_ready
+
+
+def test_a_stranger_with_a_longer_timeout_is_not_cut_off():
+    world = settled((1, 0))
+    world.nodes[1].crash()
+    new_context = world.nodes[1]._new_context
+    world.nodes[1]._new_context = lambda: changed(new_context(), timeout_ms=5_000)
+    world.start()
+    for _ in range(200):
+        _admit_as_strangers(world)
+        world.run(100)
+    assert not troubles(world, 1)
 
 
 @pytest.mark.parametrize("has_upstream", [True, False])

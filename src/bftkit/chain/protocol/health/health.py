@@ -99,7 +99,8 @@ class Health:
 
     def tick(self, node: Observation, receivers: Sequence[bytes] | None) -> None:
         """Look for trouble, and prepare the vitals for a status to some peers or to all."""
-        context, validators, heard = self._context, node.state.validators, self.heard(node.state)
+        context, validators, talking = self._context, node.state.validators, self._peers.talking()
+        heard = self._without_strangers(talking, node.state)
         self._call = node.call, self._call[1] + 1 if node.call is self._call[0] else 0
         self._voted = {key: self._voted.get(key, self._blocks_seen) for key in validators.keys}
         self._own_heights.append(node.state.height)
@@ -115,14 +116,15 @@ class Health:
         self._has_joined &= (TroubleCode.CUT_OFF, None) not in self.troubles
         self._has_joined = self._has_joined or (distance < FAR and not self._lags(node, height))
         is_ready = self._has_joined and (TroubleCode.BEHIND, None) not in self.troubles and not node.needs_snapshot
-        keys = dict.fromkeys((*heard, *self._peers.heard()) if receivers is None else receivers)
-        lags = [(key, self._peers.lag_ms(key)) for key in islice(keys, MAX_LAGS)]
+        # A list that is not full tells each peer that it omits that it is not heard.
+        keys = heard | talking if receivers is None else receivers
+        lags = ((key[:KEY_PREFIX_BYTES], lag) for key in keys if (lag := self._peers.lag_ms(key)) is not None)
         self.vitals = Vitals(
             context.timeout_ms,
             distance if is_ready else FAR,
             max(0, node.state.height - node.height),
             handicap,
-            tuple([(key[:KEY_PREFIX_BYTES], lag) for key, lag in lags if lag is not None]),
+            tuple(islice(lags, MAX_LAGS)),
         )
 
     def _confirm(self, found: dict[tuple[TroubleCode, bytes | None], Trouble]) -> None:
@@ -139,8 +141,10 @@ class Health:
 
     def heard(self, state: ChainState) -> dict[bytes, Peer]:
         """Return the validators that this node hears, and then some full nodes that are not strangers."""
-        peers, heard = self._peers, self._peers.talking()
-        others = (key for key in heard if key not in state.validators and key in peers.named)
+        return self._without_strangers(self._peers.talking(), state)
+
+    def _without_strangers(self, heard: dict[bytes, Peer], state: ChainState) -> dict[bytes, Peer]:
+        others = (key for key in heard if key not in state.validators and key in self._peers.named)
         keys = [*(key for key in state.validators.keys if key in heard), *islice(others, MAX_FULL_NODES)]
         return {key: heard[key] for key in keys}
 

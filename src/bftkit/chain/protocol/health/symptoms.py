@@ -27,10 +27,10 @@ def distances(heard: Mapping[bytes, Peer], validators: ValidatorSet) -> dict[byt
 
 
 def height_of_validators(claims: Mapping[bytes, int], validators: ValidatorSet) -> int:
-    """Return the highest block that so many validators claim that the others are not a quorum."""
+    """Return the highest block that so many validators claim that one is correct, or one that the chain trusts."""
     power, powers = 0, validators.powers
     for key in sorted(claims.keys() & powers.keys(), key=lambda key: (-claims[key], key)):
-        if (power := power + powers[key]) > validators.quorum.faults:
+        if (power := power + powers[key]) > validators.quorum.faults or validators.majority:
             return claims[key]
     return 0
 
