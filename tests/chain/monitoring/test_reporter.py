@@ -1,15 +1,18 @@
 """What real validators log and show when their peers, addresses or disks fail."""
 
+from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import anyio
 import pytest
 from prometheus_client import CollectorRegistry
 
 from bftkit import SigningKey
-from bftkit.chain import Executed, Genesis, MemoryStorage, TroubleCode, Validator, ValidatorConfig
+from bftkit.chain import Executed, Genesis, MemoryStorage, Trouble, TroubleCode, Validator, ValidatorConfig
 from bftkit.chain.monitoring import reporter
 from bftkit.chain.network import tls
+from bftkit.chain.protocol.block import EngineChoice
 from bftkit.chain.runtime.disk_watch import DiskWatch
 from bftkit.testing import LocalChain
 from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, Notary, alone, height_of
@@ -114,3 +117,23 @@ async def test_a_slow_sync_is_shown_for_a_while_and_a_hung_one_ends_readiness():
         pass_time(1)
     pass_time(60)
     assert seen == [[], [], [True], [False], []]
+
+
+async def test_a_validator_that_keeps_changing_its_claims_costs_few_lines_and_hides_nothing():
+    liar, other = b"l" * 32, b"o" * 32
+    async with alone(Notary()) as validator:
+        calm, subject = validator.status(), reporter.Reporter(validator.config, KEY.public_key, lambda: 0, list)
+
+    def look(now_s: float, *troubles: Trouble, engine: str = "") -> int:
+        asked = {liar: SimpleNamespace(engine=EngineChoice(engine))} if engine else {}
+        before = subject.events.last
+        subject._log_news(replace(calm, troubles=troubles, swap_requests=asked), now_s)
+        return subject.events.last - before
+
+    lies = Trouble(TroubleCode.CLOCK, "", liar), Trouble(TroubleCode.NO_MARGIN, "")
+    lines = sum(look(turn / 2, *lies * (turn % 2), engine=f"e{turn}") for turn in range(2_000))
+    assert lines <= 2 * (reporter.NEWS_BURST + 1_000 / reporter.REPORT_INTERVAL_S)
+    look(1_000, Trouble(TroubleCode.SILENT, "silent", other), Trouble(TroubleCode.CANNOT_SIGN, "own"))
+    assert {"silent", "own"} <= {each.text for each in subject.events.after(lines)}
+    look(1_100, lasting := Trouble(TroubleCode.BEHIND, "lasting", liar))
+    assert "lasting" in {each.text for each in subject.events.after(lines)} and not look(1_200, lasting)

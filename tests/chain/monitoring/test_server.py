@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from bftkit.chain import Genesis, StatusDocument, ValidatorEvent
-from bftkit.chain.monitoring import reporter
+from bftkit.chain.monitoring import reporter, server
 from bftkit.chain.monitoring.server import MAX_CONNECTIONS
 from bftkit.errors import ConfigurationError
 from tests.chain.test_validator import KEY, AsyncNotary, Notary, alone, height_of
@@ -28,9 +28,9 @@ def connect(validator) -> socket.socket:
     return socket.create_connection((host, int(port)), timeout=60)
 
 
-def exchange(validator, request: str) -> tuple[int, bytes]:
+def exchange(validator, request: str, host: str = "localhost") -> tuple[int, bytes]:
     with connect(validator) as client, client.makefile("rb") as stream:
-        client.sendall(f"{request} HTTP/1.1\r\nHost: a\r\n\r\n".encode())
+        client.sendall(f"{request} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
         head, _, body = stream.read().partition(b"\r\n\r\n")
     return int(head.split()[1]), body
 
@@ -103,3 +103,34 @@ async def test_a_port_in_use_is_a_configuration_error():
         with pytest.raises(ConfigurationError, match="the setting monitor"):
             async with alone(Notary(), monitor=first.monitor_address):
                 pass
+
+
+async def test_a_web_page_cannot_read_a_loopback_port_by_dns_rebinding():
+    codes = {"evil.example:80": 421, "127.0.0.1.evil.example": 421, "127.0.0.1:80": 200, "[::1]:80": 200, "node": 200}
+    async with alone(Notary(), monitor=ANY_PORT) as validator:
+        assert {host: exchange(validator, "GET /events", host)[0] for host in codes} == codes
+
+
+async def test_a_probe_does_not_wait_for_the_documents_that_were_requested_before(monkeypatch):
+    paths, is_busy, are_sent, answer = [], threading.Event(), threading.Event(), server._Server._answer
+
+    def noting(self, path, query):
+        paths.append(path)
+        is_busy.set()
+        are_sent.wait(60)
+        return answer(self, path, query)
+
+    def flood() -> None:
+        with ExitStack() as stack:
+            clients = []
+            for target in (*(f"/events?after={number}" for number in range(10)), "/livez"):
+                clients.append(stack.enter_context(connect(validator)))
+                clients[-1].sendall(f"GET {target} HTTP/1.1\r\n\r\n".encode())
+                is_busy.wait(60)
+            are_sent.set()
+            assert {client.recv(12) for client in clients} == {b"HTTP/1.1 200"}
+
+    monkeypatch.setattr(server._Server, "_answer", noting)
+    async with alone(Notary(), monitor=ANY_PORT) as validator:
+        await anyio.to_thread.run_sync(flood)
+    assert paths.index(b"/livez") == 1

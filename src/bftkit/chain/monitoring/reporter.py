@@ -16,7 +16,7 @@ import anyio
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.event_loop import Signal, callback_context, thread_safe_caller
 from bftkit.chain.monitoring.event_log import EventLog, Level, ValidatorEvent
-from bftkit.chain.protocol.block import EngineChoice, FinalBlock, SwapRequest
+from bftkit.chain.protocol.block import EngineChoice, FinalBlock
 from bftkit.chain.protocol.health.health import RECENT_BLOCKS
 from bftkit.chain.protocol.health.trouble import BlockSummary, Trouble, TroubleCode
 from bftkit.chain.protocol.machine import Machine
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 REPORT_INTERVAL_S = 10
 """Minimum time between two log lines about the same kind of fault, and the wait after which a stall is logged."""
+
+NEWS_BURST = 32
+"""Number of lines about the troubles and requests of one peer after which it gets one in each `REPORT_INTERVAL_S`."""
 
 WATCH_INTERVAL_S = 0.5
 """Interval at which the configuration file is read again, and the status is searched for news."""
@@ -78,7 +81,9 @@ class Reporter:
         self._was_syncing = False
         self._troubles: dict[tuple[TroubleCode, bytes | None], Trouble] = {}
         """The trouble whose beginning has been logged, and whose end has not."""
-        self._requests: dict[bytes, SwapRequest] = {}
+        self._requests: dict[bytes, EngineChoice] = {}
+        self._rested_at: dict[bytes | TroubleCode, float] = {}
+        """When each peer, and each kind of trouble without a peer, has its whole burst of lines again."""
         self._stall: tuple[int, Trouble] | None = None
         """The height at which this node has stalled."""
 
@@ -248,8 +253,7 @@ class Reporter:
             if check_file is not None:
                 await check_file()
             status = self.status(machine)
-            self._log_troubles(status)
-            self._log_requests(status)
+            self._log_news(status, time.monotonic())
             if (progress := status.snapshot_progress) and progress[0] > downloaded + progress[1] // 10:
                 downloaded, since = progress[0], time.monotonic()
                 self.log(logging.INFO, "state-sync", f"has {progress[0]:,} of the snapshot's {progress[1]:,} bytes")
@@ -264,23 +268,34 @@ class Reporter:
                 self._stall = height, Trouble(TroubleCode.STALLED, text)
                 self.report("stalled", text)
 
-    def _log_troubles(self, status: ValidatorStatus) -> None:
-        """Log the beginning and the end of each trouble. Every start has `JOINING`, and a stall has its own events."""
-        unlogged = TroubleCode.JOINING, TroubleCode.STALLED
-        before = self._troubles
-        self._troubles = {(each.code, each.peer): each for each in status.troubles if each.code not in unlogged}
-        for topic, each in self._troubles.items():
-            if topic not in before or each.costs_votes > before[topic].costs_votes:
-                details = {"code": each.code.value, "costs_votes": each.costs_votes}
-                self.log(logging.WARNING, "trouble", each.text, each.peer, details)
-        for topic, each in before.items():
-            if topic not in self._troubles:
-                text = f"ended: {each.text}"
-                self.log(logging.INFO, "trouble-ended", text, each.peer, {"code": each.code.value})
+    def _log_news(self, status: ValidatorStatus, now_s: float) -> None:
+        """Log how the troubles and the swap requests differ from what the log says.
 
-    def _log_requests(self, status: ValidatorStatus) -> None:
-        before, self._requests = self._requests, status.swap_requests
-        for key, request in self._requests.items():
-            if key not in before or before[key].engine != request.engine:
-                details = {"engine": request.engine.name, "engine_options": request.engine.options}
-                self.log(logging.INFO, "swap-request", f"{short(key)} asks for {str(request.engine)!r}", key, details)
+        A peer can change its claims at any rate. A line beyond its limit is postponed, and is lost only if the claim is
+        withdrawn meanwhile. Every start has `JOINING`, and a stall has its own events.
+        """
+        self._rested_at = {subject: at for subject, at in self._rested_at.items() if at > now_s}
+
+        def may_log(subject: bytes | TroubleCode) -> bool:
+            rested_at = self._rested_at.get(subject, now_s) + REPORT_INTERVAL_S
+            if is_allowed := rested_at <= now_s + NEWS_BURST * REPORT_INTERVAL_S:
+                self._rested_at[subject] = rested_at
+            return is_allowed
+
+        unlogged, logged = (TroubleCode.JOINING, TroubleCode.STALLED), self._troubles
+        troubles = {(each.code, each.peer): each for each in status.troubles if each.code not in unlogged}
+        for topic, each in troubles.items():
+            if topic in logged and each.costs_votes <= logged[topic].costs_votes:
+                logged[topic] = each
+            elif may_log(each.peer or each.code):
+                logged[topic], details = each, {"code": each.code.value, "costs_votes": each.costs_votes}
+                self.log(logging.WARNING, "trouble", each.text, each.peer, details)
+        for topic, each in list(logged.items()):
+            if topic not in troubles and may_log(each.peer or each.code):
+                del logged[topic]
+                self.log(logging.INFO, "trouble-ended", f"ended: {each.text}", each.peer, {"code": each.code.value})
+        self._requests = {key: engine for key, engine in self._requests.items() if key in status.swap_requests}
+        for key, request in status.swap_requests.items():
+            if self._requests.get(key) != (engine := request.engine) and may_log(key):
+                self._requests[key], details = engine, {"engine": engine.name, "engine_options": engine.options}
+                self.log(logging.INFO, "swap-request", f"{short(key)} asks for {str(engine)!r}", key, details)

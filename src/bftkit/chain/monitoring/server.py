@@ -1,7 +1,8 @@
 """The read-only HTTP port of the setting `monitor`.
 
 One thread serves all sockets, so the port answers while the event loop is blocked, and a slow client holds nothing but
-its socket. Each connection carries one request.
+its socket. Each connection carries one request. A probe is answered at once. A request for a document costs much more,
+so it waits in a queue: a flood must not make a healthy node fail its liveness probe.
 """
 
 import logging
@@ -14,6 +15,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
+from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -41,9 +43,11 @@ EVENTS_PER_RESPONSE = 256
 """Maximum number of events in one response."""
 
 SHARE = 0.1
-"""The fraction of the time that the port may use, in its thread and in the event loop."""
+"""The fraction of the time that sockets and probes may use, here and in the event loop. Documents get as much."""
 
 _REQUEST = re.compile(rb"([A-Z]+) (/[^ ?]*)(?:\?(\S*))? HTTP/1\.[01]\r?\n")
+_HOST = re.compile(rb"\nhost:[ \t]*([^\s:]*)", re.IGNORECASE)
+_DOCUMENTS = b"/status", b"/events", b"/metrics"
 _TEXT, _JSON, _METRICS = "text/plain; charset=utf-8", "application/json", "text/plain; version=0.0.4; charset=utf-8"
 _Response = tuple[int, str, bytes]
 _Export = Callable[["CollectorRegistry"], None]
@@ -54,6 +58,9 @@ class _Client:
     host: str
     deadline: float
     request: bytes = b""
+    is_head: bool = False
+    wanted: tuple[bytes, bytes] | None = None
+    """The path and the query of the document for which the client waits. The selector lacks its socket meanwhile."""
     unsent: memoryview | None = None
 
 
@@ -71,7 +78,8 @@ async def monitor_port(address: str, reporter: Reporter, export_metrics: _Export
     with listener, ExitStack() as stack:
         stack.callback(forget, close_in_children(listener.fileno()))
         stop, stopped = map(stack.enter_context, socket.socketpair())
-        server = _Server(reporter, export_metrics, stack.enter_context(selectors.DefaultSelector()))
+        name = split_address(address)[0] if ip_address(listener.getsockname()[0]).is_loopback else None
+        server = _Server(reporter, export_metrics, stack.enter_context(selectors.DefaultSelector()), name)
         thread = threading.Thread(target=server.run, args=(listener, stopped), name="bftkit monitor", daemon=True)
         thread.start()
         try:
@@ -82,8 +90,12 @@ async def monitor_port(address: str, reporter: Reporter, export_metrics: _Export
 
 
 class _Server:
-    def __init__(self, reporter: Reporter, export_metrics: _Export, selector: selectors.BaseSelector) -> None:
+    def __init__(
+        self, reporter: Reporter, export_metrics: _Export, selector: selectors.BaseSelector, local_name: str | None
+    ) -> None:
         self._reporter, self._export_metrics, self._selector = reporter, export_metrics, selector
+        self._local_name = local_name
+        """The host in the setting, if the port is on the loopback interface."""
         self._registry: CollectorRegistry | None = None
         self._clients: dict[socket.socket, _Client] = {}
         self._answers: dict[tuple[bytes, bytes], _Response] = {}
@@ -92,18 +104,43 @@ class _Server:
     def run(self, listener: socket.socket, stopped: socket.socket) -> None:
         for each in (listener, stopped):
             self._selector.register(each, selectors.EVENT_READ)
-        while stopped not in (ready := [key.fileobj for key, _ in self._selector.select(1 if self._clients else None)]):
-            began = time.thread_time() + self._reporter.reading_s
+        timeout_s: float | None = None
+        document_at = 0.0
+        while stopped not in (ready := [key.fileobj for key, _ in self._selector.select(timeout_s)]):
+            began = self._used_s()
             for client in [each for each in self._clients if each in ready]:
                 self._serve(client)
             if listener in ready:
                 self._accept(listener)
             for client in [each for each, state in self._clients.items() if state.deadline < time.monotonic()]:
                 self._close(client)
+            pause_s, began = self._pause_s(began), self._used_s()
+            if document_at <= time.monotonic():
+                self._serve_document()
+                document_at = time.monotonic() + self._pause_s(began)
             self._answers.clear()
-            time.sleep(min(1, (time.thread_time() + self._reporter.reading_s - began) * (1 / SHARE - 1)))
+            time.sleep(pause_s)
+            is_wanted = any(each.wanted for each in self._clients.values())
+            timeout_s = document_at - time.monotonic() if is_wanted else 1 if self._clients else None
         for client in list(self._clients):
             self._close(client)
+
+    def _used_s(self) -> float:
+        return time.thread_time() + self._reporter.reading_s
+
+    def _pause_s(self, began: float) -> float:
+        return min(1, (self._used_s() - began) * (1 / SHARE - 1))
+
+    def _serve_document(self) -> None:
+        """Build the document that the host with the fewest waiting requests wants, for all clients that want it."""
+        waiting = [(client, state, state.wanted) for client, state in self._clients.items() if state.wanted]
+        hosts = [state.host for _, state, _ in waiting]
+        chosen = waiting[hosts.index(min(hosts, key=hosts.count))][2] if waiting else None
+        for client, state, wanted in waiting:
+            if wanted == chosen:
+                state.wanted, state.unsent = None, _encoded(self._cached_answer(*wanted), is_head=state.is_head)
+                self._selector.register(client, selectors.EVENT_WRITE)
+                self._serve(client)
 
     def _accept(self, listener: socket.socket) -> None:
         for _ in range(MAX_CONNECTIONS // 2):
@@ -123,8 +160,8 @@ class _Server:
             self._serve(client)
 
     def _close(self, client: socket.socket) -> None:
-        self._selector.unregister(client)
-        del self._clients[client]
+        if not self._clients.pop(client).wanted:
+            self._selector.unregister(client)
         with client, suppress(OSError):
             client.shutdown(socket.SHUT_WR)  # a forked child may hold a copy of the socket
 
@@ -137,7 +174,10 @@ class _Server:
                     return self._close(client)
                 if b"\n\r\n" not in state.request and b"\n\n" not in state.request:
                     return None
-                state.unsent = memoryview(self._respond(state.request))
+                if (response := self._respond(state)) is None:
+                    self._selector.unregister(client)
+                    return None
+                state.unsent = _encoded(response, is_head=state.is_head)
                 self._selector.modify(client, selectors.EVENT_WRITE)
             state.unsent = state.unsent[client.send(state.unsent) :]
         except BlockingIOError:
@@ -146,23 +186,34 @@ class _Server:
             state.unsent = None
         return None if state.unsent else self._close(client)
 
-    def _respond(self, request: bytes) -> bytes:
-        method, path, query = found.groups(b"") if (found := _REQUEST.match(request)) else (b"", b"", b"")
+    def _respond(self, state: _Client) -> _Response | None:
+        """Return the response to a complete request, or note the document that it wants."""
+        method, path, query = found.groups(b"") if (found := _REQUEST.match(state.request)) else (b"", b"", b"")
+        state.is_head = method == b"HEAD"
         if method not in (b"GET", b"HEAD"):
-            code, kind, body = 405 if method else 400, _TEXT, b"only GET and HEAD are allowed\n"
-        else:
-            target = path, query if path == b"/events" else b""
+            return 405 if method else 400, _TEXT, b"only GET and HEAD are allowed\n"
+        if path not in _DOCUMENTS:
+            return self._cached_answer(path, b"")
+        if self._is_foreign(state.request):
+            return 421, _TEXT, b"this port is on the loopback interface; call it by its address, or as localhost\n"
+        state.wanted = path, query if path == b"/events" else b""
+        return None
+
+    def _is_foreign(self, request: bytes) -> bool:
+        """Return whether a request names a domain, whose owner may have pointed it here for a page (DNS rebinding)."""
+        host = found[1].decode("latin-1").lower() if (found := _HOST.search(request)) else ""
+        if self._local_name is None or host == self._local_name.lower():
+            return False
+        return "." in host and not host.replace(".", "").isdigit()
+
+    def _cached_answer(self, path: bytes, query: bytes) -> _Response:
+        if (path, query) not in self._answers:
             try:
-                code, kind, body = self._answers[target] = self._answers.get(target) or self._answer(*target)
+                self._answers[path, query] = self._answer(path, query)
             except Exception as error:  # such as that of an application's collector of metrics
                 self._reporter.report("monitor-failed", f"cannot serve {path.decode()}: {error!r}", level=logging.ERROR)
-                code, kind, body = 500, _TEXT, b"internal error; see the log\n"
-        head = (
-            f"HTTP/1.1 {code} {HTTPStatus(code).phrase}\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n"
-            "Allow: GET, HEAD\r\nCache-Control: no-store\r\n"
-            "X-Content-Type-Options: nosniff\r\nConnection: close\r\n\r\n"
-        )
-        return head.encode() + body * (method != b"HEAD")
+                self._answers[path, query] = 500, _TEXT, b"internal error; see the log\n"
+        return self._answers[path, query]
 
     def _metrics(self) -> bytes:
         from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -195,3 +246,13 @@ class _Server:
             return 200, _JSON, msgspec.json.encode(reporter.document(status))
         reasons = "".join(f"{each.code}: {each.text}\n" for each in status.troubles if each.prevents_readiness)
         return (200, _TEXT, b"ok\n") if status.is_ready else (503, _TEXT, reasons.encode())
+
+
+def _encoded(response: _Response, *, is_head: bool) -> memoryview:
+    code, kind, body = response
+    head = (
+        f"HTTP/1.1 {code} {HTTPStatus(code).phrase}\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n"
+        "Allow: GET, HEAD\r\nCache-Control: no-store\r\n"
+        "X-Content-Type-Options: nosniff\r\nConnection: close\r\n\r\n"
+    )
+    return memoryview(head.encode() + body * (not is_head))
