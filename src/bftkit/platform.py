@@ -14,8 +14,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from bftkit.errors import ConfigurationError
@@ -121,6 +121,17 @@ def try_lock(descriptor: int) -> None:
         BlockingIOError: The file is already locked.
     """
     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@contextmanager
+def locked_directory(path: Path) -> Iterator[None]:
+    """Wait for a lock on a directory, and hold it in the block. The block runs without one where that is impossible."""
+    with ExitStack() as stack:
+        if not _WINDOWS:
+            with suppress(OSError):
+                stack.callback(os.close, descriptor := os.open(path, os.O_RDONLY))
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
 
 
 def is_locked(path: Path) -> bool:

@@ -1,11 +1,13 @@
 """`config check` reports every error and no false one, and `config set` adds none."""
 
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from bftkit import Genesis, SigningKey
 from bftkit.chain import write_genesis
+from bftkit.cli.home import config
 from bftkit.ops import homes_at
 from tests.ops.commands import bftkit
 from tests.ops.networks import CLASS
@@ -109,3 +111,25 @@ def test_set_changes_no_home_if_it_would_break_one(homes):
         assert "nothing was changed" in bftkit("config", "set", root, value, code=2)["error"]
     assert {file: file.read_bytes() for file in root.glob("*/*")} == before
     bftkit("config", "set", root, "engine=raft")  # an error that is already there does not block other edits
+
+
+def test_set_does_not_undo_an_edit_that_was_made_while_it_checked(homes, monkeypatch):
+    home, problems_of = homes[0], config.problems_of
+    home.edit(allowed_peers=[SigningKey.generate().public_key.hex()])
+
+    def revoking(trials):
+        home.edit(allowed_peers=[])
+        return problems_of(trials)
+
+    monkeypatch.setattr(config, "problems_of", revoking)
+    bftkit("config", "set", home.path, "clock_drift_ms=600")
+    assert (home.strings("allowed_peers"), home.settings()["clock_drift_ms"]) == ([], 600)
+
+
+def test_concurrent_edits_all_take_effect(homes):
+    def add(seed: str) -> None:
+        homes[0].edit(lambda home: {"seeds": [*home.strings("seeds"), seed]})
+
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(add, seeds := [f"host:{port}" for port in range(1, 17)]))
+    assert set(seeds) <= set(homes[0].strings("seeds"))

@@ -16,7 +16,7 @@ from bftkit.extras import missing_extra
 from bftkit.ops.addresses import Address
 from bftkit.ops.identity import NAME, Identity
 from bftkit.plain_file import replace_file
-from bftkit.platform import is_locked, require_posix, try_lock
+from bftkit.platform import is_locked, locked_directory, require_posix, try_lock
 
 _LOCK_ATTEMPTS, _LOCK_PAUSE_S = 50, 0.02
 _STARTED = "started"
@@ -174,10 +174,11 @@ class Home:
         address = self.settings().get("monitor")
         return None if address is None else f"http://{Address.parse(str(address)).local()}"
 
-    def edit(self, **settings: Any) -> None:
+    def edit(self, changes: Callable[["Home"], Mapping[str, Any]] | None = None, /, **settings: Any) -> None:
         """Change top-level keys of node.toml atomically, and keep its comments. This needs the extra `cli`.
 
         Args:
+            changes: Returns further new values, which depend on the present ones. Other edits wait meanwhile.
             **settings: The new values. None removes a key. A mapping replaces a whole table, in which the unchanged
                 keys keep their comments.
 
@@ -188,14 +189,16 @@ class Home:
             raise ConfigurationError(missing)
         import tomlkit
 
-        self.settings()  # names the file in an error
-        try:
-            _update(document := tomlkit.parse(old := self.config_file.read_text(encoding="utf-8")), settings)
-            tomllib.loads(text := tomlkit.dumps(document))
-        except (ValueError, TypeError, tomlkit.exceptions.TOMLKitError) as error:
-            raise ConfigurationError(f"cannot edit {self.config_file}: {error}") from error
-        if text != old:  # the file may be read-only, as in a pod
-            replace_file(self.config_file, text.encode())
+        with locked_directory(self.path):
+            self.settings()  # names the file in an error
+            settings |= changes(self) if changes else {}
+            try:
+                _update(document := tomlkit.parse(old := self.config_file.read_text(encoding="utf-8")), settings)
+                tomllib.loads(text := tomlkit.dumps(document))
+            except (ValueError, TypeError, tomlkit.exceptions.TOMLKitError) as error:
+                raise ConfigurationError(f"cannot edit {self.config_file}: {error}") from error
+            if text != old:  # the file may be read-only, as in a pod
+                replace_file(self.config_file, text.encode())
 
     # --- The process -------------------------------------------------------------------------------------------------
 

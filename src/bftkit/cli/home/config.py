@@ -77,8 +77,8 @@ def edit_all(homes: Sequence["Home"], changes: Callable[["Home"], Mapping[str, A
             trial.edit(**edit)
             if added := [each.text for each in problems_of([trial]) if each.level == "error" and each not in before]:
                 raise ConfigurationError(f"nothing was changed: {added[0].replace(file.name, str(home.config_file))}")
-    for home, edit in zip(homes, edits, strict=True):
-        home.edit(**edit)
+    for home in homes:
+        home.edit(changes)  # the trials take long, and another edit may have come meanwhile
 
 
 def _merged(old: Any, new: Any) -> Any:
