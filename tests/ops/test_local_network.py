@@ -13,6 +13,7 @@ import pytest
 
 from bftkit.cli.applications import kind_of
 from bftkit.cli.applications.own import FactoryKind
+from bftkit.cli.home.node import LOG_BYTES
 from bftkit.cli.main import run
 from bftkit.errors import ConfigurationError, CorruptLog, KeyUnavailable, StateDamaged, StateDiverged, StorageFull
 from bftkit.ops import LocalNetwork
@@ -38,6 +39,17 @@ def test_a_factory_runs_until_it_is_stopped(networks):
     assert home.pid() == network.pid(home)
     assert network.stop() == [home]
     assert (network.exit_code(home), home.is_running(), home.pid()) == (0, False, None)
+
+
+def test_a_node_rotates_a_long_log_and_goes_on_writing_to_it(tmp_path):
+    (home,) = new_testnet(tmp_path, *FACTORY, validators=1)
+    home.log_file.touch()
+    os.truncate(home.log_file, LOG_BYTES + 1)
+    with LocalNetwork([home]) as network:
+        network.start()
+        eventually(lambda: home.log_file.stat().st_size < LOG_BYTES)
+    assert (home.path / "node.log.1").stat().st_size > LOG_BYTES
+    assert b"stopped" in home.log_file.read_bytes() and b"\0" not in home.log_file.read_bytes()
 
 
 @pytest.fixture

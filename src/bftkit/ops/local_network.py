@@ -115,7 +115,8 @@ class LocalNetwork:
     def _output(self, home: Home) -> str:
         """Return the end of what a node has written to its log since its start."""
         with home.log_file.open("rb") as log:
-            log.seek(max(self._offsets[str(home.path)], log.seek(0, os.SEEK_END) - _SHOWN_BYTES))
+            start, end = self._offsets[str(home.path)], log.seek(0, os.SEEK_END)
+            log.seek(max(start if start <= end else 0, end - _SHOWN_BYTES))  # the node may have rotated the log
             return log.read().decode(errors="replace").rstrip() or f"{home.log_file} has no new output"
 
     def _spawn(self, home: Home) -> None:

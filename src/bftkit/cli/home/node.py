@@ -3,6 +3,7 @@
 import errno
 import logging
 import os
+import shutil
 import signal
 import subprocess
 import threading
@@ -42,6 +43,9 @@ OPEN_FILES = 65_536
 
 APPLICATION_STOP_S = 10.0
 """How long an application's process may take to stop before it is killed, in seconds."""
+
+LOG_BYTES, LOG_CHECK_S = 64 << 20, 10.0
+"""The size at which node.log is rotated, and the interval at which it is measured, in seconds."""
 
 _EXIT_CODES: tuple[tuple[type[Exception] | tuple[type[Exception], ...], int], ...] = (
     ((StateDiverged, StateDamaged, CorruptLog), UNSAFE),
@@ -91,6 +95,7 @@ def run_node(path: Path, log_format: str, log_level: str, with_application: bool
             with home.claim() as report_start, beside(home, kind.command(home) if with_application else None):
                 if parent is not None:
                     threading.Thread(target=_stop_after, args=(parent,), name="parent watcher", daemon=True).start()
+                threading.Thread(target=_limit_log, args=(home,), name="log rotation", daemon=True).start()
                 serve = partial(_serve, home, kind, report_start)
                 run_until_signal(serve, use_uvloop=find_spec("uvloop") is not None)
         except Exception as error:
@@ -123,6 +128,22 @@ async def _serve(home: "Home", kind: "Kind", report_start: Callable[[], object])
                 is_first = False
                 report_start()
             await rotation.wait_until_due(validator, home, call_key)
+
+
+def _limit_log(home: "Home") -> None:
+    """Rotate node.log for as long as it is this process's standard error."""
+    with suppress(OSError):
+        while os.path.samestat(os.fstat(2), home.log_file.stat()):
+            with suppress(OSError):  # a full disk may have room later
+                rotate_log(home.log_file, LOG_BYTES)
+            time.sleep(LOG_CHECK_S)
+
+
+def rotate_log(file: Path, limit: int) -> None:
+    """Move the content of a long log to FILE.1. The file stays, because the application also appends to it."""
+    if file.stat().st_size > limit:
+        shutil.copy(file, f"{file}.1")
+        os.truncate(file, 0)
 
 
 def _stop_after(parent: int) -> None:

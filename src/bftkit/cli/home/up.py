@@ -1,5 +1,6 @@
 """`bftkit up` and `bftkit down`: start and stop the nodes in a directory."""
 
+import os
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -91,6 +92,8 @@ def _follow(network: "LocalNetwork", logs: Mapping["Home", BinaryIO]) -> int:
         time.sleep(FOLLOW_S)
         for home, name in list(names.items()):
             code = network.exit_code(home)
+            if logs[home].tell() > os.fstat(logs[home].fileno()).st_size:  # the node has rotated its log
+                logs[home].seek(0)
             for line in logs[home].readlines():
                 print_progress(f"{name} | {line.decode(errors='replace').rstrip()}")
             if code is not None:
