@@ -106,8 +106,8 @@ CASES = {
         nodes(disk_free_bytes="2000 9000-10", disk_size_bytes="10000 10000"),
     ],
     "BftkitDiskFull": [
-        nodes(disk_free_bytes="4", disk_size_bytes="100"),
-        nodes(disk_free_bytes="6", disk_size_bytes="100"),
+        nodes(disk_free_bytes="6", disk_size_bytes="100"),  # a node with this disk stops at 5
+        nodes(disk_free_bytes="11", disk_size_bytes="100"),
     ],
     "BftkitDiskSlow": [durations("sync", 'file="log",', 0.5), durations("sync", 'file="log",', 0.25)],
     "BftkitApplicationSlow": [

@@ -174,12 +174,13 @@ _RESOURCES = (
         "The disk of {instance} will be full within a day.",
         "Enlarge the disk, or keep fewer blocks.",
     ),
+    # A node stops when a small disk has 5% left, and then has no metrics.
     Alert(
         "BftkitDiskFull",
         "critical",
-        "bftkit_chain_disk_free_bytes / bftkit_chain_disk_size_bytes < 0.05",
+        "bftkit_chain_disk_free_bytes / bftkit_chain_disk_size_bytes < 0.1",
         "1m",
-        "The disk of {instance} has less than 5% of free space.",
+        "The disk of {instance} has less than 10% of free space.",
         "Make room now, because a node stops when it cannot write. Never delete a file in its data directory.",
     ),
     Alert(
