@@ -2,6 +2,7 @@
 
 from tests.chain.network import test_budget as budget, test_closed_port as chain, test_tls as network
 from tests.chain.protocol import test_barrier
+from tests.chain.protocol.health import test_health as health
 from tests.mutants.chain.rows import mutants_of
 
 _BARRIER = test_barrier.test_only_a_full_node_that_stays_without_a_quorum_fails_its_barriers
@@ -113,7 +114,9 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
     ],
     "protocol.status": [
         ("a validator reports no stranger's claim", "_what_is_missing", "or not is_validator", "or True",
-         chain.test_a_strangers_claims_do_not_show_in_a_validators_status),
+         health.test_a_validator_without_a_quorum_does_not_wait_for_a_stranger),
+        ("one peer cannot feign a halt", "_what_is_missing", "chain_height >= height", "True",
+         health.test_one_liar_does_not_make_an_idle_chain_look_halted, 0),
     ],
 })
 # fmt: on

@@ -213,6 +213,15 @@ def test_one_liar_does_not_make_an_idle_chain_look_halted(first_block):
     assert stays(world, lambda: not any(status(world, node).waiting_for for node in (0, 4)), 2_000)
 
 
+def test_a_validator_without_a_quorum_does_not_wait_for_a_stranger():
+    world = settled((1, 1))
+    world.nodes[1].crash()
+    world.run(SETTLED_MS)
+    world.nodes[0].submit(Received(b"a" * 32, CODEC.encode(Status(99, first_block=99))))
+    world.run(100)
+    assert status(world).waiting_on == (world.keys[1],)
+
+
 def test_one_validator_that_is_ahead_is_credible_if_the_chain_trusts_its_validators():
     world = settled((1, 1, 1), "raft", is_busy=True, majority_engines=("raft",))
     stale, other = (node for node in range(3) if world.keys[node] != status(world).leader)
