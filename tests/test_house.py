@@ -374,15 +374,12 @@ def test_the_architecture_is_short():
 
 
 def test_every_cited_decision_exists():
-    """The table of waiting features in CONTRIBUTING.md cites records that are only in the history."""
     existing = {path.name[:4] for path in ROOT.glob("docs/**/decisions/*.md")}
     citation = re.compile(r"\bdecision(?:s|\srecords?)?[\s#/]+((?:\d{4}\b(?:,|\s|and|or|to)*)+)", re.IGNORECASE)
 
     def missing() -> Iterator[str]:
         for path in text_files():
             text = path.read_text(encoding="utf-8", errors="replace")
-            if path.name == "CONTRIBUTING.md":
-                text = re.sub(r"(?m)^\|.*", "", text)
             cited = {number for numbers in citation.findall(text) for number in re.findall(r"\d{4}", numbers)}
             yield from (f"{path.relative_to(ROOT)}: {number}" for number in sorted(cited - existing))
 
