@@ -134,3 +134,23 @@ async def test_a_restored_node_that_changes_over_again_does_not_vote_with_its_ne
         await nodes.start(2, Counting(powers=powers), "new")
         await nodes.grow(2)
         assert nodes.validators[2].status().leader is None, "it would certify a second block 3"
+
+
+@pytest.mark.parametrize("is_rotated", [True, False], ids=["rotated", "replaced"])
+async def test_the_next_key_of_a_restored_home_has_lost_its_log_too(tmp_path, is_rotated):
+    def application():
+        return Counting(powers={2: {public_key(1): 1, public_key(5): 9}})
+
+    async with running(tmp_path, [application()]) as nodes:
+        await nodes.grow(1 + is_rotated)
+        path = await nodes.save(1)
+        await nodes.start(5, application())
+        await nodes.grow(3)
+        await nodes.stop()
+        stage_backup(path, config := nodes.config(1, "new"), public_key(1))  # the home's copy has the earlier key
+        assert admit_next_key(config, public_key(1), public_key(5)) == is_rotated
+        await nodes.start(5, application(), "new")
+        if not is_rotated:
+            await nodes.start(1, nodes.applications[1])
+        await nodes.validators[5].wait_for_height(2)
+        assert (nodes.validators[5].status().leader, nodes.signed[5]) == (None, [])

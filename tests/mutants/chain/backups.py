@@ -15,14 +15,16 @@ from tests.mutants.chain.rows import mutants_of
 
 def _in_a_directory(test):
     @wraps(test, assigned=("__name__",), updated=())
-    def run():
+    def run(*arguments):
         with TemporaryDirectory() as directory:
-            anyio.run(test, Path(directory)) if iscoroutinefunction(test) else test(Path(directory))
+            arguments = Path(directory), *arguments
+            anyio.run(test, *arguments) if iscoroutinefunction(test) else test(*arguments)
 
     return run
 
 
 _LOST = _in_a_directory(restoring.test_a_restored_validator_signs_nothing_until_a_later_epoch)
+_NEXT_KEY = _in_a_directory(restoring.test_the_next_key_of_a_restored_home_has_lost_its_log_too)
 _ALTERED = _in_a_directory(files.test_a_block_with_another_payload_or_header_is_refused)
 _UNTRUSTED = _in_a_directory(files.test_validators_that_do_not_follow_from_the_genesis_need_a_trusted_hash)
 
@@ -48,8 +50,8 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
         ("a key may have voted above the barrier", "Abstention.on_barrier", "state.height + 1", "state.height", _LOST),
     ],
     "storage.store": [
-        ("a next key inherits a lost log", "ChainStore.add_signer", "self.live.lost is not None", "False",
-         _in_a_directory(restoring.test_a_restored_node_that_changes_over_again_does_not_vote_with_its_next_key)),
+        ("a lost log holds for the next key", "ChainStore._replay", "live.lost or self", "live.lost and self",
+         _NEXT_KEY, True),
     ],
     "tools.staging": [
         ("a restore overwrites no state", "require_no_state", "tip >= genesis.initial_height", "False",

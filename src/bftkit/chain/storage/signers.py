@@ -4,6 +4,8 @@ Blocks are public, so any key may run on them. Each key has a log of its own. Th
 validator had come, so that a validator cannot start without its log, or with an older one.
 """
 
+from contextlib import closing
+
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.storage.atomic_write import join, make_durable_directory
@@ -35,9 +37,10 @@ def _log_of(directory: str, key: bytes, state: ChainState) -> tuple[str, bytes]:
     return path, hash_of("store", state.certificate.result.genesis_hash, key)
 
 
-def create_log(storage: Storage, directory: str, key: bytes, state: ChainState) -> Log:
-    """Open the log of a key that has never run in this directory, and create it unless it exists."""
-    return Log.open(storage, *_log_of(directory, key, state), create=True)
+def create_log(storage: Storage, directory: str, key: bytes, state: ChainState) -> int:
+    """Create the log of a key that has never voted, unless it exists, and return its last index."""
+    with closing(Log.open(storage, *_log_of(directory, key, state), create=True)) as log:
+        return log.durable_index
 
 
 def open_log(storage: Storage, directory: str, key: bytes, state: ChainState, signers: Signers, *, create: bool) -> Log:

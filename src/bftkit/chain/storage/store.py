@@ -47,7 +47,7 @@ from bftkit.chain.protocol.messages import (
     Proposal,
     SnapshotOffer,
 )
-from bftkit.chain.protocol.records import LiveRecords, Record
+from bftkit.chain.protocol.records import LiveRecords, LostLog, Record
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.state_sync import Saved
 from bftkit.chain.storage.atomic_write import join, make_durable_directory
@@ -92,6 +92,9 @@ _FIRST_BLOCK = -1
 _SIGNERS = -2
 """The database's key for the validators whose logs belong to these blocks."""
 
+_LOST_LOG = -3
+"""The database's key for the last `LostLog`. It holds for every key that runs here, such as the next of a rotation."""
+
 _CHANGES = -(1 << 63)
 """Added to a height, the database's key for a header that changes the validators. Such a header is never deleted."""
 
@@ -105,6 +108,7 @@ _blocks = msgspec.msgpack.Decoder(tuple[FinalBlock, bytes])
 _changes = msgspec.msgpack.Decoder(tuple[Header, Certificate])
 _states = msgspec.msgpack.Decoder(ChainState)
 _signers = msgspec.msgpack.Decoder(Signers)
+_lost_logs = msgspec.msgpack.Decoder(LostLog)
 _heights = msgspec.msgpack.Decoder(int)
 
 
@@ -208,15 +212,9 @@ class ChainStore:
         return signers
 
     def add_signer(self, storage: Storage, key: bytes) -> None:
-        """Let a node's next key run in this directory, although its present key has its log here.
-
-        A restored node may have changed over before it lost its data, so the next key inherits the lost log.
-        """
+        """Let a validator's key that has never voted run in this directory, although another key has its log here."""
         if key not in self._signers:
-            with closing(create_log(storage, self.directory, key, self.state)) as log:
-                if self.live.lost is not None:
-                    log.append(_RECORD_KIND, 0, self._record(self.live.lost))
-                self._signers[key] = log.flush_and_sync(), self.state.height
+            self._signers[key] = create_log(storage, self.directory, key, self.state), self.state.height
             self._database.commit({_SIGNERS: _encoded(self._signers)})
             self._database.sync()
 
@@ -227,6 +225,7 @@ class ChainStore:
             live.apply(record := _records.decode(entry.payload))
             if isinstance(record, Proposal):
                 logged.append(record.block)
+        live.lost = live.lost or self._value(_LOST_LOG, _lost_logs, "the note of the lost log")
         live.drop_final(self.state.height, self.state.epoch)
         self._files.recover(logged, range(self._oldest, self.state.height + 1))
         for key, proposal in live.proposals.items():
@@ -251,6 +250,8 @@ class ChainStore:
                 self._payloads.append(self._record(output.record))
                 self._growth += len(self._payloads[-1])
                 self._has_barrier |= output.barrier
+                if isinstance(output.record, LostLog):
+                    self._queue({_LOST_LOG: _encoded(output.record)})
             elif isinstance(output, Store):
                 self._stage_blocks(output)
             elif isinstance(output, StoreChanges):
