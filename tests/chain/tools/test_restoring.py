@@ -79,8 +79,17 @@ async def test_a_pruned_node_without_a_snapshot_says_why_it_has_no_backup(tmp_pa
             await nodes.save(1, timeout=0.1)
 
 
+class Paused(Counting):
+    """Proposes only the wanted blocks, so that no empty one ends a term for a restored validator."""
+
+    def propose(self, context):
+        if context.required and context.height > self.wanted:
+            raise RuntimeError("not yet")
+        return super().propose(context)
+
+
 async def test_a_restored_validator_signs_nothing_until_a_later_epoch(tmp_path):
-    async with running(tmp_path, [Counting() for _ in range(4)], term_ms=0) as nodes:
+    async with running(tmp_path, [Paused() for _ in range(4)], term_ms=0) as nodes:
         await nodes.grow(5)
         path = await nodes.save(1)
         await nodes.grow(7)

@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 import anyio
 
 from tests.chain.protocol import test_state_sync as sync
+from tests.chain.protocol.consensus import test_abstention as abstention
 from tests.chain.tools import test_backup_file as files, test_restoring as restoring
 from tests.mutants.chain.fetching import _NAMED
 from tests.mutants.chain.rows import mutants_of
@@ -45,6 +46,10 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
          _LOST),
         ("a lost log is no answer to the own barrier", "Machine._pass_barriers", "self.abstention.height", "0", _LOST),
         ("a lost log is no answer to a peer's barrier", "Machine._dispatch", "self.abstention.height", "0", _LOST),
+    ],
+    "protocol.consensus.proposer": [
+        ("a claim to abstain yields one block for each term", "Proposer.next_call", "proposals.is_term_over() and ", "",
+         abstention.test_a_false_claim_neither_shortens_a_term_nor_replaces_a_leader, True),
     ],
     "protocol.consensus.abstention": [
         ("a key may have voted above the barrier", "Abstention.on_barrier", "state.height + 1", "state.height", _LOST),

@@ -313,14 +313,11 @@ class Machine:
         ordering, due_at = proposals.ordering, self.proposer.due_at(self.state, proposals)
         if self.execution.height < self.state.height or self.execution.is_closing:
             due_at = None
-        is_cut_off = (
-            ordering.leader is not None
-            and (due_at is not None or (self.proposer.may_have_work and ordering.ordered[0] == self.state.height))
-            and self.peers.is_cut_off(ordering.leader)
-        )
+        has_work = due_at is not None or (self.proposer.may_have_work and ordering.ordered[0] == self.state.height)
+        is_absent = ordering.leader is not None and self.peers.is_absent(ordering.leader, self.state, has_work=has_work)
         timeout_ms = self.watchdog.timeout_ms
         is_overtime = proposals.is_overtime(self._grace_ms())
-        is_suspected = self.watchdog.watch(ordering, due_at, is_cut_off=is_cut_off, is_overtime=is_overtime)
+        is_suspected = self.watchdog.watch(ordering, due_at, is_cut_off=is_absent, is_overtime=is_overtime)
         if self.watchdog.timeout_ms > timeout_ms:
             proposals.on_expired()
             for block in proposals.begun():
@@ -423,8 +420,9 @@ class Machine:
     def _status(self) -> Status:
         state, context = self.state, self.context
         position, stable = self.ordering.progress if self.ordering else (0, 0)
-        request, vitals = self.swaps.requests.get(context.key), self.health.vitals
-        return Status(state.height, state.epoch, position, stable, request, context.wall_ms, self.first_block, vitals)
+        progress = state.height, state.epoch, position, stable, self.swaps.requests.get(context.key)
+        first_epoch = self.abstention.first_epoch(state)
+        return Status(*progress, context.wall_ms, self.first_block, self.health.vitals, first_epoch)
 
     # --- Messages --------------------------------------------------------------------------------------------------
 

@@ -109,6 +109,8 @@ class Status(WireStruct, frozen=True, tag=1):
     first_block: Number = 0
     """The lowest height that the sender has not pruned."""
     vitals: Vitals = Vitals()
+    first_epoch: Number = 0
+    """The lowest epoch in which the sender may vote again, if it has lost its log and is waiting for that epoch."""
 
 
 class Proposal(WireStruct, frozen=True, tag=2):

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.messages import KEY_PREFIX_BYTES, MAX_LAG_MS, Status
+from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import ValidatorSet
 
 AWAY_AFTER_TICKS = 3
@@ -71,6 +72,8 @@ class Peers:
     def set_validators(self, validators: ValidatorSet) -> None:
         """Track the validators of a new epoch."""
         self._validators = validators
+        self._first_epochs: dict[bytes, int] = {}
+        """The epoch for which each validator that has lost its log is waiting."""
         if self.connected or self.is_isolated:
             self._note_quorum()
         for key in validators.keys:
@@ -101,6 +104,18 @@ class Peers:
         if echo_ms is not None or not self._context.is_large(self._validators):  # or it lists only the next in turn
             peer.echo_ms = echo_ms
         peer.expected_height = self.expected_height
+        self._first_epochs.pop(key, None)
+        if status.first_epoch and key in self._validators:
+            self._first_epochs[key] = status.first_epoch
+
+    def abstaining(self, state: ChainState) -> list[bytes]:
+        """List the validators that claim to abstain now, and to vote again if the next block ends the epoch."""
+        return [key for key, first in self._first_epochs.items() if state.epoch < first <= state.height + 1]
+
+    def is_absent(self, leader: bytes, state: ChainState, *, has_work: bool) -> bool:
+        """Return whether a leader is known to be unable to propose, although a block may be needed."""
+        abstaining = self.abstaining(state)
+        return leader in abstaining or (self.is_cut_off(leader) and (has_work or bool(abstaining)))
 
     def on_height(self, key: bytes, height: int) -> None:
         """Note that another message shows a peer to have reached a height, so that catch-up need not await a status."""

@@ -31,7 +31,7 @@ ADVICE: Mapping[str, Mapping[TroubleCode, str]] = {
     "votes": {
         _T.MISSES_VOTES: "Run `bftkit doctor` at that validator, and read its log.",
         _T.REFUSES_BLOCKS: "That validator's log says why. Compare its application and its clock with the others'.",
-        _T.RESTORED: "Wait for the next blocks. If too few others can vote, see `bftkit genesis restart`.",
+        _T.RESTORED: "Wait for the term's end. If too few others can vote, see `bftkit genesis restart`.",
         _T.NO_ENGINE: "Install the engine's plugin at that validator, and restart it.",
     },
     "signer": {_T.CANNOT_SIGN: "Start that validator's signer or HSM, and read the signer's log."},

@@ -185,7 +185,7 @@ class ChainChecks:
         """Check that a node runs the engine of its epoch, and only if it is a validator."""
         state = machine.state
         running = None if machine.ordering is None else machine.ordering.epoch
-        is_able = machine.engine_error is None and machine.syncing is None
+        is_able = machine.engine_error is None and machine.syncing is None and not machine.abstention.holds(state)
         should_run = is_able and machine.context.key in state.validators
         if running != (state.epoch if should_run else None):
             raise Violation(f"one_epoch: a node in epoch {state.epoch} runs the engine of epoch {running}")

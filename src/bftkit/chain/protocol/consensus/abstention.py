@@ -3,6 +3,9 @@
 The node first passes a barrier in which its own answer does not count. No block above that barrier's height was final
 when the log was lost. So the key has voted for no result above the next height, and has run the engine of no epoch
 that begins after the barrier's height. The node follows the chain as a full node until such an epoch begins.
+
+Its status names that epoch, so that the leader of an idle chain ends its term with an empty block. A false claim must
+cost little: it shortens no term, and it makes no block due, or a validator could have any correct leader replaced.
 """
 
 from collections.abc import Collection
@@ -28,6 +31,10 @@ class Abstention:
     def holds(self, state: ChainState) -> bool:
         """Return whether the key must stay out of the epoch after a state."""
         return state.epoch < self.height
+
+    def first_epoch(self, state: ChainState) -> int:
+        """Return the lowest epoch in which the key may vote, or 0 if that has begun or is not known yet."""
+        return self.height if state.epoch < self.height < UNKNOWN else 0
 
     def ask(self, state: ChainState, connected: Collection[bytes]) -> None:
         """Request the barrier if it is needed, and if a quorum can answer."""

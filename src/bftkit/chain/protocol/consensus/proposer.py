@@ -194,6 +194,7 @@ class Proposer:
         required, interval_ms = self._is_required(state, ancestors), state.parameters.block_interval_ms
         earliest_ms = state.earliest_time_ms(ancestors)
         if ordering.leader == context.key:
+            required = required or (proposals.is_term_over() and bool(self._peers.abstaining(state)))
             # A majority cannot drop a block from the future, so the leader must know the others' clocks.
             knows_time = not state.validators.majority or self._peers.hears_quorum()
             is_wanted = (required or self.may_have_work) and knows_time

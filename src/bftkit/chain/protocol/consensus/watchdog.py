@@ -56,7 +56,7 @@ class Watchdog:
         Args:
             ordering: The engine.
             due_at: The earliest time at which the leader could have proposed a block that is due, or None if none is.
-            is_cut_off: Whether the leader is disconnected while there may be work, so that waiting is pointless.
+            is_cut_off: Whether the leader is disconnected or abstains, so that waiting for a block is pointless.
             is_overtime: Whether the leader's last ordered block would now be refused, because it does not end the term.
         """
         context, leader, is_late = self._context, ordering.leader, False
