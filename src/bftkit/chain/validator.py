@@ -645,6 +645,11 @@ class Validator(anyio.AsyncContextManagerMixin):
             tip = store.first_block - 1
         elif not lacks_state(config.state_sync, store.state, saved):
             tip = await caller.tip()
+            if await finish_in_thread(store.chunks.needs_replay):
+                from bftkit.chain.tools.staging import require_empty
+
+                require_empty(tip, config.genesis)
+                await finish_in_thread(store.chunks.clear)
         self._machine = machine = Machine(
             self._context(verifier), store.state, store.live, tip, store.first_block, saved
         )

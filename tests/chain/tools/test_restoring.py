@@ -71,6 +71,18 @@ async def test_an_application_that_has_a_state_is_not_overwritten(tmp_path):
         assert application.height == 7
 
 
+async def test_a_backup_without_a_snapshot_does_not_adopt_a_state_that_it_has_not_checked(tmp_path):
+    async with running(tmp_path, [application := Counting()]) as nodes:
+        await nodes.grow(3)
+        stage_backup(await nodes.save(1), nodes.config(1, "new"), public_key(1))
+        await nodes.stop()
+        application.data = b"diverged"
+        for _ in range(2):
+            with pytest.raises(ApplicationError, match="still has a state at height 3"):
+                async with nodes.opened(1, application, "new"):
+                    pass
+
+
 async def test_a_pruned_node_without_a_snapshot_says_why_it_has_no_backup(tmp_path):
     async with running(tmp_path, [application := Counting(prunes=True)]) as nodes:
         await nodes.grow(6)

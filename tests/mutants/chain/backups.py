@@ -59,7 +59,7 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
          _NEXT_KEY, True),
     ],
     "tools.staging": [
-        ("a restore overwrites no state", "require_no_state", "tip >= genesis.initial_height", "False",
+        ("a restore overwrites no state", "require_empty", "tip >= genesis.initial_height", "False",
          _in_a_directory(restoring.test_an_application_that_has_a_state_is_not_overwritten)),
     ],
     "tools.backup_file": [

@@ -27,6 +27,9 @@ MAX_OPEN_SNAPSHOTS = 3
 
 _TRUSTED_FILE = "trusted"
 _BACKUP_FILE = "backup"
+_REPLAY_FILE = "replay"
+"""Marks a backup without a snapshot, until a start has found the application empty."""
+
 _VOID_FILE = "void"
 """Holds the store's height, from before a call of `restore` until one has succeeded."""
 
@@ -147,6 +150,15 @@ class ChunkFiles:
         make_durable_directory(self._storage, self._directory)
         replace_file(self._storage, join(self._directory, _BACKUP_FILE), chunks)
 
+    def mark_replay(self) -> None:
+        """Note durably that the application must execute all blocks of a backup."""
+        make_durable_directory(self._storage, self._directory)
+        replace_file(self._storage, join(self._directory, _REPLAY_FILE), [])
+
+    def needs_replay(self) -> bool:
+        """Return whether that note is there. `clear` removes it."""
+        return _REPLAY_FILE in self._list()
+
     def write(self, output: KeepTrusted | KeepChunk | DropChunks | MarkVoid, height: int) -> None:
         """Perform an output of state sync while the store has this height."""
         if isinstance(output, DropChunks):
@@ -193,8 +205,8 @@ class ChunkFiles:
 
     def clear(self, *kept: str) -> None:
         """Remove all files, or all others."""
-        if _BACKUP_FILE in self._list():
-            self._storage.remove(join(self._directory, _BACKUP_FILE))
+        for name in sorted({_BACKUP_FILE, _REPLAY_FILE}.intersection(self._list())):
+            self._storage.remove(join(self._directory, name))
             self._storage.sync_directory(self._directory)  # or a crash could have it restored over later blocks
         for name in sorted(set(self._list()).difference(kept)):
             self._storage.remove(join(self._directory, name))

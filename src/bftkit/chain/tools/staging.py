@@ -84,6 +84,11 @@ async def require_no_state(caller: Caller, application: object, genesis: Genesis
     tip: object = None
     with suppress(ApplicationError):  # on a restarted chain, an application may refuse to be without a state
         tip = None if was_tried else await caller.tip()
+    require_empty(tip, genesis)
+
+
+def require_empty(tip: object, genesis: Genesis) -> None:
+    """Raise ApplicationError if the application has committed a block. No certificate has been compared with it."""
     if isinstance(tip, int) and tip >= genesis.initial_height:
         raise ApplicationError(
             f"the application still has a state at height {tip}, and a restore overwrites nothing; move it aside"
@@ -111,4 +116,6 @@ def _fill(store: ChainStore, reader: BackupReader, trusted_hash: bytes | None) -
     store.flush()
     if reader.has_snapshot:
         store.chunks.keep_backup(reader.chunks())
+    else:
+        store.chunks.mark_replay()
     return reader.finish()
