@@ -40,6 +40,14 @@ def emptied(saved, tmp_path):
     return Home(shutil.copytree(saved.home.path, tmp_path / "home", ignore=shutil.ignore_patterns("data")))
 
 
+def test_an_interrupted_listing_is_no_success(saved, monkeypatch):
+    def interrupted(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("bftkit.ops.blocks.read_blocks", interrupted)
+    assert run(["blocks", str(saved.home.path)]) != 0
+
+
 def test_a_stopped_node_shows_the_same_blocks(saved, tmp_path, capsys):
     path = saved.home.path
     assert [each["height"] for each in saved.blocks] == [2, 3, 4]

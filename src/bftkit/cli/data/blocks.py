@@ -11,7 +11,7 @@ from bftkit.cli.help import Command
 from bftkit.cli.home.options import home_argument, one_home, path_argument
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Integer, emit, json_option
-from bftkit.cli.signals import until_signal
+from bftkit.cli.signals import ends_on_signals, until_signal
 
 if TYPE_CHECKING:
     from bftkit.chain import Block, Certificate
@@ -45,7 +45,7 @@ def blocks(path: Path, height: int | None, payload: Path | None, as_json: bool, 
     if first and count is not None and follow:
         raise click.UsageError("--follow with --from has no --count.")
     home = max(homes_at(path), key=lambda each: each.is_running())
-    with until_signal():
+    with until_signal() if follow else ends_on_signals():
         if height is not None:
             [(block, certificate)] = read_blocks(home, height, height)
             if payload is not None:
