@@ -104,7 +104,7 @@ class Kind(ABC):
             home: The node's directory.
 
         Returns:
-            The URL of each server, by its setting, such as `{"http": "http://127.0.0.1:26657"}`.
+            The URL of each server, by the name of its setting, such as "http".
         """
         return {}
 

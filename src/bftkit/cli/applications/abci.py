@@ -34,7 +34,7 @@ def abci_home(home: Home) -> "AbciHome":
 class AbciKind(Kind):
     """Connects to the application at the address `abci`, and serves CometBFT's RPC."""
 
-    shared_settings = ("abci_version",)
+    shared_settings: tuple[str, ...] = ("abci_version",)
 
     def create(self, home: Home, settings: Mapping[str, Any], ports: Ports) -> dict[str, Any]:
         """Adopt the key and the genesis of a CometBFT node, or copy the file that `genesis_json` names."""

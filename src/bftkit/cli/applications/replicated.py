@@ -150,7 +150,7 @@ def _check_first_state(home: Home) -> None:
 class ClassKind(Kind):
     """Runs the class that `class` names."""
 
-    shared_settings = ("genesis_arguments", "limits", "skip")
+    shared_settings: tuple[str, ...] = ("genesis_arguments", "limits", "skip")
 
     def create(self, home: Home, settings: Mapping[str, Any], ports: Ports) -> dict[str, Any]:
         """Check the class, create the call key, and serve HTTP to this machine for callers with a token."""
