@@ -11,6 +11,7 @@ import io
 import math
 import os
 import signal
+import stat
 import sys
 import threading
 import time
@@ -28,6 +29,8 @@ _LINUX, _MACOS, _WINDOWS = (sys.platform == name for name in ("linux", "darwin",
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, *(() if _WINDOWS else (signal.SIGHUP,)))
 """The signals that trigger a graceful shutdown."""
+HAS_UNIX_SOCKETS = not _WINDOWS
+"""Whether a server can listen at a path."""
 MAX_POOL_WORKERS = 61 if _WINDOWS else sys.maxsize
 """Maximum number of workers that a `ProcessPoolExecutor` supports."""
 OPEN_DESCRIPTORS = Path("/proc/self/fd" if _LINUX else "/dev/fd")
@@ -57,6 +60,11 @@ def use_utf8_streams() -> None:
     for stream in (sys.stdin, sys.stdout, sys.stderr):
         if _WINDOWS and isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors=stream.errors)
+
+
+def has_display() -> bool:
+    """Return whether this process can open a window."""
+    return not _LINUX or bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
 
 
 # --- Files -------------------------------------------------------------------------------------------------------
@@ -193,6 +201,28 @@ def private_file_problem(path: Path, status: os.stat_result) -> tuple[str, str] 
     return None
 
 
+def is_writable_by_all(status: os.stat_result) -> bool:
+    """Return whether every user may change a file, or replace the files in a directory. That is never so on Windows."""
+    return not _WINDOWS and status.st_mode & (stat.S_IWOTH | stat.S_ISVTX) == stat.S_IWOTH
+
+
+@contextmanager
+def short_path(directory: Path) -> Iterator[Path]:
+    """Yield another path to a directory, which is short enough for the address of a Unix socket (POSIX only)."""
+    if _LINUX:
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            yield OPEN_DESCRIPTORS / str(descriptor)
+        finally:
+            os.close(descriptor)
+    else:
+        import tempfile
+
+        with tempfile.TemporaryDirectory(dir="/tmp") as temporary:
+            (link := Path(temporary, "link")).symlink_to(directory)
+            yield link
+
+
 def _is_mounted_read_only(path: Path) -> bool:
     with suppress(OSError):
         return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
@@ -237,6 +267,22 @@ def cpu_seconds(pid: int) -> float | None:
         process = psutil.Process(pid)
         return sum(process.cpu_times()[:2]) + sum(cpu_seconds(child.pid) or 0.0 for child in process.children())
     return None
+
+
+def descendants() -> set[int]:
+    """Return the IDs of this process's children, and of their descendants."""
+    import psutil
+
+    return {each.pid for each in psutil.Process().children(recursive=True)}
+
+
+def has_open(pid: int, path: Path) -> bool:
+    """Return whether a process has a file open. The result is false if the process has exited, or is hidden."""
+    import psutil
+
+    with suppress(psutil.Error):
+        return str(path.resolve()) in {each.path for each in psutil.Process(pid).open_files()}
+    return False
 
 
 def other_cpu_seconds() -> float:

@@ -13,6 +13,7 @@ from tests.house.sources import ROOT, Source, check, product
 
 STANDARD_LIBRARY = {
     "_Hash",
+    "_current_frames",
     "_exit",
     "_asdict",
     "_fields",

@@ -18,6 +18,7 @@ from bftkit.platform import (
     cpu_limit,
     cpu_model,
     cpu_seconds,
+    descendants,
     file_system,
     memory_and_load,
     other_cpu_seconds,
@@ -46,9 +47,7 @@ class OtherLoad:
 
     def __init__(self, pids: Sequence[int] = ()) -> None:
         """Also leave out the given processes with their descendants, unless they are descendants of this process."""
-        import psutil
-
-        own = {each.pid for each in psutil.Process().children(recursive=True)} | {os.getpid()}
+        own = descendants() | {os.getpid()}
         self._pids = [pid for pid in pids if pid not in own]
         self._began, self._before = time.monotonic(), self._seconds()
 

@@ -2,7 +2,6 @@
 
 import os
 import re
-import stat
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import combinations
@@ -17,6 +16,7 @@ from bftkit.ops.addresses import Address
 from bftkit.ops.home import Home
 from bftkit.ops.identity import Identity
 from bftkit.ops.kind import Kind
+from bftkit.platform import is_writable_by_all
 from bftkit.plugins import load_engine
 from bftkit.signatures import SigningKey
 
@@ -186,8 +186,7 @@ class _Inspection:
         home = self.home
         for path in (home.path, home.config_file, home.genesis_file, home.data_dir):
             with suppress(OSError):
-                # The sticky bit protects the files in a directory, and Windows has no such modes.
-                if path.stat().st_mode & (stat.S_IWOTH | stat.S_ISVTX) == stat.S_IWOTH and hasattr(os, "getuid"):
+                if is_writable_by_all(path.stat()):
                     self.add("error", f"every user may change {path}; run: chmod o-w {path}")
         nearest = next(each for each in (home.data_dir, *home.data_dir.parents) if os.path.lexists(each))
         if not nearest.is_dir() or not os.access(nearest, os.W_OK):

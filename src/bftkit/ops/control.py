@@ -7,10 +7,8 @@ request and its answer. Each frame is one byte for its kind, four for its length
 import logging
 import os
 import socket
-import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
-from pathlib import Path
 from typing import BinaryIO, Literal
 
 import anyio
@@ -22,6 +20,7 @@ from bftkit.chain import Validator
 from bftkit.core.bounds import Number
 from bftkit.errors import BftkitError, BlockPruned, NotReady, StorageError, single_error
 from bftkit.ops.home import Home
+from bftkit.platform import short_path
 
 SOCKET_FILE = "control"
 MAX_CONNECTIONS = 32
@@ -54,16 +53,9 @@ def _socket_path(home: Home) -> Iterator[str]:
     """Yield a path to the socket that is short enough, however long the home's path is."""
     if len(os.fsencode(path := home.run_dir / SOCKET_FILE)) <= MAX_PATH_BYTES:
         yield str(path)
-    elif Path("/proc/self/fd").is_dir():
-        descriptor = os.open(home.run_dir, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            yield f"/proc/self/fd/{descriptor}/{SOCKET_FILE}"
-        finally:
-            os.close(descriptor)
     else:
-        with tempfile.TemporaryDirectory(dir="/tmp") as directory:
-            (link := Path(directory, "run")).symlink_to(home.run_dir)
-            yield str(link / SOCKET_FILE)
+        with short_path(home.run_dir) as directory:
+            yield str(directory / SOCKET_FILE)
 
 
 # --- The node ---------------------------------------------------------------------------------------------------------

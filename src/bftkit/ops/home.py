@@ -16,7 +16,7 @@ from bftkit.extras import missing_extra
 from bftkit.ops.addresses import Address
 from bftkit.ops.identity import NAME, Identity
 from bftkit.plain_file import replace_file
-from bftkit.platform import is_locked, locked_directory, require_posix, try_lock
+from bftkit.platform import has_open, is_locked, locked_directory, require_posix, try_lock
 
 _LOCK_ATTEMPTS, _LOCK_PAUSE_S = 50, 0.02
 _STARTED = "started"
@@ -217,13 +217,10 @@ class Home:
             The process ID, or None unless that process has the pid file open. The number in the file is not enough,
             because another process may have received it since, or the node may run in another container.
         """
-        import psutil
-
-        with suppress(OSError, ValueError, OverflowError, psutil.Error):
+        with suppress(OSError, ValueError, OverflowError):
             pid = int(self._pid_file.read_text(encoding="ascii").partition("\n")[0])
-            if is_locked(self._pid_file):
-                opened = {each.path for each in psutil.Process(pid).open_files()}
-                return pid if str(self._pid_file.resolve()) in opened else None
+            if is_locked(self._pid_file) and has_open(pid, self._pid_file):
+                return pid
         return None
 
     def has_started(self, pid: int) -> bool:

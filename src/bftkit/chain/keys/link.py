@@ -24,6 +24,7 @@ from bftkit.core.bounds import Digest, Number, Text, WireStruct
 from bftkit.core.codec import Codec
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES
 from bftkit.errors import ConfigurationError, KeyUnavailable, WireError
+from bftkit.platform import HAS_UNIX_SOCKETS
 from bftkit.signatures import SigningKey
 
 TIMEOUT_S: Final = 5.0
@@ -75,7 +76,7 @@ def check_address(address: str) -> None:
         raise ConfigurationError(f"a signer's address must be printable ASCII, not {address!r:.200}")
     if not address.startswith(UNIX):
         split_address(address)
-    elif not address.startswith(f"{UNIX}/") or not hasattr(socket, "AF_UNIX"):
+    elif not address.startswith(f"{UNIX}/") or not HAS_UNIX_SOCKETS:
         raise ConfigurationError(f"{address} needs an absolute path, and a system with Unix sockets")
 
 

@@ -13,6 +13,7 @@ import rich_click as click
 from bftkit.cli.home.status import find_nodes
 from bftkit.cli.options import emit, json_option
 from bftkit.cli.signals import until_signal
+from bftkit.platform import has_display
 
 
 @click.command()
@@ -48,8 +49,7 @@ def live_page(places: Sequence[str], host: str = "127.0.0.1", port: int = 0) -> 
 
     with serve_page(*find_nodes(places), host, port) as url:
         # Without a display, a text browser would take over the terminal.
-        has_display = sys.platform != "linux" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
-        if has_display and sys.stdout.isatty():
+        if has_display() and sys.stdout.isatty():
             threading.Thread(target=webbrowser.open, args=(url,), name="browser", daemon=True).start()
         yield url
 
