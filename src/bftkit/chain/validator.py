@@ -687,7 +687,9 @@ class Validator(anyio.AsyncContextManagerMixin):
             tasks.start_soon(self._reporter.read_blocks, machine, store.read)
 
     def _perform(self, output: Notice) -> None:
-        if isinstance(output, events.Report):
+        if isinstance(output, events.Store | events.Install):
+            self._reporter.on_stored(output)
+        elif isinstance(output, events.Report):
             self._report(output.code, output.text, output.peer)
             if output.code == "slow-call" and (stack := self._caller.take_stack()):
                 self._reporter.log_stack(f"the application is in:\n{stack}")
@@ -719,7 +721,6 @@ class Validator(anyio.AsyncContextManagerMixin):
             self._link.close()
 
     def _after_turn(self, machine: Machine) -> None:
-        self._reporter.after_turn(machine)
         if machine.execution.height != self._height:
             self._height = machine.execution.height
             self._has_committed.notify()

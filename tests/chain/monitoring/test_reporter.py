@@ -12,7 +12,8 @@ from bftkit import SigningKey
 from bftkit.chain import Executed, Genesis, MemoryStorage, Trouble, TroubleCode, Validator, ValidatorConfig
 from bftkit.chain.monitoring import reporter
 from bftkit.chain.network import tls
-from bftkit.chain.protocol.block import EngineChoice
+from bftkit.chain.protocol.block import EngineChoice, FinalBlock
+from bftkit.chain.protocol.events import Store
 from bftkit.chain.runtime.disk_watch import DiskWatch
 from bftkit.testing import LocalChain
 from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, Notary, alone, height_of
@@ -137,3 +138,23 @@ async def test_a_validator_that_keeps_changing_its_claims_costs_few_lines_and_hi
     assert {"silent", "own"} <= {each.text for each in subject.events.after(lines)}
     look(1_100, lasting := Trouble(TroubleCode.BEHIND, "lasting", liar))
     assert "lasting" in {each.text for each in subject.events.after(lines)} and not look(1_200, lasting)
+
+
+async def test_each_swap_among_blocks_that_are_stored_together_is_logged_with_its_height_and_its_requests():
+    async with alone(AsyncNotary()) as validator:
+        for name in (names := ["raft", validator.status().engine.name]):
+            validator.config = replace(validator.config, engine=name)
+            await until(lambda: validator.status().engine.name == name)
+        await validator.wait_for_height(last := validator.status().height)
+        blocks = [FinalBlock(*await validator.block(height)) for height in range(1, last + 1)]
+        late = reporter.Reporter(validator.config, KEY.public_key, lambda: 0, list)
+        late.on_stored(Store(tuple(blocks), validator._machine.state))
+    first, second = (each.block.height for each in blocks if each.block.swap_requests)
+    for subject in (late, validator._reporter):
+        news = [each for each in subject.events.after(0) if each.kind == "swap-request" or each.details.get("is_swap")]
+        assert [each.kind for each in news] == ["swap-request", "epoch"] * 2
+        fields = "engine", "first_height", "previous_swap_height", "requested_by"
+        assert [[each.details[name] for name in fields] for each in news[1::2]] == [
+            [names[0], first + 1, 0, [KEY.public_key.hex()]],
+            [names[1], second + 1, first, [KEY.public_key.hex()]],
+        ]

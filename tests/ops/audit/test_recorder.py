@@ -38,7 +38,6 @@ A, B = "aa" * 32, "bb" * 32
 def home(tmp_path, monkeypatch):
     monkeypatch.setattr(recording, "POLL_S", 0.01)
     monkeypatch.setattr(recording, "CLOSE_S", 120)
-    monkeypatch.setattr(recording, "BLOCK_S", 120)
     monkeypatch.setattr(writing, "RETRY_S", 0.01)
     (home,) = new_testnet(tmp_path / "net", *FACTORY, validators=1)
     home.edit(listen=None, monitor=None, seeds=None)
@@ -118,7 +117,8 @@ async def test_a_swap_and_a_change_of_power_are_recorded(home):
     change, swap = entries(home, "engine.swapped", "validators.changed")
     assert (change.details["first_height"], change.details["powers"]) == (3, {home.public_key().hex(): 5})
     assert swap.text.startswith("hotstuff replaces pbft from height")
-    assert [each.key for each in swap.actors] == [home.public_key().hex()]
+    (request,) = entries(home, "swap.requested")
+    assert [each.key for each in swap.actors + request.actors] == [home.public_key().hex()] * 2
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])

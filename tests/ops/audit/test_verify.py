@@ -100,3 +100,13 @@ def test_a_log_is_read_while_its_node_starts_and_removes_files(tmp_path):
     (tmp_path / names[1]).unlink()
     (tmp_path / names[3]).write_bytes(b"x")
     assert [name for name, _ in reading] == names[2:]
+
+
+def test_logs_that_disagree_about_the_height_of_a_swap_are_noticed():
+    def problem(log, first_height, previous_swap_height):
+        details = {"engine": "raft", "first_height": first_height, "previous_swap_height": previous_swap_height}
+        return verify_log(log, [(FIRST, lines_of(1, action="engine.swapped", details=details)[0])], (), blocks).problem
+
+    blocks = {}
+    assert [problem("a", 7, 0), problem("b", 7, 0), problem("c", 20, 12)] == [None] * 3
+    assert "from height 9 here, and to raft from height 7 in a" in problem("d", 9, 0)

@@ -17,11 +17,13 @@ from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.event_loop import Signal, callback_context, thread_safe_caller
 from bftkit.chain.monitoring.event_log import EventLog, Level, ValidatorEvent
 from bftkit.chain.protocol.block import EngineChoice, FinalBlock
+from bftkit.chain.protocol.events import Install, Store
 from bftkit.chain.protocol.health.health import RECENT_BLOCKS
 from bftkit.chain.protocol.health.trouble import BlockSummary, Trouble, TroubleCode
 from bftkit.chain.protocol.machine import Machine
+from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.status import ValidatorStatus, status_of
-from bftkit.chain.protocol.validator_set import ValidatorSet, short
+from bftkit.chain.protocol.validator_set import short
 from bftkit.errors import StorageError
 from bftkit.log_lines import log_event
 
@@ -77,8 +79,12 @@ class Reporter:
         self._reading: tuple[Future[ValidatorStatus | None], float] | None = None
         """The last request of another thread for the status, and its deadline."""
         self._reported: dict[tuple[str, bytes | None], float] = {}
-        self._epoch: tuple[ValidatorSet, EngineChoice] | None = None
-        self._was_syncing = False
+        self._validators, self._engine, self._swap_height = (
+            config.genesis.validator_set,
+            config.genesis.engine_choice,
+            0,
+        )
+        """As in the state after the last stored block, which the machine's state may be ahead of."""
         self._troubles: dict[tuple[TroubleCode, bytes | None], Trouble] = {}
         """The trouble whose beginning has been logged, and whose end has not."""
         self._requests: dict[bytes, EngineChoice] = {}
@@ -99,7 +105,7 @@ class Reporter:
         self._machine, self._first_height, genesis = machine, machine.state.height, self._config.genesis
         text = f"started on {genesis.chain_id} at height {machine.state.height}"
         self.log(logging.INFO, "start", text, details={"genesis_hash": genesis.hash.hex()})
-        self.after_turn(machine)
+        self._begin_at(machine.state)
 
     async def noting_failure(self, task: Callable[[], Awaitable[object]]) -> None:
         """Run a task whose error stops the validator. The event comes before the program's block is cancelled."""
@@ -216,34 +222,61 @@ class Reporter:
 
     # --- News --------------------------------------------------------------------------------------------------------
 
-    def after_turn(self, machine: Machine) -> None:
-        """Log a restored snapshot, and new validators and engines."""
-        if self._was_syncing and machine.syncing is None:
-            text = f"restored the snapshot at height {machine.first_block - 1}"
-            self.log(logging.INFO, "state-sync", text, details={"snapshot_height": machine.first_block - 1})
-        self._was_syncing = machine.syncing is not None
-        validators, engine = machine.state.validators, machine.state.engine
-        before, self._epoch = self._epoch, (validators, engine)
-        if before == self._epoch:
+    def on_stored(self, stored: Store | Install) -> None:
+        """Log a restored snapshot, or each swap and each change of the validators in some final blocks."""
+        if isinstance(stored, Install):
+            height = stored.state.height
+            text = f"restored the snapshot at height {height}, where the chain runs {stored.state.engine}"
+            self.log(logging.INFO, "state-sync", text, details={"snapshot_height": height})
+            self._begin_at(stored.state, from_snapshot=True)
             return
+        before = self._validators.keys, self._engine
+        for final in stored.blocks:
+            block, result = final.block, final.certificate.result
+            for request in block.swap_requests:
+                if self._requests.pop(request.validator, None) != request.engine:
+                    self._log_request(request.validator, request.engine)
+            details: dict[str, Any] = {"previous_engine": self._engine.name, "is_swap": bool(result.next_engine)}
+            if result.next_engine:
+                keys = [each.validator.hex() for each in block.swap_requests if each.engine == result.next_engine]
+                details |= {"requested_by": keys, "previous_swap_height": self._swap_height}
+            if block.swap_requests or result.next_engine:
+                self._swap_height = block.height
+            if result.next_validators or result.next_engine:
+                self._validators = result.next_validators or self._validators
+                self._engine = result.next_engine or self._engine
+                self._log_epoch(block.height + 1, details)
+        if before != (self._validators.keys, self._engine):
+            self._log_risks()
+
+    def _begin_at(self, state: ChainState, **details: Any) -> None:
+        """Log a state without its blocks. It does not say at which heights its validators have changed."""
+        self._validators, self._engine, self._swap_height = state.validators, state.engine, state.swap_height
+        self._log_epoch(state.height + 1, details)
+        self._log_risks()
+
+    def _log_epoch(self, height: int, details: dict[str, Any]) -> None:
+        validators, engine = self._validators, self._engine
         count, power = len(validators.keys), validators.powers.get(self._key, 0)
-        height = machine.state.height + 1 if before is None else machine.state.epoch + 1
         text = f"{count} validators run {engine} from height {height}; this node has power {power}"
         trust = "; a majority certifies, so the chain trusts its validators: one that lies can fork it"
-        details: dict[str, Any] = {"engine": engine.name, "engine_options": engine.options, "first_height": height}
+        details |= {"engine": engine.name, "engine_options": engine.options, "first_height": height}
         details["validators"] = {key.hex(): each for key, each in validators.stakes}
-        if before is not None:
-            details |= {"previous_engine": before[1].name, "is_swap": before[1] != engine}
         self.log(logging.INFO, "epoch", text + trust * validators.majority, details=details)
-        if before is not None and (before[0].keys, before[1]) == (validators.keys, engine):
-            return
-        if power and self._config.public:
+
+    def _log_risks(self) -> None:
+        validators, count = self._validators, len(self._validators.keys)
+        if self._key in validators and self._config.public:
             text = "this validator is public, so any stranger can load it; make a full node public instead"
             self.log(logging.WARNING, "public-validator", text)
-        if count > 1 and not status_of(machine).tolerated_crashes:
+        if count > 1 and self._machine is not None and not status_of(self._machine).tolerated_crashes:
             text = f"these {count} validators tolerate no crash: the chain halts while the heaviest one is down"
             hint = "; use more validators, or Raft with majority_engines in the genesis" * (not validators.majority)
             self.log(logging.WARNING, "no-fault-tolerance", text + hint)
+
+    def _log_request(self, key: bytes, engine: EngineChoice) -> None:
+        details = {"engine": engine.name, "engine_options": engine.options}
+        self.log(logging.INFO, "swap-request", f"{short(key)} asks for {str(engine)!r}", key, details)
 
     async def watch(self, machine: Machine, check_file: Callable[[], Awaitable[None]] | None) -> None:
         """Follow the configuration file, and log trouble, swap requests and what the chain has been waiting for."""
@@ -294,8 +327,10 @@ class Reporter:
             if topic not in troubles and may_log(each.peer or each.code):
                 del logged[topic]
                 self.log(logging.INFO, "trouble-ended", f"ended: {each.text}", each.peer, {"code": each.code.value})
+        if status.engine != self._engine:
+            return  # the block of a swap is being stored, and its requests will be compared with the logged ones
         self._requests = {key: engine for key, engine in self._requests.items() if key in status.swap_requests}
         for key, request in status.swap_requests.items():
-            if self._requests.get(key) != (engine := request.engine) and may_log(key):
-                self._requests[key], details = engine, {"engine": engine.name, "engine_options": engine.options}
-                self.log(logging.INFO, "swap-request", f"{short(key)} asks for {str(engine)!r}", key, details)
+            if self._requests.get(key) != request.engine and may_log(key):
+                self._requests[key] = request.engine
+                self._log_request(key, request.engine)

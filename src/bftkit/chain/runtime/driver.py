@@ -41,7 +41,10 @@ STOP_TIMEOUT_S = 10.0
 
 _STACK_FRAMES = 12
 
-Notice = events.Work | events.Sign | events.Outcome | events.Fresh | events.Unanswered | events.Report
+Progress = events.Store | events.Install
+"""The writes that advance the chain. The operator learns of them once they are on the disk."""
+
+Notice = events.Work | events.Sign | events.Outcome | events.Fresh | events.Unanswered | events.Report | Progress
 """The outputs for workers, the key, submitters, readers and operators."""
 
 Done = Callable[[Any, BaseException | None], None]
@@ -337,7 +340,7 @@ class Driver:
         self._charged_at, began = time.thread_time(), monotonic()
         outputs = self._ingress.turn(inputs, *now)
         self._measurements.on_turn(self._ingress.machine, outputs, began)
-        self._held = self._store.stage(outputs)
+        self._held = [*(each for each in outputs if isinstance(each, Progress)), *self._store.stage(outputs)]
         if self._store.needs_flush:
             self._is_flushing, self._flush_began = True, monotonic()
             self._disk.submit(partial(self.disk_watch.run, self._store.flush), self._on_flushed)

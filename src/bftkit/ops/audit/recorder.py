@@ -15,7 +15,7 @@ import anyio
 from msgspec.structs import replace
 
 from bftkit.chain import FileStorage, Validator, ValidatorEvent
-from bftkit.errors import BftkitError, single_error
+from bftkit.errors import single_error
 from bftkit.ops.audit.entry import Actor, AuditEntry, Outcome, Position, about_log, control_of
 from bftkit.ops.audit.file import AuditFile
 from bftkit.ops.audit.throttle import Throttle
@@ -29,9 +29,6 @@ POLL_S = 2.0
 
 CLOSE_S = 10.0
 """How long a stop waits for a disk that hangs."""
-
-BLOCK_S = 5.0
-"""How long the entry of a swap waits for the application to commit the swap's block."""
 
 MAX_TEXT = 1_000
 """Number of characters of a sentence in which another party has a say."""
@@ -158,8 +155,12 @@ class Recorder:
             yield replace(self._from_event(replace(event, text=text, details=details), "engine.swapped"), actors=actors)
         changed = {key: self._powers.get(key, 0) for key in before | self._powers}
         if before and (changed := {key: power for key, power in changed.items() if power != before.get(key, 0)}):
-            text = ", ".join(f"{key[:8]} has power {power}" for key, power in changed.items())
-            details = {"first_height": details["first_height"], "powers": changed}
+            text = ", ".join(f"{key[:12]} has power {power}" for key, power in changed.items())
+            if details.get("from_snapshot"):  # the change has happened in some block before it
+                text, details = f"{text} in the snapshot", {"powers": changed}
+            else:
+                height = details["first_height"]
+                text, details = f"{text} from height {height}", {"first_height": height, "powers": changed}
             # Any caller may be able to move stake in each block. That must not hide a validator that joins or leaves.
             event = replace(event, kind=_VALIDATORS, text=text, details=details)
             if self._throttle.allows((_VALIDATORS, before.keys() == self._powers.keys()), event, now_s):
@@ -219,16 +220,6 @@ def _file_changes(occasion: AuditEntry, before: Digests, after: Digests, when: s
     return [about_log(occasion, "file.changed", text, changed=names, files=after)]
 
 
-async def _with_requests(validator: Validator, event: ValidatorEvent) -> ValidatorEvent:
-    """Add to the event of a swap who has asked for it. Its block has all requests, also those never heard here."""
-    if _is_epoch(event) and event.details.get("is_swap"):
-        with anyio.move_on_after(BLOCK_S), suppress(BftkitError):
-            block, _ = await validator.block(event.details["first_height"] - 1)
-            keys = [request.validator.hex() for request in block.swap_requests]
-            return replace(event, details=event.details | {"requested_by": keys})
-    return event
-
-
 @asynccontextmanager
 async def audit_log(validator: Validator, home: "Home") -> AsyncIterator[None]:
     """Keep the audit log of a running validator while the context is open."""
@@ -241,7 +232,7 @@ async def audit_log(validator: Validator, home: "Home") -> AsyncIterator[None]:
     async def follow(until: str | None = None) -> None:
         async with aclosing(validator.events(recorder.last_event)) as events:
             async for event in events:
-                for entry in recorder.on_event(await _with_requests(validator, event), time.monotonic()):
+                for entry in recorder.on_event(event, time.monotonic()):
                     writer.put(entry)
                 if event.kind == until:
                     return

@@ -14,8 +14,8 @@ from bftkit.errors import ConfigurationError
 from bftkit.ops.audit.entry import START, Anchor, AuditEntry, BrokenLine, decode_line
 from bftkit.ops.audit.file import first_sequence
 
-Blocks = dict[tuple[str, int], tuple[str, str]]
-"""For a genesis and a height, the hash of the block, and the log that has named it first."""
+Blocks = dict[tuple[str, str], tuple[str, str]]
+"""For a genesis and a block or a swap, what a log says about it, and the log that has said so first."""
 
 
 class AuditVerdict(msgspec.Struct, kw_only=True):
@@ -138,12 +138,15 @@ def verify_log(
 
 
 def _compare(entry: AuditEntry, log: str, blocks: Blocks) -> None:
-    if not (position := entry.position).block_hash:
-        return
-    known, source = blocks.setdefault((position.genesis, position.height), (position.block_hash, log))
-    if known != position.block_hash:
-        text = f"block {position.height} is {position.block_hash:.16} here, and {known:.16} in {source}"
-        raise BrokenLine(text, is_entry=True)
+    position, details = entry.position, entry.details
+    claims = {f"block {position.height}": position.block_hash} if position.block_hash else {}
+    if entry.action == "engine.swapped" and "previous_swap_height" in details:
+        swap = f"to {details.get('engine')} from height {details.get('first_height')}"
+        claims[f"the first swap after block {details['previous_swap_height']}"] = swap
+    for subject, claim in claims.items():
+        known, source = blocks.setdefault((position.genesis, subject), (claim, log))
+        if known != claim:
+            raise BrokenLine(f"{subject:.80} is {claim:.80} here, and {known:.80} in {source}", is_entry=True)
 
 
 def _anchor_problem(noted: int, start: int, last: int) -> str:
