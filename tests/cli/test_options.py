@@ -9,8 +9,12 @@ from rich.cells import cell_len
 from bftkit.apps.replicated import encode_call
 from bftkit.apps.replicated.batteries.store import Store
 from bftkit.apps.replicated.model.machine import TypedMachine
-from bftkit.cli.options import encode_lines, table, to_command, wrapped
+from bftkit.cli.options import encode_lines, printable, table, to_command, wrapped
 from bftkit.errors import ConfigurationError, Rejected
+
+
+def test_hostile_text_cannot_begin_a_line_or_control_the_terminal():
+    assert printable("é\nOK\r\u2028\x1b[2J\x9b") == r"é\nOK\r\u2028\x1b[2J\x9b"
 
 
 def test_a_query_is_not_a_command():

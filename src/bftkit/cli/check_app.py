@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import rich_click as click
 
-from bftkit.cli.main import CHECK_FAILED, FINE, printable
-from bftkit.cli.options import Integer, emit, encode_lines, genesis_argument_option, json_option, lines_of
+from bftkit.cli.main import CHECK_FAILED, FINE
+from bftkit.cli.options import Integer, emit, encode_lines, genesis_argument_option, json_option, lines_of, printable
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -83,11 +83,11 @@ def check_app(
         differences, changes, founding = _compare(machine, cluster)
         compared = {"schema": {"differences": differences, "changes": changes}}
         if differences:
-            text = "\n  ".join([f"{application} cannot run on this chain:", *differences])
-            emit({"ok": False} | compared, printable(text), as_json=as_json)
+            text = "\n  ".join(map(printable, [f"{application} cannot run on this chain:", *differences]))
+            emit({"ok": False} | compared, text, as_json=as_json)
             return CHECK_FAILED
         verdict_line = "can upgrade this chain; the upgrade" if changes else "has the schema of this chain"
-        lines = [printable("\n  ".join([f"{application} {verdict_line}", *changes]))]
+        lines = ["\n  ".join(map(printable, [f"{application} {verdict_line}", *changes]))]
         genesis_arguments = founding | genesis_arguments
     commands = [] if source is None else encode_lines(machine, lines_of(source), NUMBERS)
     verdict = check_application(application, commands, count=count, seed=seed, genesis_arguments=genesis_arguments)

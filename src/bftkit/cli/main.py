@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 import click
 
 from bftkit.cli.help import Command
+from bftkit.cli.options import printable
 from bftkit.errors import (
     BftkitError,
     ConfigurationError,
@@ -311,15 +312,10 @@ def _require_text(arguments: Sequence[str]) -> None:
             raise ConfigurationError(f"the argument {argument!a} is not valid UTF-8") from None
 
 
-def printable(text: str) -> str:
-    """Escape the control characters other than line breaks, because another party may have chosen the text."""
-    return "".join(each if each.isprintable() or each == "\n" else ascii(each)[1:-1] for each in text)
-
-
 def _fail(error: BftkitError, *, as_json: bool) -> int:
     """Print an error with its notes, and return its exit code."""
     text = "; ".join([str(error), *getattr(error, "__notes__", ())])
-    click.echo(f"bftkit: {printable(text)}", err=True)
+    click.echo("\n".join(map(printable, f"bftkit: {text}".split("\n"))), err=True)
     _emit_error(text, error, as_json=as_json)
     return next((code for kind, code in _CODES if isinstance(error, kind)), CHECK_FAILED)
 

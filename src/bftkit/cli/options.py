@@ -216,8 +216,8 @@ def _as_text(value: Any) -> str:
 
 
 def printable(text: str) -> str:
-    """Replace the control characters in a line that another party may have written, so that no terminal obeys them."""
-    return "".join(each if each.isprintable() else "?" for each in text)
+    """Escape control characters and line breaks, so that another party's text cannot forge a line of the output."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def print_progress(text: str) -> None:

@@ -49,4 +49,4 @@ async def test_a_node_cannot_control_the_terminal(monkeypatch, capsys):
         document = msgspec.structs.replace(validator.status_document(), engine="\x1b]0;a\x07\n")
     monkeypatch.setattr("bftkit.ops.fetch_status", lambda node: document)
     assert await status("http://a:1") == 1
-    assert "?]0;a??" in capsys.readouterr().out
+    assert r"\x1b]0;a\x07\n" in capsys.readouterr().out

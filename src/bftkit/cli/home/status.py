@@ -14,7 +14,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE
-from bftkit.cli.options import Integer, Number, emit, json_option
+from bftkit.cli.options import Integer, Number, emit, json_option, printable
 from bftkit.cli.signals import until_signal
 from bftkit.errors import ConfigurationError, NotReady
 
@@ -110,7 +110,7 @@ def _show(answers: _Answers, names: Mapping[str, str], *, as_json: bool) -> None
         for name, each in answers.items()
     ]
     # The text comes from another machine, and must not control the terminal.
-    lines = ("".join(each if each.isprintable() else "?" for each in line) for line in _lines(answers, names))
+    lines = map(printable, _lines(answers, names))
     emit({"nodes": nodes}, "\n".join(lines), as_json=as_json)
 
 

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
-from bftkit.cli.main import printable
-from bftkit.cli.options import Integer, emit, named_values, print_progress
+from bftkit.cli.options import Integer, emit, named_values, print_progress, printable
 from bftkit.cli.replicated.options import Target, target_options
 from bftkit.cli.signals import ends_on_signals, until_signal
 from bftkit.errors import CallExpired, ConfigurationError, OutcomeUnknown
