@@ -14,7 +14,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE
-from bftkit.cli.options import Integer, Number, emit, json_option, printable
+from bftkit.cli.options import Integer, Number, emit, json_option, printable, table
 from bftkit.cli.signals import until_signal
 from bftkit.errors import ConfigurationError, NotReady
 
@@ -149,6 +149,5 @@ def _lines(answers: _Answers, names: Mapping[str, str]) -> Iterator[str]:
 
 
 def _table(rows: Sequence[Sequence[object]]) -> list[str]:
-    cells = [["-" if cell is None else str(cell) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
+    columns, *cells = [["-" if cell is None else printable(str(cell)) for cell in row] for row in rows]
+    return table(columns, cells).split("\n")
