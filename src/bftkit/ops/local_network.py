@@ -5,12 +5,13 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Self
 
 from bftkit.errors import BftkitError, NotReady
 from bftkit.ops.home import Home
+from bftkit.ops.polling import wait_until
 from bftkit.ops.status import fetch_status
 from bftkit.platform import require_posix
 
@@ -197,10 +198,10 @@ class LocalNetwork:
             for home in reachable:
                 self._signal(home, signal.SIGTERM)
                 self._signal(home, signal.SIGCONT)  # a suspended process handles no signal
-            _wait(lambda: not any(map(is_alive, reachable)), timeout)
+            wait_until(lambda: not any(map(is_alive, reachable)), timeout, POLL_S)
         for home in reachable:
             self._signal(home, signal.SIGKILL)
-        _wait(lambda: not any(map(is_alive, reachable)), STOP_TIMEOUT_S)
+        wait_until(lambda: not any(map(is_alive, reachable)), STOP_TIMEOUT_S, POLL_S)
         if left := [home.name for home in running if is_alive(home)]:
             raise NodeFailed(
                 f"cannot stop {', '.join(left)}: another program, user or container runs the node; stop it there"
@@ -218,9 +219,3 @@ def _is_ready(home: Home) -> bool:
     with suppress(NotReady):
         return fetch_status(home).is_ready
     return False
-
-
-def _wait(condition: Callable[[], bool], timeout: float) -> None:
-    deadline = time.monotonic() + timeout
-    while not condition() and time.monotonic() < deadline:
-        time.sleep(POLL_S)

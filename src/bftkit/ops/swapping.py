@@ -1,7 +1,6 @@
 """Ask for a hot swap by editing node.toml, and find out how much of the power has asked."""
 
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
@@ -12,6 +11,7 @@ from bftkit.chain import EngineChoice, StatusDocument, check_genesis
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.ops.home import Home
+from bftkit.ops.polling import wait_until
 from bftkit.ops.status import fetch_events, fetch_status
 from bftkit.plugins import load_engine
 
@@ -71,7 +71,7 @@ class Swap:
         }
         for home in stale:
             home.edit(engine=None, engine_options=None)
-        is_noticed = _wait(lambda: all(_was_configured(*each) for each in stale.items()), NOTICE_TIMEOUT_S)
+        is_noticed = wait_until(lambda: all(_was_configured(*each) for each in stale.items()), NOTICE_TIMEOUT_S, POLL_S)
         for home in self._homes:
             home.edit(engine=self.choice.name, engine_options=self._options or None)
         if not is_noticed:
@@ -90,7 +90,7 @@ class Swap:
             own = {each.key for each in waiting if each.power}
             return not waiting or own <= self._asking(waiting[0])
 
-        _wait(is_settled, NOTICE_TIMEOUT_S if wait_s is None else wait_s)
+        wait_until(is_settled, NOTICE_TIMEOUT_S if wait_s is None else wait_s, POLL_S)
         if not statuses:
             return None
         status = min(statuses, key=self._runs_it)
@@ -126,10 +126,3 @@ def _was_configured(home: Home, after: int) -> bool:
     with suppress(NotReady):
         return any(event.kind == "configured" for event in fetch_events(home, after))
     return False
-
-
-def _wait(condition: Callable[[], bool], timeout_s: float) -> bool:
-    deadline = time.monotonic() + timeout_s
-    while not (is_met := condition()) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    return is_met
