@@ -1,13 +1,11 @@
 """The addresses on which a node listens."""
 
 import ipaddress
-import re
 from contextlib import suppress
 from typing import NamedTuple
 
+from bftkit.addresses import is_wildcard, split_address
 from bftkit.errors import ConfigurationError
-
-_ADDRESS = re.compile(r"([A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]):([0-9]{1,5})")
 
 
 class Address(NamedTuple):
@@ -19,9 +17,8 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> "Address":
         """Parse "host:port", or raise ConfigurationError."""
-        if (match := _ADDRESS.fullmatch(text)) is None or int(match[2]) >= 1 << 16:
-            raise ConfigurationError(f"invalid address {text!r:.80}: expected HOST:PORT, such as 192.0.2.1:26656")
-        return cls(match[1].lower(), int(match[2]))
+        _, port = split_address(text)
+        return cls(text.rpartition(":")[0].lower(), port)
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"
@@ -29,9 +26,7 @@ class Address(NamedTuple):
     @property
     def is_wildcard(self) -> bool:
         """Whether the host stands for all interfaces, so that no other machine can dial it."""
-        with suppress(ValueError):
-            return ipaddress.ip_address(self.host.strip("[]")).is_unspecified
-        return False
+        return is_wildcard(self.host.strip("[]"))
 
     @property
     def is_loopback(self) -> bool:

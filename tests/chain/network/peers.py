@@ -8,7 +8,7 @@ import anyio
 from anyio.abc import SocketAttribute
 
 from bftkit import SigningKey
-from bftkit.chain.network.address_book import split_address
+from bftkit.addresses import split_address
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.handshake import Identity
 from bftkit.chain.network.tls import TlsTransport

@@ -10,8 +10,8 @@ from itertools import pairwise
 import anyio
 import pytest
 
+from bftkit.addresses import split_address
 from bftkit.chain.network import budget, connection, tls
-from bftkit.chain.network.address_book import split_address
 from bftkit.chain.network.tls_stream import MESSAGE, WANTED
 from tests.chain.network import attacks
 from tests.chain.network.peers import PUBLIC, Node, at, dial, equal, identity, join, rest_of, until

@@ -11,10 +11,11 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
+from bftkit.addresses import split_address
 from bftkit.chain import read_private_key
 from bftkit.chain.keys.files import write_private_key
 from bftkit.chain.network import budget, connection, handshake, tls
-from bftkit.chain.network.address_book import RECORD, split_address
+from bftkit.chain.network.address_book import RECORD
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, HEADER, MESSAGE, WANTED, TlsStream
 from bftkit.chain.storage.memory import MemoryStorage

@@ -8,11 +8,11 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, get_args
-from urllib.parse import urlsplit
 
 import msgspec
 
 from bftkit import ConfigurationError, SigningKey, StorageError
+from bftkit.addresses import split_address
 from bftkit.apps.abci.client import Version
 from bftkit.apps.abci.genesis import GenesisDocument, document_for
 from bftkit.apps.abci.state import State
@@ -64,10 +64,8 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def host_and_port(address: str) -> tuple[str, int]:
     """Split an address such as "tcp://127.0.0.1:26658", or raise ValueError."""
-    place = address.removeprefix("tcp://")
-    with suppress(ValueError):
-        if (parts := urlsplit(f"//{place}")).hostname and parts.port is not None and parts.netloc == place:
-            return parts.hostname, parts.port
+    with suppress(ConfigurationError):
+        return split_address(address.removeprefix("tcp://"))
     raise ValueError(f'{address!r} is not an address such as "tcp://127.0.0.1:26658"')
 
 

@@ -16,7 +16,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from bftkit.chain.network.address_book import split_address
+from bftkit.addresses import split_address
 from bftkit.chain.network.handshake import KNOCK_BYTES, mutual_context
 from bftkit.chain.protocol.consensus.signing import MAX_BATCH
 from bftkit.chain.protocol.events import Signed

@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from bftkit.addresses import split_address
 from bftkit.chain.event_loop import finish_in_thread
 from bftkit.chain.forks import close_in_children, forget
 from bftkit.chain.monitoring.reporter import Reporter
-from bftkit.chain.network.address_book import split_address
 from bftkit.chain.network.sockets import join_address, open_listener
 from bftkit.errors import ConfigurationError
 

@@ -1,8 +1,5 @@
 """Signed node records, and the file that keeps those of the validators."""
 
-import re
-from contextlib import suppress
-from ipaddress import ip_address
 from typing import Annotated, Final
 
 from msgspec import Meta
@@ -12,10 +9,8 @@ from bftkit.chain.storage.interface import Storage
 from bftkit.core.bounds import Digest, Number, PublicKey, Signature, WireStruct
 from bftkit.core.codec import Codec
 from bftkit.core.ids import MAX_MEMBERS
-from bftkit.errors import ConfigurationError, MalformedMessage
+from bftkit.errors import MalformedMessage
 from bftkit.signatures import verify
-
-_ADDRESS: Final = re.compile(r"(\*|[\w.-]{1,254}|\[[0-9a-fA-F:.]{2,45}\]):\d{1,5}", re.ASCII)
 
 
 class NodeRecord(WireStruct, frozen=True):
@@ -57,23 +52,3 @@ def read_records(storage: Storage, path: str, network: bytes) -> list[NodeRecord
     if not all(record.is_signed(network) for record in records):
         raise MalformedMessage("a record has an invalid signature")
     return records
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """Split "host:port", in which an IPv6 host has brackets.
-
-    Raises:
-        ConfigurationError: The address is malformed.
-    """
-    host, _, port = address.rpartition(":")
-    if not _ADDRESS.fullmatch(address) or int(port) >= 1 << 16:
-        raise ConfigurationError(f"invalid address {address!r}: expected host:port, such as 127.0.0.1:7000")
-    # "localhost." does not resolve. Other trailing dots are kept, because they disable search domains.
-    return "localhost" if host.lower() == "localhost." else host.strip("[]"), int(port)
-
-
-def is_wildcard(host: str) -> bool:
-    """Return whether a host stands for all interfaces, so that no other machine can dial it."""
-    with suppress(ValueError):
-        return ip_address(host.removeprefix("::ffff:")).is_unspecified
-    return host == "*"

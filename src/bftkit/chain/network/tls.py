@@ -18,11 +18,12 @@ from typing import Final, Self
 import anyio
 from anyio import CancelScope
 
+from bftkit.addresses import is_wildcard, split_address
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.event_loop import finish_in_thread
 from bftkit.chain.forks import close_in_children, forget
 from bftkit.chain.key_calls import wait_for_key
-from bftkit.chain.network.address_book import BOOK, RECORD, NodeRecord, is_wildcard, read_records, split_address
+from bftkit.chain.network.address_book import BOOK, RECORD, NodeRecord, read_records
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.connection import WINDOW_BYTES, Connection, Inbox
 from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK, Identity, Session

@@ -18,8 +18,8 @@ from anyio.abc import SocketStream, TaskGroup, UNIXSocketStream
 from anyio.streams.buffered import BufferedByteReceiveStream
 from anyio.streams.tls import TLSStream
 
+from bftkit.addresses import split_address
 from bftkit.chain.keys import link
-from bftkit.chain.network.address_book import split_address
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.listener import accept_knocks
 from bftkit.chain.network.sockets import BACKLOG, open_listener

@@ -78,7 +78,7 @@ def application_options(function: F) -> F:
 def _scheduler(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
     """Raise ConfigurationError if the scheduler address given with `--dask` is malformed."""
     if value is not None and not value.startswith("inproc://"):
-        from bftkit.chain.network.address_book import split_address
+        from bftkit.addresses import split_address
 
         split_address(value.split("://")[-1])
     return value

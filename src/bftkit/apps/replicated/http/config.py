@@ -3,10 +3,9 @@
 import math
 import os
 from collections.abc import Collection
-from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
-from urllib.parse import urlsplit
 
+from bftkit.addresses import split_address
 from bftkit.errors import ConfigurationError
 
 
@@ -54,12 +53,3 @@ class HttpConfig:
         for name in ("timeout_s", "max_connections", "max_requests"):
             if not isinstance(value := getattr(self, name), int | float) or not 0 < value < math.inf:
                 raise ConfigurationError(f"{name} must be a positive number, not {value!r}")
-
-
-def split_address(listen: str) -> tuple[str, int]:
-    """Split "host:port" into its host and its port, or raise ConfigurationError."""
-    with suppress(ValueError):
-        parts = urlsplit(f"//{listen}")
-        if parts.hostname and parts.port is not None and parts.netloc == listen:
-            return parts.hostname, parts.port
-    raise ConfigurationError(f"invalid listen address {listen!r}: expected HOST:PORT, such as 127.0.0.1:8080")

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from bftkit.apps.replicated.http.config import HttpConfig, split_address
+from bftkit.addresses import split_address
+from bftkit.apps.replicated.http.config import HttpConfig
 from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.http.watched_files import WatchedFiles
 from bftkit.apps.replicated.node.node import Node
