@@ -19,7 +19,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.ops.addresses import Address, Ports
 from bftkit.ops.checking import check_engines, risks_of
 from bftkit.ops.home import Home
-from bftkit.ops.identity import Identity, check_address, check_name
+from bftkit.ops.identity import Identity, check_name, dialable_address
 from bftkit.ops.kind import Kind
 from bftkit.plain_file import create_file
 from bftkit.platform import sync_directory
@@ -49,7 +49,7 @@ def create_home(
     import tomlkit
 
     check_name(name)
-    public = check_address(address)
+    public = dialable_address(address)
     everywhere = public._replace(host="[::]" if ":" in public.host else "0.0.0.0")
     bound = Address.parse(listen) if listen else public if public.is_loopback else everywhere
     ports = Ports.starting_at(bound.port)

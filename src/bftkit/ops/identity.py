@@ -83,7 +83,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def check(self) -> None:
         """Raise ConfigurationError unless the name, the address, the keys and their proofs are valid."""
         check_name(self.name)
-        check_address(self.address)
+        dialable_address(self.address)
         for field, key, proof in ("key", self.key, self.key_proof), ("call_key", self.call_key, self.call_key_proof):
             if key and (problem := public_key_problem(bytes.fromhex(key))):
                 raise ConfigurationError(f"invalid {field}: {problem}")
@@ -105,7 +105,7 @@ def check_name(name: str) -> None:
         raise ConfigurationError(f"invalid name {name!a:.80}: use 1 to 32 lowercase letters, digits and hyphens")
 
 
-def check_address(address: str) -> Address:
+def dialable_address(address: str) -> Address:
     """Parse an address that peers can dial, or raise ConfigurationError."""
     if (parsed := Address.parse(address)).is_wildcard or not parsed.port:
         raise ConfigurationError(f"peers cannot dial the address {address}: give the machine's name or IP, and a port")

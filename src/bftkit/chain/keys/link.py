@@ -70,7 +70,7 @@ def tls_context(secret: bytes, protocol: int) -> ssl.SSLContext:
     return mutual_context(protocol, SigningKey(hmac.digest(secret, b"certificate", "sha256")))
 
 
-def check_address(address: str) -> None:
+def check_signer_address(address: str) -> None:
     """Raise `ConfigurationError` unless an address is "host:port", or "unix:" and an absolute path."""
     if not address.isprintable() or not address.isascii():
         raise ConfigurationError(f"a signer's address must be printable ASCII, not {address!r:.200}")
@@ -88,7 +88,7 @@ class SignerKey:
     """
 
     def __init__(self, address: str, public_key: bytes, secret: bytes) -> None:
-        check_address(address)
+        check_signer_address(address)
         self.address: str = address
         self.public_key: bytes = public_key
         self.secret: bytes = secret

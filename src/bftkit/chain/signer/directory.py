@@ -8,7 +8,7 @@ from typing import Final
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.keys.files import key_text, read_private_key, write_private_key
 from bftkit.chain.keys.hsm import TokenKey, create_token_key
-from bftkit.chain.keys.link import SignerKey, check_address
+from bftkit.chain.keys.link import SignerKey, check_signer_address
 from bftkit.chain.keys.stopped_node import last_vote, stopped_store
 from bftkit.chain.signer.guard import LOCK_FILE, RECORD_FILE, LastVotes, read_record, write_record
 from bftkit.chain.storage.files import FileStorage
@@ -54,7 +54,7 @@ def create_signer(
         ConfigurationError: An argument is invalid, or the directory or the URI has another key.
         StorageError: The node or the signer is running, or the key's last vote is unknown.
     """
-    check_address(address)
+    check_signer_address(address)
     path = Path(directory)
     if node is not None and Path(node[1]).resolve().parent == path.resolve():
         raise ConfigurationError("a signer needs a directory of its own, which its node cannot read")

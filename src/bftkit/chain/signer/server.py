@@ -72,7 +72,7 @@ async def run_signer(directory: str | os.PathLike[str], listen: str | None = Non
 
 
 async def _listen(address: str, stack: ExitStack) -> socket.socket:
-    link.check_address(address)
+    link.check_signer_address(address)
     try:
         if not address.startswith(link.UNIX):
             return stack.enter_context(await open_listener(*split_address(address)))

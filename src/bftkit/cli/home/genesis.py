@@ -133,11 +133,11 @@ def join(
     from bftkit.chain import read_genesis
     from bftkit.ops.checking import check_engines, risks_of
     from bftkit.ops.founding import adopt_genesis
-    from bftkit.ops.identity import check_address
+    from bftkit.ops.identity import dialable_address
 
     if (trusted_height is None) != (trusted_hash is None):
         raise click.UsageError("Give --trusted-height and --trusted-hash together.")
-    home, given, addresses = one_home(path), read_genesis(file), [str(check_address(seed)) for seed in seeds]
+    home, given, addresses = one_home(path), read_genesis(file), [str(dialable_address(seed)) for seed in seeds]
     _require_hash(given, expect)
     check_engines(given)
     adopt_genesis(home, given, [], seeds=addresses)
