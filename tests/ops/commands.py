@@ -9,8 +9,10 @@ from bftkit.cli.main import run
 
 
 def bftkit(*words: object, code: int | None = 0) -> Any:
-    """Run a command with `--json`, check its exit code unless that is None, and return its document."""
+    """Run a command with `--json`, check its exit code unless that is None, and return its one or more documents."""
     with redirect_stdout(io.StringIO()) as output, redirect_stderr(io.StringIO()) as errors:
         actual = run([*map(str, words), "--json"])
     assert code in (actual, None), f"exit code {actual}: {output.getvalue()}{errors.getvalue()}"
-    return json.loads(output.getvalue())
+    documents = [json.loads(line) for line in output.getvalue().splitlines()]
+    assert documents, errors.getvalue()
+    return documents[0] if len(documents) == 1 else documents

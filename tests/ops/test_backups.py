@@ -6,7 +6,7 @@ import pytest
 
 from bftkit.ops import fetch_status
 from bftkit.ops.blocks import block_heights
-from tests.ops.in_process import command
+from tests.ops.commands import bftkit
 from tests.ops.networks import ABCI, CLASS, eventually, networks  # noqa: F401
 from tests.ops.test_control import JOURNAL
 
@@ -24,7 +24,7 @@ def lose_the_disk(network, home):
 def saved_with_a_snapshot(home, directory):
     def save():
         (file := directory / "backup").unlink(missing_ok=True)
-        return command("backup", "save", home.path, file)["snapshot_height"] and file
+        return bftkit("backup", "save", home.path, file)["snapshot_height"] and file
 
     eventually(lambda: 12 in block_heights(home))
     return eventually(save)
@@ -33,13 +33,13 @@ def saved_with_a_snapshot(home, directory):
 def test_an_abci_chain_is_restored_and_restarted_but_its_application_is_not_overwritten(networks, tmp_path):  # noqa: F811
     [home] = (network := networks(*ABCI, validators=1)).homes
     file = saved_with_a_snapshot(home, tmp_path)
-    height = command("backup", "verify", file, "--genesis", home.path)["height"]
+    height = bftkit("backup", "verify", file, "--genesis", home.path)["height"]
     network.stop()
     shutil.rmtree(home.data_dir)
-    assert "still has a state" in command("backup", "restore", home.path, file, "--with-application", code=1)["error"]
+    assert "still has a state" in bftkit("backup", "restore", home.path, file, "--with-application", code=1)["error"]
     lose_the_disk(network, home)
-    command("backup", "restore", home.path, file, "--with-application")
-    command("genesis", "restart", home.path)
+    bftkit("backup", "restore", home.path, file, "--with-application")
+    bftkit("genesis", "restart", home.path)
     network.start()
     eventually(lambda: height + 3 in block_heights(home))
 
@@ -50,16 +50,16 @@ def test_one_node_and_then_all_nodes_are_restored(networks, tmp_path, options): 
     first, second, _, lost = (network := networks(*options, "--term-ms=500")).homes
     file = saved_with_a_snapshot(first, tmp_path)
     lose_the_disk(network, lost)
-    command("backup", "restore", lost.path, file, "--with-application")
+    bftkit("backup", "restore", lost.path, file, "--with-application")
     network.start(lost)
-    eventually(lambda: command("wal", lost.path)["last_vote"])
+    eventually(lambda: bftkit("wal", lost.path)["last_vote"])
     network.kill(second)
     height = fetch_status(first).height
     eventually(lambda: height + 5 in block_heights(first))  # this needs the restored validator
     for home in network.homes:
         lose_the_disk(network, home)
     for home in network.homes:
-        height = command("backup", "restore", home.path, file, "--with-application")["height"]
-    command("genesis", "restart", first.path.parent)
+        height = bftkit("backup", "restore", home.path, file, "--with-application")["height"]
+    bftkit("genesis", "restart", first.path.parent)
     network.start()
     eventually(lambda: height + 3 in block_heights(lost))

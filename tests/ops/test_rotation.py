@@ -1,6 +1,5 @@
 """A node gets its next key when its chain gives that key the power, wherever the rotation is interrupted."""
 
-import json
 from functools import partial
 from itertools import count
 
@@ -11,10 +10,11 @@ from bftkit import ConfigurationError, SigningKey, StorageError
 from bftkit.apps.replicated import Governance
 from bftkit.chain import Executed, Validator, read_private_key, run_signer, write_private_key
 from bftkit.cli.applications.clients import client_of
-from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
+from bftkit.cli.main import CHECK_FAILED, USAGE
 from bftkit.ops import Home, fetch_status, rotation
 from bftkit.ops.identity import Identity
 from tests.chain.test_validator import NoPeers
+from tests.ops.commands import bftkit
 from tests.ops.networks import CLASS, FACTORY, eventually, new_testnet
 from tests.ops.ticker import Ticker
 from tests.ports import choose_ports
@@ -47,22 +47,16 @@ def run_node(home: Home, validators=None, signer=None) -> None:
     anyio.run(with_signer if signer else main)
 
 
-def bftkit(capsys, *words, code=FINE):
-    capsys.readouterr()
-    assert run([*map(str, words), "--json"]) == code, capsys.readouterr()
-    return json.loads(capsys.readouterr().out) if code == FINE else None
-
-
 @pytest.fixture
 def home(tmp_path) -> Home:
     return new_testnet(tmp_path / "net", *FACTORY, validators=1)[0]
 
 
-def test_a_rotation_into_a_signer_waits_for_the_power_and_can_be_repeated(home, tmp_path, capsys):
+def test_a_rotation_into_a_signer_waits_for_the_power_and_can_be_repeated(home, tmp_path):
     signer, old = tmp_path / "signer", home.public_key()
     address = f"127.0.0.1:{choose_ports(1).start}"
-    new = bftkit(capsys, "signer", "init", signer, "--address", address)["key"]
-    bftkit(capsys, "keys", "rotate", home.path, "--to", signer / "node.key", code=USAGE)
+    new = bftkit("signer", "init", signer, "--address", address)["key"]
+    bftkit("keys", "rotate", home.path, "--to", signer / "node.key", code=USAGE)
     assert not (home.path / "next.key").exists(), "a key that cannot sign must not get power"
 
     async def prepare():
@@ -71,13 +65,13 @@ def test_a_rotation_into_a_signer_waits_for_the_power_and_can_be_repeated(home, 
 
     anyio.run(prepare)
     run_node(home)
-    assert bftkit(capsys, "keys", "rotate", home.path) == {"state": "prepared", "next_key": new}
+    assert bftkit("keys", "rotate", home.path) == {"state": "prepared", "next_key": new}
     assert home.key().public_key == old
     run_node(home, {bytes.fromhex(new): 1})
     for _ in range(2):
-        assert bftkit(capsys, "keys", "rotate", home.path) == {"state": "done", "key": new}
+        assert bftkit("keys", "rotate", home.path) == {"state": "done", "key": new}
     run_node(home, signer=signer)
-    shown = bftkit(capsys, "keys", "show", home.path)["keys"]
+    shown = bftkit("keys", "show", home.path)["keys"]
     assert [(each["key"], each["signer"]) for each in shown] == [(new, address), (old.hex(), None)]
     assert Identity.verified(home.path).key == new
 
@@ -129,27 +123,27 @@ def test_a_node_keeps_its_key_while_that_has_more_power(home):
     assert rotation.is_due({b"old": 1, b"new": 1}, b"old", b"new")
 
 
-def test_no_rotation_goes_to_a_validators_key_or_replaces_a_prepared_one(tmp_path, capsys):
+def test_no_rotation_goes_to_a_validators_key_or_replaces_a_prepared_one(tmp_path):
     first, second = new_testnet(tmp_path / "net", *FACTORY, validators=2)
-    bftkit(capsys, "keys", "rotate", first.path, "--to", second.key_file, code=CHECK_FAILED)
-    key = bftkit(capsys, "keys", "new", tmp_path / "a.key")["key"]
-    bftkit(capsys, "keys", "new", tmp_path / "a.key", code=USAGE)
+    bftkit("keys", "rotate", first.path, "--to", second.key_file, code=CHECK_FAILED)
+    key = bftkit("keys", "new", tmp_path / "a.key")["key"]
+    bftkit("keys", "new", tmp_path / "a.key", code=USAGE)
     first.public_file.unlink()  # as in the directory of a program that starts itself
-    assert bftkit(capsys, "keys", "rotate", first.path, "--to", tmp_path / "a.key")["next_key"] == key
+    assert bftkit("keys", "rotate", first.path, "--to", tmp_path / "a.key")["next_key"] == key
     with pytest.raises(ConfigurationError, match="another key"):
         rotation.prepare(first, SigningKey.generate())
 
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_running_class_rotates_both_keys_of_a_validator_that_its_chain_needs(networks, capsys):
+def test_a_running_class_rotates_both_keys_of_a_validator_that_its_chain_needs(networks):
     network = networks(*CLASS, validators=2)
     first, second = network.homes
     pid, old_call_key = network.pid(first), Identity.read(first.public_file).call_key
-    call_key = bftkit(capsys, "keys", "rotate", first.path, "--call")["call_key"]
-    proposed = bftkit(capsys, "keys", "rotate", first.path)
-    assert bftkit(capsys, "keys", "rotate", first.path) == proposed
-    bftkit(capsys, "cluster", "approve", proposed["id"], "--home", second.path, "--yes", "--wait=0")
+    call_key = bftkit("keys", "rotate", first.path, "--call")["call_key"]
+    proposed = bftkit("keys", "rotate", first.path)
+    assert bftkit("keys", "rotate", first.path) == proposed
+    bftkit("cluster", "approve", proposed["id"], "--home", second.path, "--yes", "--wait=0")
     eventually(lambda: first.public_key().hex() == proposed["next_key"])
     with client_of(first) as client:
         client.within(120).call(Governance.approve, None)

@@ -11,7 +11,8 @@ from bftkit.bench.demo.lying import LIE_FILE, lie_on_demand
 from bftkit.chain import Validator
 from bftkit.cli.home.web import live_page
 from bftkit.ops.page.server import serve_page
-from tests.ops.in_process import command, node_in
+from tests.ops.commands import bftkit
+from tests.ops.in_process import node_in
 from tests.ops.networks import FACTORY, new_testnet
 from tests.ops.pages import KEYS, NAMES, fake_node, status_of
 from tests.outside.programs import program
@@ -66,10 +67,10 @@ def test_the_page_shows_a_lie_a_hot_swap_and_a_halt(tmp_path, monkeypatch):
             assert page.locator(".node:has(.accused) h3").all_text_contents() == ["n3"]
             (homes[3].path / LIE_FILE).unlink()
 
-            command("engine", "swap", "hotstuff", net / "n0")
+            bftkit("engine", "swap", "hotstuff", net / "n0")
             see(page, "#timeline .request", "n0 asks for hotstuff")
             assert not page.locator("#timeline .swap").count()
-            command("engine", "swap", "hotstuff", net)
+            bftkit("engine", "swap", "hotstuff", net)
             see(page, "#timeline .swap", re.compile(r"Hot swap to hotstuff.*from pbft, at block \d+"))
             for selector, text in (("#flags span", "⇄"), ("#engine", "hotstuff"), ("#blocks tr", "hotstuff")):
                 see(page, selector, text)

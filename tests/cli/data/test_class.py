@@ -17,7 +17,8 @@ from bftkit.chain import restart_genesis, write_genesis
 from bftkit.cli.main import run
 from bftkit.ops import Home
 from bftkit.ops.blocks import ProofFile
-from tests.ops.in_process import command, node_in
+from tests.ops.commands import bftkit
+from tests.ops.in_process import node_in
 from tests.ops.networks import new_testnet
 
 SHELF = ("--class", f"{Path(__file__).with_name('shelf.py')}:Shelf", "--set", "limits.snapshot_interval_ms=1")
@@ -39,18 +40,18 @@ def saved(tmp_path_factory):
     [home] = new_testnet(root / "net", *SHELF, validators=1)
     at = "--home", home.path
     with node_in(home):
-        command("call", *at, "put", SECRET, SECRET)
-        command("call", *at, *CLAIMS["result"])
-        command("call", *at, "put", "eve", "", "--id=refused", code=1)
-        command("call", *at, "remove", SECRET)
+        bftkit("call", *at, "put", SECRET, SECRET)
+        bftkit("call", *at, *CLAIMS["result"])
+        bftkit("call", *at, "put", "eve", "", "--id=refused", code=1)
+        bftkit("call", *at, "remove", SECRET)
         time.sleep(0.002)
-        command("call", *at, "put", "bob", "last")
+        bftkit("call", *at, "put", "bob", "last")
         for name, words in CLAIMS.items():
-            command("prove", *at, root / name, *(each.replace('""', "") for each in words))
-        command("prove", *at, root / "other", "put", "eve", "other", "--id=first", code=1)
+            bftkit("prove", *at, root / name, *(each.replace('""', "") for each in words))
+        bftkit("prove", *at, root / "other", "put", "eve", "other", "--id=first", code=1)
         for words in (["nothing"], ["notes"], ["writes", "1"], ["slots", "[1]"]):
-            command("prove", *at, root / "other", *words, code=2)
-        height = command("backup", "save", home.path, root / "backup")["height"]
+            bftkit("prove", *at, root / "other", *words, code=2)
+        height = bftkit("backup", "save", home.path, root / "backup")["height"]
     return SimpleNamespace(root=root, home=home, height=height, backup=root / "backup")
 
 
@@ -67,7 +68,7 @@ def restart(home):
 
 
 def proved(saved, file, code=0):
-    return command("verify", file, "--genesis", saved.home.genesis_file, code=code).get("claim")
+    return bftkit("verify", file, "--genesis", saved.home.genesis_file, code=code).get("claim")
 
 
 def test_rows_absences_and_results_are_verified_without_the_class(saved):
@@ -103,36 +104,36 @@ def test_a_restored_node_has_no_byte_of_a_deleted_row_and_continues_after_a_rest
     assert has_secret(saved.home.data_dir)
     assert SECRET.encode() not in saved.backup.read_bytes()
     home = copy_of(saved, tmp_path, "data")
-    command("backup", "restore", home.path, saved.backup)
+    bftkit("backup", "restore", home.path, saved.backup)
     assert not has_secret(home.path)
-    assert command("state", "diff", saved.home.path, home.path)["count"] == 0
+    assert bftkit("state", "diff", saved.home.path, home.path)["count"] == 0
     restart(home)
     with node_in(home):
-        assert command("call", "--home", home.path, *CLAIMS["result"]) == {"result": 2}  # it does not run again
-        assert command("call", "--home", home.path, "put", "ann", "new") == {"result": 4}
+        assert bftkit("call", "--home", home.path, *CLAIMS["result"]) == {"result": 2}  # it does not run again
+        assert bftkit("call", "--home", home.path, "put", "ann", "new") == {"result": 4}
 
 
 def test_a_backup_is_exported_and_a_divergence_shows_its_rows(saved, tmp_path, monkeypatch):
     good, bad, path = tmp_path / "good", tmp_path / "bad", saved.home.path
-    assert command("state", "export", path, good, "--backup", saved.backup)["height"] == saved.height
+    assert bftkit("state", "export", path, good, "--backup", saved.backup)["height"] == saved.height
     assert {"table": "notes", "key": "bob", "value": "last"} in map(json.loads, good.read_text().splitlines())
-    command("state", "export", path, bad, "--height=1", code=2)
+    bftkit("state", "export", path, bad, "--height=1", code=2)
     monkeypatch.setenv("SHELF_SUFFIX", "!")
-    assert command("state", "export", path, bad, "--backup", saved.backup, code=4)["height"] == saved.height
-    found = command("state", "diff", good, bad, code=1)["differences"]
+    assert bftkit("state", "export", path, bad, "--backup", saved.backup, code=4)["height"] == saved.height
+    found = bftkit("state", "diff", good, bad, code=1)["differences"]
     assert found == [{"name": 'notes["bob"]', "first": "last", "second": "last!"}]
     assert run(["state", "diff", str(good), str(bad)]) == 1
     bad.write_text("".join(good.read_text().splitlines(keepends=True)[:-1]))
-    command("state", "diff", good, bad, code=2)
+    bftkit("state", "diff", good, bad, code=2)
     assert sorted(each.name for each in tmp_path.iterdir()) == ["bad", "good"]
     home = copy_of(saved, tmp_path, "data")
-    assert "diverged" in command("backup", "restore", home.path, saved.backup, code=4)["error"]
+    assert "diverged" in bftkit("backup", "restore", home.path, saved.backup, code=4)["error"]
 
 
 def test_a_scan_finds_a_damaged_row(saved, tmp_path):
-    assert command("state", "check", saved.home.path).items() >= {"height": saved.height, "is_certified": True}.items()
+    assert bftkit("state", "check", saved.home.path).items() >= {"height": saved.height, "is_certified": True}.items()
     home = copy_of(saved, tmp_path)
     with closing(sqlite3.connect(home.data_dir / "state.db")) as database, database:
         for number, data in database.execute("SELECT * FROM blobs").fetchall():
             database.execute("UPDATE blobs SET data = ? WHERE number = ?", (data.replace(b"last", b"lost"), number))
-    assert "digest mismatch" in command("state", "check", home.path, code=1)["error"]
+    assert "digest mismatch" in bftkit("state", "check", home.path, code=1)["error"]

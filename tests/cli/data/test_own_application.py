@@ -13,7 +13,8 @@ from bftkit.cli.main import run
 from bftkit.ops import Home
 from bftkit.ops.blocks import ProofFile
 from tests.chain.parts import SignedChain, certify
-from tests.ops.in_process import command, node_in
+from tests.ops.commands import bftkit
+from tests.ops.in_process import node_in
 from tests.ops.networks import new_testnet
 from tests.ops.test_control import JOURNAL
 
@@ -28,10 +29,10 @@ def saved(tmp_path_factory):
         return SimpleNamespace(
             home=home,
             file=root / "backup",
-            summary=command("backup", "save", home.path, root / "backup"),
-            again=command("backup", "save", home.path, root / "backup", code=2),
-            blocks=command("blocks", root / "net", "--from=2", "--count=3"),
-            proof=command("prove", "--home", home.path, root / "proof", "--height=4") and root / "proof",
+            summary=bftkit("backup", "save", home.path, root / "backup"),
+            again=bftkit("backup", "save", home.path, root / "backup", code=2),
+            blocks=bftkit("blocks", root / "net", "--from=2", "--count=3"),
+            proof=bftkit("prove", "--home", home.path, root / "proof", "--height=4") and root / "proof",
         )
 
 
@@ -51,12 +52,12 @@ def test_an_interrupted_listing_is_no_success(saved, monkeypatch):
 def test_a_stopped_node_shows_the_same_blocks(saved, tmp_path, capsys):
     path = saved.home.path
     assert [each["height"] for each in saved.blocks] == [2, 3, 4]
-    assert command("blocks", path, "--from=2", "--count=3") == saved.blocks
-    assert command("blocks", path, "--height=3", "--payload", tmp_path / "payload") == saved.blocks[1]
+    assert bftkit("blocks", path, "--from=2", "--count=3") == saved.blocks
+    assert bftkit("blocks", path, "--height=3", "--payload", tmp_path / "payload") == saved.blocks[1]
     assert (tmp_path / "payload").read_bytes() == b"       3"
-    assert "this node has blocks 1 to" in command("blocks", path, "--height=99999", code=1)["error"]
-    assert "not running" in command("blocks", path, "--follow", code=3)["error"]
-    assert "not running" in command("backup", "save", path, tmp_path / "backup", code=3)["error"]
+    assert "this node has blocks 1 to" in bftkit("blocks", path, "--height=99999", code=1)["error"]
+    assert "not running" in bftkit("blocks", path, "--follow", code=3)["error"]
+    assert "not running" in bftkit("backup", "save", path, tmp_path / "backup", code=3)["error"]
     assert [each.name for each in tmp_path.iterdir()] == ["payload"]
     for words in (["blocks"], ["blocks", "--height=1"], ["wal", "--records=5"]):
         assert run([*words, str(path)]) == 0
@@ -66,13 +67,13 @@ def test_a_stopped_node_shows_the_same_blocks(saved, tmp_path, capsys):
 def test_a_block_is_proved_from_the_genesis_or_from_an_earlier_proof(saved, tmp_path):
     home, trusted, payload = saved.home, tmp_path / "trusted", tmp_path / "payload"
     payload.write_bytes(b"       4")
-    proved = command("verify", saved.proof, "--genesis", home.genesis_file, "--save", trusted, "--payload", payload)
+    proved = bftkit("verify", saved.proof, "--genesis", home.genesis_file, "--save", trusted, "--payload", payload)
     assert proved.items() <= saved.blocks[2].items()
     for height, code in ((5, 0), (4, 0), (3, 1)):
-        command("prove", "--home", home.path, file := tmp_path / str(height), f"--height={height}", "--since=4")
-        command("verify", file, "--trusted", trusted, code=code)
-    command("verify", tmp_path / "5", "--trusted", trusted, "--payload", payload, code=1)
-    assert "trust period" in command("verify", tmp_path / "5", "--trusted", trusted, "--trust-days=0", code=1)["error"]
+        bftkit("prove", "--home", home.path, file := tmp_path / str(height), f"--height={height}", "--since=4")
+        bftkit("verify", file, "--trusted", trusted, code=code)
+    bftkit("verify", tmp_path / "5", "--trusted", trusted, "--payload", payload, code=1)
+    assert "trust period" in bftkit("verify", tmp_path / "5", "--trusted", trusted, "--trust-days=0", code=1)["error"]
 
 
 def test_a_forged_proof_is_refused(saved, tmp_path):
@@ -83,39 +84,39 @@ def test_a_forged_proof_is_refused(saved, tmp_path):
     change, (header, certificate) = chain.headers()
     for headers, code in (([change, (header, certificate)], 0), ([(header, certificate)], 1), ([], 1)):
         file.write_bytes(msgspec.msgpack.encode(ProofFile(headers)))
-        command("verify", file, "--genesis", genesis, code=code)
+        bftkit("verify", file, "--genesis", genesis, code=code)
     file.write_bytes(msgspec.msgpack.encode(ProofFile([change, (header, certify(certificate.result, [1]))])))
-    command("verify", file, "--genesis", genesis, code=1)
-    assert "another genesis" in command("verify", saved.proof, "--genesis", genesis, code=1)["error"]
+    bftkit("verify", file, "--genesis", genesis, code=1)
+    assert "another genesis" in bftkit("verify", saved.proof, "--genesis", genesis, code=1)["error"]
 
 
 def test_a_backup_is_private_and_has_no_key(saved):
     assert stat.S_IMODE(saved.file.stat().st_mode) == 0o600
     assert "already exists" in saved.again["error"]
     assert saved.home.key_file.read_bytes().strip() not in saved.file.read_bytes()
-    verified = command("backup", "verify", saved.file, "--genesis", saved.home.path)
+    verified = bftkit("backup", "verify", saved.file, "--genesis", saved.home.path)
     assert verified.items() >= saved.summary.items()
     assert any("snapshot's content" in each for each in verified["not_proved"])
 
 
 def test_a_refused_backup_loses_nothing_and_the_genuine_one_then_restores(saved, emptied, tmp_path):
-    assert "not empty" in command("backup", "restore", saved.home.path, saved.file, code=2)["error"]
+    assert "not empty" in bftkit("backup", "restore", saved.home.path, saved.file, code=2)["error"]
     data, file = saved.file.read_bytes(), tmp_path / "forged"
     front = data[:-37].replace(b"       1       2", b"       1       9")
     for content, text in ((data[:-40], "truncated"), (front + data[-37:-32] + sha256(front).digest(), "app hash")):
         file.write_bytes(content)
-        assert text in command("backup", "restore", emptied.path, file, code=1)["error"]
+        assert text in bftkit("backup", "restore", emptied.path, file, code=1)["error"]
         assert not list(emptied.data_dir.iterdir())
-    assert command("backup", "restore", emptied.path, saved.file, "--trusted-hash", saved.summary["hash"])
+    assert bftkit("backup", "restore", emptied.path, saved.file, "--trusted-hash", saved.summary["hash"])
     journal = (saved.home.data_dir / "journal").read_bytes()[: 8 * saved.summary["height"]]
     assert (emptied.data_dir / "journal").read_bytes() == journal
-    assert command("wal", emptied.path)["counts"]["lost log"] == 1
+    assert bftkit("wal", emptied.path)["counts"]["lost log"] == 1
 
 
 def test_a_program_that_starts_itself_restores_at_its_next_start(saved, emptied):
     application = emptied.application()
     emptied.edit(application=None)
-    assert not command("backup", "restore", emptied.path, saved.file)["is_state_proved"]
+    assert not bftkit("backup", "restore", emptied.path, saved.file)["is_state_proved"]
     emptied.edit(application=application)
     with node_in(emptied) as wait:
         wait(saved.summary["height"])
@@ -126,6 +127,6 @@ def test_a_damaged_log_is_reported(saved, tmp_path):
     [segment] = home.data_dir.glob("*/log/*/*.log")
     data = segment.read_bytes()
     segment.write_bytes(data[: len(data) // 2] + b"damage" + data[len(data) // 2 + 6 :])
-    report = command("wal", home.path, code=1)
+    report = bftkit("wal", home.path, code=1)
     assert (report["damage"][0]["is_fatal"], bool(report["counts"])) == (True, True)
-    assert command("blocks", home.path, "--height=2") == saved.blocks[0]
+    assert bftkit("blocks", home.path, "--height=2") == saved.blocks[0]
