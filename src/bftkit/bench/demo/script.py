@@ -5,8 +5,6 @@ processes, except `up` and `down`: the demo calls their `LocalNetwork` itself, s
 """
 
 import os
-import random
-import socket
 import subprocess
 import sys
 import tempfile
@@ -25,6 +23,7 @@ from bftkit.bench.demo.lying import LIE_FILE
 from bftkit.bench.demo.tally import Tally, TallyV2
 from bftkit.bench.environment import syncs_to_disk
 from bftkit.bench.plan import check_engine
+from bftkit.bench.ports import reserve_ports
 from bftkit.bench.results import CheckedResult
 from bftkit.chain import StatusDocument
 from bftkit.errors import BftkitError, ConfigurationError, NotReady, OutcomeUnknown
@@ -45,8 +44,7 @@ from bftkit.bench.demo.tally import Tally, TallyV2
 
 lie_on_demand()
 """
-_PORTS, _PORT_BLOCK = range(16_384, 32_000), 8
-"""Below the ephemeral range, so that no outgoing connection takes a port while its node restarts."""
+
 
 _T = TypeVar("_T")
 
@@ -89,7 +87,7 @@ class Demo:
         self.path: Path = directory / "net"
         """The directory of the homes."""
         (directory / "app.py").write_text(_PROGRAM, encoding="utf-8")
-        unshown = f"--base-port={_reserve_ports(4 * VALIDATORS, stack)} --block-interval-ms={BLOCK_INTERVAL_MS}"
+        unshown = f"--base-port={reserve_ports(4 * VALIDATORS, stack)[0]} --block-interval-ms={BLOCK_INTERVAL_MS}"
         self._command(f"testnet new net --class app:Tally --engine {engine}", f"{unshown} --chain-id=demo")
         self._homes = *self._correct, self._liar = homes_at(self.path)
         self._network = LocalNetwork(self._homes)
@@ -281,21 +279,6 @@ class Demo:
             fsync=syncs_to_disk(self._directory),
             seconds=round(time.monotonic() - self._began, 1),
         )
-
-
-def _reserve_ports(count: int, stack: ExitStack) -> int:
-    """Return the first of some free TCP ports. Until the stack closes, UDP sockets keep other demos away from them."""
-    for first in random.SystemRandom().sample(_PORTS[::_PORT_BLOCK], 100):
-        ports = range(first, first + count)
-        with suppress(OSError), ExitStack() as marks:
-            for port in ports[::_PORT_BLOCK]:
-                marks.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
-            for port in ports:
-                with socket.socket() as trial:
-                    trial.bind(("127.0.0.1", port))
-            stack.enter_context(marks.pop_all())
-            return first
-    raise NotReady(f"this machine has no {count} consecutive free ports")
 
 
 @contextmanager

@@ -1,20 +1,19 @@
 """The files, ports and processes of a temporary chain on this machine."""
 
-import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from bftkit.bench.ports import reserve_ports
 from bftkit.bench.real.messages import HOST
 from bftkit.chain import Genesis, write_genesis, write_private_key
 from bftkit.errors import NotReady
@@ -56,7 +55,7 @@ class Testnet:
         """Likewise for the HTTP API, if the directory had a `WORKLOAD_FILE` before `write`."""
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         """The process of each member that has been started and not killed."""
-        self._reservations: list[socket.socket] = []
+        self._reservations = ExitStack()
         self.directory: Path = Path(tempfile.mkdtemp(prefix=f"bftkit-{purpose}-", dir=parent))
 
     def write(
@@ -70,31 +69,24 @@ class Testnet:
             application: The fields of `MemberSettings` other than the ports.
             route: The way through a relay. Members then advertise a closed port, so that no peer bypasses the relay.
         """
+        import tomlkit  # the members import this module too
+
+        free = iter(reserve_ports(4 * len(self.keys), self._reservations))
         write_genesis(genesis, self.directory / "genesis.toml")
-        peer_ports, dial = [self._reserve_port() for _ in self.keys], route or (lambda caller, member, port: port)
+        peer_ports, dial = [next(free) for _ in self.keys], route or (lambda caller, member, port: port)
         for own, key in enumerate(self._secrets):
             seeds = [f"{HOST}:{dial(own, other, port)}" for other, port in enumerate(peer_ports) if other != own]
             values = {"genesis": "../genesis.toml", "listen": f"{HOST}:{peer_ports[own]}", "seeds": seeds, **settings}
             if route is not None:
-                values["advertise"] = f"{HOST}:{self._reserve_port()}"
-            ports = {"port": self._reserve_port()}
+                values["advertise"] = f"{HOST}:{next(free)}"
+            ports = {"port": next(free)}
             self.client_ports.append(dial(None, own, ports["port"]))
             if (self.directory / WORKLOAD_FILE).exists():
-                ports["http_port"] = self._reserve_port()
+                ports["http_port"] = next(free)
                 self.http_ports.append(dial(None, own, ports["http_port"]))
             write_private_key(self.home(own) / KEY_FILE, key)
-            text = f"{_toml(values)}\n[application]\n{_toml({**ports, **application})}"
+            text = tomlkit.dumps(values | {"application": {**ports, **application}})
             (self.home(own) / CONFIG_FILE).write_text(text, encoding="utf-8")
-
-    def _reserve_port(self) -> int:
-        """Return a free port, which the system then gives to no other connection, even while its member is down.
-
-        A socket that is bound but does not listen lets the member's listener share the port.
-        """
-        self._reservations.append(reservation := socket.socket())
-        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reservation.bind(("", 0))
-        return int(reservation.getsockname()[1])
 
     def home(self, member: int) -> Path:
         """Return a member's directory."""
@@ -130,13 +122,8 @@ class Testnet:
         """Kill all processes, release the ports, and delete the directory. A second call completes an aborted one."""
         for member in [*self.processes]:
             self.kill(member)
-        for reservation in self._reservations:
-            reservation.close()
+        self._reservations.close()
         shutil.rmtree(self.directory, ignore_errors=True)
-
-
-def _toml(values: Mapping[str, Any]) -> str:
-    return "".join(f"{name} = {json.dumps(value)}\n" for name, value in values.items())
 
 
 @contextmanager
