@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import rich_click as click
 
-from bftkit.cli.home.options import home_argument, one_home
+from bftkit.cli.home.options import home_argument, log_format_option, one_home
 from bftkit.cli.main import CHECK_FAILED, UNSAFE, USAGE, CommandGroup
 from bftkit.cli.options import Integer
 from bftkit.cli.signals import run_until_signal, until_signal
@@ -62,14 +62,7 @@ def node() -> None:
 
 @node.command("run")
 @home_argument
-@click.option(
-    "--log-format",
-    type=click.Choice(["text", "json"]),
-    default="text",
-    show_default=True,
-    envvar="BFTKIT_LOG_FORMAT",
-    help="The form of the lines on standard error.",
-)
+@log_format_option
 @click.option(
     "--log-level",
     type=click.Choice(["debug", "info", "warning", "error"]),

@@ -24,6 +24,14 @@ path_argument: Decorator = click.argument("path", type=DIRECTORY, default=".", e
 
 home_argument: Decorator = click.argument("path", metavar="[HOME]", type=DIRECTORY, default=".", envvar="BFTKIT_HOME")
 """The optional argument HOME, as the parameter `path`. Pass it to `one_home`."""
+log_format_option: Decorator = click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    show_default=True,
+    envvar="BFTKIT_LOG_FORMAT",
+    help="The form of the lines on standard error.",
+)
 
 
 def one_home(path: Path) -> "Home":

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import rich_click as click
 
-from bftkit.cli.home.options import DIRECTORY, one_home
+from bftkit.cli.home.options import DIRECTORY, log_format_option, one_home
 from bftkit.cli.main import CommandGroup
 from bftkit.cli.options import emit, json_option
 from bftkit.cli.signals import run_until_signal, until_signal
@@ -41,14 +41,7 @@ def init(directory: Path, address: str, source: Path | None, hsm: str | None, as
 @signer.command("run")
 @click.argument("directory", type=DIRECTORY)
 @click.option("--listen", metavar="HOST:PORT|unix:PATH", help="Where to listen, if not at the address of `init`.")
-@click.option(
-    "--log-format",
-    type=click.Choice(["text", "json"]),
-    default="text",
-    show_default=True,
-    envvar="BFTKIT_LOG_FORMAT",
-    help="The form of the lines on standard error.",
-)
+@log_format_option
 def run_signer(directory: Path, listen: str | None, log_format: str) -> None:
     """Run the signer in DIRECTORY until Ctrl-C or SIGTERM. It is safe to kill it at any time."""
     import anyio
