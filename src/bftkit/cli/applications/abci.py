@@ -12,7 +12,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.ops import Home, Kind
 from bftkit.ops.addresses import Ports
 from bftkit.ops.identity import Identity
-from bftkit.plain_file import create_file, create_private_file
+from bftkit.plain_file import create_file, create_private_file, read_private_file
 
 if TYPE_CHECKING:
     from bftkit.apps.abci.home import AbciHome
@@ -29,6 +29,13 @@ def abci_home(home: Home) -> "AbciHome":
     from bftkit.apps.abci.home import AbciHome
 
     return AbciHome(home.path)
+
+
+def unused_cometbft_key(home: Home) -> Path | None:
+    """Return the home's CometBFT key file, if it has one to which node.key does not refer."""
+    file = home.path / COMETBFT_KEY_FILE
+    is_used = home.key_file.exists() and read_private_file(home.key_file).startswith(b"cometbft:")
+    return file if file.exists() and not is_used else None
 
 
 class AbciKind(Kind):
@@ -104,7 +111,8 @@ class AbciKind(Kind):
         table["abci"] = f"tcp://127.0.0.1:{ports.application}"
         if table.get("rpc"):
             table["rpc"] = f"0.0.0.0:{ports.api}"
-        return table, {name: home.path / name for name in ("config/genesis.json", COMETBFT_KEY_FILE)}
+        names = ["config/genesis.json"] if unused_cometbft_key(home) else ["config/genesis.json", COMETBFT_KEY_FILE]
+        return table, {name: home.path / name for name in names}
 
     def command(self, home: Home) -> list[str] | None:
         """Return the setting `command`."""

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from bftkit.chain import StatusDocument
-from bftkit.cli.applications.abci import abci_home
+from bftkit.cli.applications.abci import abci_home, unused_cometbft_key
 from bftkit.errors import ConfigurationError
 from bftkit.ops.doctor.findings import CannotCheck, Finding
 from bftkit.ops.doctor.machine import dial
@@ -48,5 +48,17 @@ def rpc_port(node: ExaminedNode) -> Iterator[Finding]:
     yield node.can_listen("rpc", address.removeprefix("tcp://"))
 
 
-CHECKS = {"abci-socket": abci_socket, "rpc-port": rpc_port}
+def cometbft_key(node: ExaminedNode) -> Iterator[Finding]:
+    """No CometBFT key file has stayed behind after a move into a signer or a rotation."""
+    try:
+        left = unused_cometbft_key(node.home)
+    except ConfigurationError:
+        raise CannotCheck("node.key cannot be read") from None
+    if left:
+        advice = "Delete it and its backups, because a thief could sign with it."
+        yield Finding("WARN", f"{left} contains a secret key that the node does not read", advice)
+    yield Finding("PASS", "the home has no unused CometBFT key file")
+
+
+CHECKS = {"abci-socket": abci_socket, "cometbft-key": cometbft_key, "rpc-port": rpc_port}
 """The checks by name."""

@@ -138,6 +138,12 @@ def _has_changed_over(home: "Home", key: bytes) -> bool:
 
 
 def _report_done(home: "Home", *, as_json: bool) -> None:
+    from bftkit.cli.applications.abci import unused_cometbft_key
+
     key = home.public_key()
+    document: dict[str, Any] = {"state": "done", "key": key}
     text = f"the node's key is now {key.hex()}\ndelete old.key once the chain has taken its power, or to rotate again"
-    emit({"state": "done", "key": key}, text, as_json=as_json)
+    if left := unused_cometbft_key(home):
+        document["unused_key_file"] = left
+        text += f"\nthen also delete {left}: it still contains an earlier secret key"
+    emit(document, text, as_json=as_json)

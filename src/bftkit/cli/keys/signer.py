@@ -29,13 +29,16 @@ def init(directory: Path, address: str, source: Path | None, hsm: str | None, as
     node's key file is replaced. Repeat the command to change a stopped signer's address and secret.
     """
     from bftkit.chain import create_signer
+    from bftkit.cli.applications.abci import unused_cometbft_key
 
     home = None if source is None else one_home(source)
     key = create_signer(directory, address, hsm=hsm, node=None if home is None else (home.config(), home.key_file))
     file = directory / "node.key"
     step = f"{source}/node.key now refers to it" if source else f"its node needs a copy of {file}"
+    if left := None if home is None else unused_cometbft_key(home):
+        step += f"\ndelete {left} and its backups: it still contains the secret key"
     text = f"the signer holds the key {key.hex()}\n{step}\nstart it with: bftkit signer run {directory}"
-    emit({"key": key, "address": address, "node_key_file": file}, text, as_json=as_json)
+    emit({"key": key, "address": address, "node_key_file": file, "unused_key_file": left}, text, as_json=as_json)
 
 
 @signer.command("run")
