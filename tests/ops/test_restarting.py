@@ -201,3 +201,17 @@ async def test_a_class_whose_time_is_in_the_future_gets_the_true_time(tmp_path):
     assert "--time is" in str(bftkit("genesis", "restart", home.path, "--time", "2999-01-01T00:00:00Z", code=1))
     bftkit("genesis", "restart", home.path, "--time", datetime.now(UTC).isoformat())
     assert await count(0) == 3
+
+
+@pytest.mark.slow
+async def test_four_validators_whose_time_is_in_the_future_get_the_true_time(tmp_path):
+    chain = Chain(tmp_path, validators=4)
+    await chain.reach(2, clock=lambda: time.time() + YEAR_S)
+    before = chain.files()
+    assert "--time 2" in str(chain.restart(code=1)) and chain.files() == before
+    now = datetime.now(UTC).isoformat()
+    assert len({chain.restart("--time", now, node=node)["hash"] for node in range(4)}) == 1
+    async with chain.running(5) as validators:
+        for validator in validators:
+            await validator.wait_for_height(5)
+            assert validator.status_document().blocks[-1].time_ms < (time.time() + YEAR_S / 2) * 1_000
