@@ -132,14 +132,16 @@ class _Inspection:
                     read_config(file, genesis=genesis)
                 except ConfigurationError as error:
                     self.add("error", str(error).replace(str(file), str(self.home.config_file)))
-        config = None
         with self._noting():
-            self.config = config = read_config(self.home.config_file, genesis=genesis)
+            self.config = read_config(self.home.config_file, genesis=genesis)
+        self._check_engine()
+
+    def _check_engine(self) -> None:
         if isinstance(engine := self.settings.get("engine"), str):
             with self._noting("engine"):
                 load_engine(engine)
-                if config is not None and self.genesis is not None:
-                    options = config.engine_options or {}
+                if self.config is not None and self.genesis is not None:
+                    options = self.config.engine_options or {}
                     check_genesis(Genesis("check", self.genesis.validators, engine=engine, engine_options=options))
 
     def _check_addresses(self) -> None:
