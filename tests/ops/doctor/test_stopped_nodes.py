@@ -139,7 +139,7 @@ FAULTS = [
     ("fault-tolerance", "WARN .*halts", lambda home: edit_genesis(home, validators={home.public_key(): 1})),
     ("majority-engine", "WARN .*fork", lambda home: edit_genesis(home, engine="raft", majority_engines=["raft"])),
     ("application", "FAIL .*no_such", lambda home: home.edit(application={"class": "no_such:Bank"})),
-    ("application", "FAIL .*exactly one", lambda home: home.edit(application={"class": "a:B", "factory": "a:b"})),
+    ("application", "FAIL .*only one", lambda home: home.edit(application={"class": "a:B", "factory": "a:b"})),
     ("http-port", "FAIL .*cannot listen", lambda home: edit_http(home, listen=ELSEWHERE)),
     ("http-port", "WARN .*without a token", lambda home: edit_http(home, listen=ELSEWHERE, public=True)),
     ("tokens", "FAIL cannot read", lambda home: (home.path / "tokens.json").write_text("[")),
