@@ -43,7 +43,10 @@ class HttpConfig:
     """
 
     def __post_init__(self) -> None:
-        split_address(self.listen)
+        try:
+            split_address(self.listen)
+        except ConfigurationError as error:
+            raise ConfigurationError(f"listen: {error}") from None
         if self.tokens is None and not self.public:
             raise ConfigurationError("the API would refuse every caller: set `tokens`, or `public` on a full node")
         if self.tls_certificate is None and (self.tls_key or self.tls_client_ca):
