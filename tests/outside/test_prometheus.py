@@ -101,6 +101,7 @@ CASES = {
     "BftkitCannotVote": [fault("key-failed"), fault("key-failed", "7")],
     "BftkitInvalidInput": [fault("refused-block"), fault("refused-block", "7")],
     "BftkitSnapshotFailing": [fault("export-failed"), fault("export-failed", "7")],
+    "BftkitErrorRecorded": [fault("recorded-error"), fault("recorded-error", "7")],
     "BftkitDiskFilling": [
         nodes(disk_free_bytes="2000-10", disk_size_bytes="10000"),
         nodes(disk_free_bytes="2000 9000-10", disk_size_bytes="10000 10000"),

@@ -398,7 +398,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         Args:
             kind: What has happened, such as "upgrade".
             text: A sentence for people.
-            level: "info", "warning" or "error".
+            level: "info", "warning" or "error". The metrics count an error as the fault "recorded-error".
             **details: Further JSON values, with at most 4 KiB in all.
 
         Raises:
@@ -408,6 +408,8 @@ class Validator(anyio.AsyncContextManagerMixin):
         levels, encoded = {name: number for number, name in LEVELS.items()}, msgspec.json.encode(details)
         if level not in levels or len(kind.encode()) + len(encoded) > MAX_DETAILS_BYTES:
             raise ValueError(f"an event needs a level of {list(levels)}, and at most {MAX_DETAILS_BYTES:,} bytes")
+        if level == "error":
+            self._reporter.faults["recorded-error"] += 1
         self._log(levels[level], kind, text, details=msgspec.json.decode(encoded))
 
     def export_metrics(self, registry: "CollectorRegistry | None" = None) -> None:

@@ -20,7 +20,7 @@ from bftkit.chain.runtime.measurements import Measurements
 
 RARE_FAULTS = (
     *("equivocation", "own-key", "key-failed", "engine-failed", "split-votes", "result-changed"),
-    *("refused-block", "refused-own-block", "invalid-message", "export-failed"),
+    *("refused-block", "refused-own-block", "invalid-message", "export-failed", "recorded-error"),
 )
 """The kinds whose series start at 0, because Prometheus sees no increase in a series that starts at 1."""
 

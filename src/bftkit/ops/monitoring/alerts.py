@@ -92,7 +92,7 @@ _NODE = (
         f'up == 0 and on (job, instance) (up{{job="{JOB}"}} or max_over_time(bftkit_chain_live[1d]))',
         "1m",
         "{instance} does not answer Prometheus.",
-        "If the process has ended, the last line of its log has the reason. Otherwise check the setting `monitor`.",
+        "If the process has ended, the last CRITICAL line of its log has the reason. Otherwise check `monitor`.",
     ),
     Alert(
         "BftkitNodeBlocked",
@@ -161,6 +161,14 @@ _NODE = (
         "0s",
         "{instance} cannot export a snapshot.",
         "The log has the application's error. Until it is fixed, no node can start from this one's state.",
+    ),
+    Alert(
+        "BftkitErrorRecorded",
+        "warning",
+        _faults("recorded-error"),
+        "0s",
+        "{instance} cannot write its audit log, or one of its tools or its application has recorded another error.",
+        "Read the ERROR lines of its log. After `audit-failed`, make room for the directory `audit`, or repair it.",
     ),
 )
 
