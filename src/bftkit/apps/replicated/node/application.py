@@ -155,7 +155,7 @@ class ClassApplication:
         before, effects = self._state.committed, self._state.commit()
         if effects.events is not None:
             self.new_events.append(effects.events)
-        for note in notes_of(block.height, effects.built_in, before, self._state.committed):
+        for note in notes_of(block.height, effects.built_in, before, self._state.committed, effects.change):
             self.record(note)
 
     def record(self, note: Note) -> None:
