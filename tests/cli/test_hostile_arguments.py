@@ -42,6 +42,7 @@ VALID_FOR = {
     **{verb: {"path": "homes/n0"} for verb in ("up", "down", "node run", "config check", "genesis show")},
     "config set": {"path": "homes/n0", "values": "workers=0"},
     "config allow": {"path": "homes/n0", "peers": "homes/n0/public.toml"},
+    "config peer": {"path": "homes/n0", "files": "homes/n0/public.toml"},
     "genesis new": {"path": "homes/n0", "files": "homes/n0/public.toml"},
     "genesis join": {"path": "homes/n0", "file": "homes/n0/genesis.toml", "seeds": "127.0.0.1:1"},
     **{verb: {"home": "homes/n0"} for verb in ("call", "watch", "token list", "token revoke", "cluster status")},

@@ -10,6 +10,7 @@ import anyio
 
 from bftkit.chain import BackupSummary, stage_backup, verify_backup
 from bftkit.errors import BftkitError, ConfigurationError, StorageLocked
+from bftkit.ops.audit.stopped import record_command
 from bftkit.ops.control import ControlRequest, ask
 from bftkit.ops.home import Home
 from bftkit.ops.kind import Kind
@@ -107,6 +108,9 @@ async def restore_backup(
                 if isinstance(error, BftkitError):
                     error.add_note(f"nothing is restored, and {home.data_dir} is empty again")
             raise
+        height, block_hash = summary.header.height, summary.header.hash.hex()
+        text = f"restored the backup {os.fspath(path)} up to block {height}"
+        record_command(home, "backup.restored", text, height, block_hash=block_hash, is_state_proved=is_restored)
     return summary
 
 

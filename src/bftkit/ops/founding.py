@@ -21,6 +21,7 @@ from bftkit.ops.checking import check_engines, risks_of
 from bftkit.ops.home import Home
 from bftkit.ops.identity import Identity, check_name, dialable_address
 from bftkit.ops.kind import Kind
+from bftkit.ops.peers import keep_peers
 from bftkit.plain_file import create_file
 from bftkit.platform import sync_directory
 from bftkit.signatures import SigningKey
@@ -160,7 +161,7 @@ def founding_risks(genesis: Genesis, founders: Sequence[Identity], accounts: Map
 
 
 def adopt_genesis(home: Home, genesis: Genesis, peers: Sequence[Identity], seeds: Sequence[str] = ()) -> None:
-    """Write a home's genesis, list its seeds, and admit the peers without power. A repetition changes nothing.
+    """Write a home's genesis, list and name its peers, and admit those without power. A repetition changes nothing.
 
     Raises:
         ConfigurationError: The home has another genesis.
@@ -177,6 +178,7 @@ def adopt_genesis(home: Home, genesis: Genesis, peers: Sequence[Identity], seeds
     seeds = [*known, *seeds, *(each.address for each in others)]
     allowed += [each.key for each in others if each.public_key not in genesis.validators]
     home.edit(seeds=[*dict.fromkeys(seeds)], allowed_peers=[*dict.fromkeys(allowed)])
+    keep_peers(home, others)
 
 
 def create_testnet(

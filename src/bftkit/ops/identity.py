@@ -92,8 +92,11 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def text(self) -> str:
         """Return the file's content."""
-        lines = [f'{name} = "{value}"\n' for name, value in msgspec.structs.asdict(self).items() if value]
-        return "# Send this file to the other organizations. It has no secret. Never edit it.\n" + "".join(lines)
+        return "# Send this file to the other organizations. It has no secret. Never edit it.\n" + self.fields_text()
+
+    def fields_text(self) -> str:
+        """Return the fields as lines of TOML."""
+        return "".join(f'{name} = "{value}"\n' for name, value in msgspec.structs.asdict(self).items() if value)
 
     def _statement(self) -> bytes:
         return _LABEL + msgspec.json.encode([self.name, self.address, self.key, self.call_key])

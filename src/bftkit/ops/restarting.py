@@ -15,6 +15,7 @@ from typing import Any
 
 from bftkit.chain import Genesis, read_genesis, restart_genesis, write_genesis
 from bftkit.errors import BftkitError, StorageError
+from bftkit.ops.audit.stopped import record_command
 from bftkit.ops.home import Home
 from bftkit.plain_file import replace_file
 
@@ -70,6 +71,8 @@ def restart(
             _write(olds[home], kept_file(home, olds[home].restarts))
             _forget_old_chain(home)
             _write(genesis, home.genesis_file)
+            text = f"the chain continues after block {genesis.initial_height - 1} with {genesis.engine_choice}"
+            _record(home, genesis, text + "".join(f", without {key.hex()[:12]}" for key in without))
     return Restart(genesis, list(homes))
 
 
@@ -93,7 +96,14 @@ def undo(homes: Sequence[Home]) -> Restart:
                     raise BftkitError(f"{home.name} has final blocks of the new chain, so it cannot go back")
         for home in homes:
             _write(olds[home], home.genesis_file)
+            _record(home, olds[home], f"restart {latest} is undone", is_undone=True)
     return Restart(olds[homes[0]], homes)
+
+
+def _record(home: Home, genesis: Genesis, text: str, *, is_undone: bool = False) -> None:
+    powers = {key.hex(): power for key, power in genesis.validator_set.stakes}
+    text += f"; the genesis is now {genesis.hash.hex()}"
+    record_command(home, "genesis.restarted", text, validators=powers, is_undone=is_undone)
 
 
 def kept_file(home: Home, restarts: int) -> Path:

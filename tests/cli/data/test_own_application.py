@@ -108,6 +108,8 @@ def test_a_refused_backup_loses_nothing_and_the_genuine_one_then_restores(saved,
         assert text in bftkit("backup", "restore", emptied.path, file, code=1)["error"]
         assert not list(emptied.data_dir.iterdir())
     assert bftkit("backup", "restore", emptied.path, saved.file, "--trusted-hash", saved.summary["hash"])
+    restored = bftkit("audit", "show", emptied.path, "--action", "backup.restored")["entries"]
+    assert [each["position"]["height"] for each in restored] == [saved.summary["height"]]
     journal = (saved.home.data_dir / "journal").read_bytes()[: 8 * saved.summary["height"]]
     assert (emptied.data_dir / "journal").read_bytes() == journal
     assert bftkit("wal", emptied.path)["counts"]["lost log"] == 1

@@ -45,6 +45,8 @@ def test_organizations_replace_a_dead_member_each_alone(cli, tmp_path, monkeypat
         declined = b("approve")
         assert (declined.code, b("status").json["changes"]) == (1, [first])
         assert f"add the validator {east.public_key().hex()} with power 1\n  remove the account n3" in declined.err
+        assert f"remove the validator {dead.public_key().hex()} (n3)" in declined.err
+        assert "proposed or approved so far by: n0\n" in declined.err
         assert b("approve").json["missing"] == 1
 
         assert c("approve", first["id"], "--yes", "--wait", 0).json["state"] == "pending"
@@ -55,6 +57,11 @@ def test_organizations_replace_a_dead_member_each_alone(cli, tmp_path, monkeypat
         assert "replaces the pending change" in a("approve", "--engine", "hotstuff").err
         nodes.start(east)
         assert a(*replace, "--wait", 600).json["state"] == b(*replace).json["state"] == "done"
+        assert f"bftkit config set {living[0].path} 'seeds=" in a(*replace).err
+        assert (
+            f"{east.public_key().hex()} (east)"
+            in cli("cluster", "status", "--home", living[0].path, "--timeout", 120).out
+        )
         status = a("status").json
         assert (sorted(status["accounts"]), status["changes"]) == (["east", "n0", "n1", "n2"], [])
         nodes.stop(living[0])  # the quorum now needs the new member

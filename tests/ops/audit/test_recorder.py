@@ -25,9 +25,13 @@ from bftkit.ops.audit import recorder as recording, writer as writing
 from bftkit.ops.audit.recorder import Recorder
 from bftkit.ops.audit.throttle import BURST, INTERVAL_S
 from bftkit.ops.audit.verify import read_entries, read_files, verify_log
+from bftkit.ops.doctor.node import ExaminedNode
+from bftkit.ops.doctor.status import live
 from bftkit.ops.health.disk_space import DiskSpace
+from tests.ops.commands import bftkit
 from tests.ops.networks import CLASS, FACTORY, new_testnet
 from tests.ops.ticker import Ticker, open_node
+from tests.ports import choose_ports
 
 pytestmark = pytest.mark.anyio
 
@@ -77,6 +81,7 @@ async def test_starts_stops_crashes_and_edits_are_recorded(home):
 
     (file,) = home.audit_dir.glob("*.jsonl")
     file.write_bytes(file.read_bytes()[:-10])
+    assert [each.severity for each in live(ExaminedNode(home))] == ["WARN"]
     home.edit(clock_drift_ms=700)
     async with open_node(home) as validator, operate(validator, home):
         pass
@@ -103,6 +108,10 @@ async def test_a_failure_of_the_validator_or_of_the_program_is_recorded(home):
         ("failed", "the node has stopped after ApplicationError"),
         ("failed", "the node has stopped after KeyError: 'bug'"),
     ]
+    (finding,) = live(ExaminedNode(home))
+    assert (finding.severity, "after KeyError" in finding.text, "CRITICAL" in finding.advice) == ("FAIL", True, True)
+    home.edit(monitor=f"127.0.0.1:{choose_ports(1).start}")
+    assert "has stopped after KeyError" in bftkit("status", home.path, code=3)["nodes"][0]["error"]
 
 
 async def test_a_swap_and_a_change_of_power_are_recorded(home):
@@ -132,8 +141,8 @@ async def test_a_class_adds_approvals_changes_upgrades_and_refused_tokens(tmp_pa
             await anyio.to_thread.run_sync(urlopen, request)
         refusal.value.close()
     approval, adopted, refused = entries(home, "change.approved", "change.adopted", "token.refused")
-    assert approval.text == 'account n0 approves {"limits":{"max_calls_per_block":77}}'
-    assert adopted.text == 'now in effect: {"max_calls_per_block":77}'
+    assert approval.text == "account n0 approves: set max_calls_per_block to 77"
+    assert adopted.text == "now in effect: max_calls_per_block is 77"
     assert (refused.actors[0].name, refused.outcome) == ("127.0.0.1", "refused")
     assert "a-secret" not in repr(refused)
 
@@ -141,14 +150,19 @@ async def test_a_class_adds_approvals_changes_upgrades_and_refused_tokens(tmp_pa
     pending = msgspec.structs.replace(before.charter, pending=Change(version=2))
     waiting = replace(before, charter=pending, revision=b"next")
     upgraded = replace(before, program=SimpleNamespace(version=2))
-    notes = [*notes_of(5, [], before, waiting), *notes_of(6, [], waiting, upgraded)]
+    notes = [*notes_of(5, [], before, waiting), *notes_of(6, [], waiting, upgraded, pending.pending)]
     assert [each.kind for each in notes] == ["change-adopted", "change-adopted", "upgrade"]
+    assert notes[1].text == "confirmed by the validators, and in effect: upgrade the class to version 2"
+    assert [each.text for each in notes_of(6, [], waiting, before)] == [
+        "cancelled without effect: upgrade the class to version 2"
+    ]
 
 
 async def test_a_node_runs_on_while_its_audit_log_cannot_be_written(home):
     home.audit_dir.touch()
     async with open_node(home) as validator, operate(validator, home):
         assert (await event_of(validator, "audit-failed")).level == "error"
+        assert validator._reporter.faults["recorded-error"]
         await validator.wait_for_height(validator.status().height + 1)
         home.audit_dir.unlink()
         await event_of(validator, "audit-recovered")
@@ -255,3 +269,16 @@ def test_the_commands_show_and_verify_a_log(home, capsys):
     assert "invalid lines: 1" in command("show", code=1)
     file.unlink()
     assert "no entry" in command("verify", code=1)
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_commands_that_change_a_stopped_node_are_recorded(home, tmp_path):
+    async with open_node(home) as validator, operate(validator, home):
+        await validator.wait_for_height(1)
+    restarted = bftkit("genesis", "restart", home.path)["hash"]
+    bftkit("genesis", "restart", home.path, "--undo")
+    bftkit("signer", "init", tmp_path / "signer", "--address", "127.0.0.1:1", "--from", home.path)
+    restart, undone, moved = entries(home)[-3:]
+    assert [each.action for each in (restart, undone, moved)] == ["genesis.restarted"] * 2 + ["key.moved"]
+    assert (restart.position.genesis, undone.details["is_undone"]) == (restarted, True)
+    assert verify_log("", read_files(home.audit_dir)).problem is None

@@ -103,13 +103,15 @@ def show(paths: tuple[Path, ...], actions: tuple[str, ...], last: int | None, as
 
     import msgspec
 
+    from bftkit.ops import Home
     from bftkit.ops.audit.entry import CONTROLS
     from bftkit.ops.audit.verify import read_entries
+    from bftkit.ops.peers import names_of, with_names
 
     if unknown := [action for action in actions if action not in CONTROLS]:
         raise click.UsageError(f"There is no action {unknown[0]!r}. The actions are {', '.join(CONTROLS)}.")
     invalid, logs = 0, []
-    for log in _logs(paths):
+    for log in (directories := _logs(paths)):
         logs.append(chosen := deque["AuditEntry"](maxlen=last))
         for entry in read_entries(log):
             if entry is None:
@@ -117,14 +119,15 @@ def show(paths: tuple[Path, ...], actions: tuple[str, ...], last: int | None, as
             elif not actions or entry.action in actions:
                 chosen.append(entry)
     entries = list(deque(merge(*logs, key=lambda entry: entry.time), maxlen=last))  # each log keeps its own order
-    lines = [printable(_entry_text(entry)) for entry in entries]
+    names = names_of(home for log in directories if (home := Home(log.parent)).config_file.exists())
+    lines = [printable(with_names(_entry_text(entry), names)) for entry in entries]
     lines += [f"invalid lines: {invalid:,}; run `bftkit audit verify`"] if invalid else []
     emit({"entries": msgspec.to_builtins(entries), "invalid": invalid}, "\n".join(lines), as_json=as_json)
     return CHECK_FAILED if invalid else FINE
 
 
 def _entry_text(entry: "AuditEntry") -> str:
-    actors = ", ".join(f"{actor.kind} {actor.name or actor.key[:8]}" for actor in entry.actors)
+    actors = ", ".join(f"{actor.kind} {actor.name or actor.key[:12]}" for actor in entry.actors)
     notes = [actors, "" if entry.outcome == "done" else entry.outcome]
     notes += [f"and {more} more like it" for more in [entry.details.get("suppressed")] if more]
     suffix = f" ({'; '.join(filter(None, notes))})" if any(notes) else ""

@@ -38,13 +38,16 @@ def doctor(path: Path, as_json: bool) -> int:
 
     from bftkit.ops import homes_at
     from bftkit.ops.doctor.examination import examine
+    from bftkit.ops.peers import names_of, with_names
 
     homes = homes_at(path)
     with redirect_stdout(sys.stderr):  # the application's module may print
         results = examine(homes, _checks_of, {"config-check": _config_check})
     failures, warnings = (sum(each.severity == severity for each in results) for severity in ("FAIL", "WARN"))
     summary = f"{len({each.check for each in results})} checks; failures: {failures}, warnings: {warnings}"
-    text = "\n".join(wrapped(map(printable, [*_lines(results, len(homes)), summary]), _INDENT))
+    names = names_of(homes)
+    lines = [printable(with_names(line, names)) for line in _lines(results, len(homes))]
+    text = "\n".join(wrapped([*lines, summary], _INDENT))
     emit({"ok": not failures, "results": msgspec.to_builtins(results)}, text, as_json=as_json)
     return CHECK_FAILED if failures else FINE
 

@@ -35,6 +35,7 @@ def swap_engine(name: str, path: Path, options: dict[str, Any], wait: bool, time
     not swapped in time, and 3 if no node answers.
     """
     from bftkit.ops import homes_at
+    from bftkit.ops.peers import names_of, with_names
     from bftkit.ops.swapping import Swap
 
     if not wait:
@@ -51,7 +52,8 @@ def swap_engine(name: str, path: Path, options: dict[str, Any], wait: bool, time
         power = f"{progress.asking_power} of {progress.total_power}"
         lines.append(f"power {power} asks for {swap.choice}, and the swap needs {progress.needed_power}")
         if progress.not_asking:
-            lines.append(f"not asking: {', '.join(key[:12] for key in progress.not_asking)}")
+            keys = ", ".join(key[:12] for key in progress.not_asking)
+            lines.append(f"not asking: {with_names(keys, names_of(homes))}")
     document = {"engine": name, "options": options, "edited": [home.name for home in homes], "not_answering": silent}
     emit(document | (asdict(progress) if progress else {"is_done": False}), "\n".join(lines), as_json=as_json)
     if not wait:

@@ -26,6 +26,7 @@ class Config(LazyGroup):
         "check": "home.config:check",
         "set": "home.config:set_values",
         "allow": "home.config:allow",
+        "peer": "home.config:peer",
         "deploy": "home.deploy:deploy",
         "monitoring": "home.monitoring:monitoring",
     }
@@ -101,6 +102,7 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
     A KEY in a table has dots, as in application.http.listen. VALUE is TOML or a plain string. A running node follows
     `engine`, `engine_options` and `allowed_peers`, and needs a restart for any other key.
     """
+    from bftkit.chain.config import LIVE_SETTINGS
     from bftkit.ops import homes_at
 
     if not values and not unset:
@@ -118,8 +120,12 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
         return dict.fromkeys(home.settings()) | dict(settings)
 
     edit_all(homes := homes_at(path), changes)
-    files = [str(home.config_file) for home in homes]
-    emit({"edited": files}, "\n".join(f"edited {file}" for file in files), as_json=as_json)
+    files, names = [str(home.config_file) for home in homes], {*values, *(each.partition(".")[0] for each in unset)}
+    unfollowed = sorted(names.difference(*LIVE_SETTINGS))
+    lines = [f"edited {file}" for file in files]
+    if running := [home.name for home in homes if unfollowed and home.is_running()]:
+        lines.append(f"restart {', '.join(running)}: a running node does not follow {', '.join(unfollowed)}")
+    emit({"edited": files, "needs_restart": running}, "\n".join(lines), as_json=as_json)
 
 
 @click.command()
@@ -135,14 +141,39 @@ def allow(path: Path, peers: tuple[str, ...], remove: bool, as_json: bool) -> No
     """
     from bftkit.ops import homes_at
     from bftkit.ops.identity import Identity
+    from bftkit.ops.peers import keep_peers
 
-    keys = [each.lower() if re.fullmatch(r"[0-9a-fA-F]{64}", each) else Identity.verified(each).key for each in peers]
+    files = {each: Identity.verified(each) for each in peers if not re.fullmatch(r"[0-9a-fA-F]{64}", each)}
+    keys = [files[each].key if each in files else each.lower() for each in peers]
 
     def changes(home: "Home") -> dict[str, Any]:
         listed = [key.lower() for key in home.strings("allowed_peers")]
         return {"allowed_peers": [key for key in dict.fromkeys(listed + keys) if not (remove and key in keys)]}
 
     edit_all(homes := homes_at(path), changes)
+    for home in () if remove else homes:
+        keep_peers(home, files.values())
     names = [home.name for home in homes]
     text = "\n".join(f"{'removed' if remove else 'allowed'} {key} at {', '.join(names)}" for key in keys)
     emit({"keys": keys, "nodes": names, "allowed": not remove}, text, as_json=as_json)
+
+
+@click.command()
+@click.argument("path", type=DIRECTORY)
+@click.argument("files", metavar="PUBLIC.toml...", nargs=-1, required=True, type=click.Path(path_type=Path))
+@click.option("--remove", is_flag=True, help="Forget the peers instead.")
+@json_option
+def peer(path: Path, files: tuple[Path, ...], remove: bool, as_json: bool) -> None:
+    """Add or refresh the public files of other nodes in PATH, so that the tools show their names.
+
+    This admits no node. Anyone can make a file with any name, so compare the printed key with its organization.
+    """
+    from bftkit.ops import homes_at
+    from bftkit.ops.identity import Identity
+    from bftkit.ops.peers import keep_peers
+
+    peers = [*map(Identity.verified, files)]
+    for home in homes_at(path):
+        keep_peers(home, peers, remove=remove)
+    text = "\n".join(f"{each.key} is {'no longer ' * remove}named {each.name}" for each in peers)
+    emit({"names": {each.key: each.name for each in peers}, "kept": not remove}, text, as_json=as_json)

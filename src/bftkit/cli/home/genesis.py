@@ -110,6 +110,14 @@ def new(path: Path, files: tuple[Path, ...], expect: str | None, as_json: bool, 
     metavar="HOST:PORT",
     help="A node that admits this one. May be repeated.",
 )
+@click.option(
+    "--peer",
+    "peers",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    metavar="PUBLIC.toml",
+    help="A member's public file, so that the tools can show its name. May be repeated.",
+)
 @expect_option
 @click.option(
     "--trusted-height", type=Integer(min=1), help="Start from a snapshot, and trust the block at this height."
@@ -120,6 +128,7 @@ def join(
     path: Path,
     file: Path,
     seeds: tuple[str, ...],
+    peers: tuple[Path, ...],
     expect: str | None,
     trusted_height: int | None,
     trusted_hash: str | None,
@@ -133,14 +142,17 @@ def join(
     from bftkit.chain import read_genesis
     from bftkit.ops.checking import check_engines, risks_of
     from bftkit.ops.founding import adopt_genesis
-    from bftkit.ops.identity import dialable_address
+    from bftkit.ops.identity import Identity, dialable_address
+    from bftkit.ops.peers import keep_peers
 
     if (trusted_height is None) != (trusted_hash is None):
         raise click.UsageError("Give --trusted-height and --trusted-hash together.")
     home, given, addresses = one_home(path), read_genesis(file), [str(dialable_address(seed)) for seed in seeds]
     _require_hash(given, expect)
     check_engines(given)
+    members = [*map(Identity.verified, peers)]
     adopt_genesis(home, given, [], seeds=addresses)
+    keep_peers(home, members)
     if trusted_height:
         table = present if isinstance(present := home.settings().get("state_sync"), dict) else {}
         home.edit(state_sync=table | {"trusted_height": trusted_height, "trusted_hash": trusted_hash})

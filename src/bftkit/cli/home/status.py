@@ -1,6 +1,7 @@
 """`bftkit status`: show what one node, or each node of a local network, can see."""
 
 import os
+import re
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -63,32 +64,36 @@ def status(places: tuple[str, ...], wait: float | None, height: int, watch: bool
 
 
 def find_nodes(places: Sequence[str]) -> tuple[dict[str, "Home | str"], dict[str, str]]:
-    """Return the nodes by name, and the names by key. A home's neighbours also have names."""
+    """Return the nodes by name, and the names by key. A home's peers and neighbours also have names."""
     from bftkit.ops import homes_at
+    from bftkit.ops.peers import known_peers, names_of
 
     nodes: dict[str, Home | str] = {}
-    names: dict[str, str] = {}
+    given, neighbours = list["Home"](), list["Home"]()
     for place in places:
         if "://" in place or (place.rpartition(":")[2].isdigit() and ":" in place and not Path(place).exists()):
             nodes[place] = place
             continue
         for home in (homes := homes_at(place)):
             nodes[str(home.path) if home.name in nodes else home.name] = home
+        given += homes
         with suppress(ConfigurationError, OSError):
-            homes = homes_at(homes[0].path.parent)
-        for home in homes:
-            with suppress(ConfigurationError, OSError):
-                names[home.public_key().hex()] = home.name
-    return nodes, names
+            neighbours += homes_at(homes[0].path.parent)
+    return nodes, names_of(neighbours + given, known_peers(given))
 
 
 def _ask(nodes: Mapping[str, "Home | str"]) -> _Answers:
     from bftkit.ops import fetch_status
+    from bftkit.ops.audit.stopped import ending_text, last_run
 
     def ask(node: "Home | str") -> "StatusDocument | str":
         try:
             return fetch_status(node)
         except NotReady as error:
+            with suppress(OSError):
+                if not isinstance(node, str) and not node.is_running() and (last := last_run(node)):
+                    hint = "; see the last CRITICAL line of its log" * (last.outcome == "failed")
+                    return f"{error}; {ending_text(last)}{hint}"
             return str(error)
 
     with ThreadPoolExecutor(32) as threads:
@@ -115,10 +120,10 @@ def _show(answers: _Answers, names: Mapping[str, str], *, as_json: bool) -> None
 
 
 def _lines(answers: _Answers, names: Mapping[str, str]) -> Iterator[str]:
+    known = {digits: name for key, name in names.items() for digits in (key, key[:12])}
+
     def named(text: str) -> str:
-        for key, name in names.items():
-            text = text.replace(key, name).replace(key[:12], name)
-        return text
+        return re.sub(r"\b[0-9a-f]{12}(?:[0-9a-f]{52})?\b", lambda key: known.get(key[0], key[0]), text)
 
     rows: list[Sequence[object]] = [("node", "state", "height", "behind", "engine", "leader", "can vote", "margin")]
     witnesses: dict[str, list[str]] = {}

@@ -30,9 +30,12 @@ def init(directory: Path, address: str, source: Path | None, hsm: str | None, as
     """
     from bftkit.chain import create_signer
     from bftkit.cli.applications.abci import unused_cometbft_key
+    from bftkit.ops.audit.stopped import record_command
 
     home = None if source is None else one_home(source)
     key = create_signer(directory, address, hsm=hsm, node=None if home is None else (home.config(), home.key_file))
+    if home is not None:
+        record_command(home, "key.moved", f"the signer at {address} holds the key {key.hex()[:12]}", key=key.hex())
     file = directory / "node.key"
     step = f"{source}/node.key now refers to it" if source else f"its node needs a copy of {file}"
     if left := None if home is None else unused_cometbft_key(home):

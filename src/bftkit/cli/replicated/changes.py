@@ -10,7 +10,9 @@ from bftkit.apps.replicated import Change, GovernanceStatus
 from bftkit.apps.replicated.model.governance import digest_of_change
 from bftkit.chain import ValidatorSet
 from bftkit.errors import Rejected
+from bftkit.ops import Home
 from bftkit.ops.identity import Identity
+from bftkit.ops.peers import known_peers, names_of
 
 
 def id_of(change: Change) -> str:
@@ -161,6 +163,21 @@ def described(change: Change, status: GovernanceStatus, names: Mapping[bytes, st
         lines.append(f"upgrade the class to version {change.version}")
     lines += [f"do not wait for {label(key, names)}" for key in change.without]
     return lines or ["cancel the pending change"]
+
+
+def names_in(status: GovernanceStatus, homes: Collection[Home], given: Iterable[Identity]) -> dict[bytes, str]:
+    """Return the names of the operator's nodes, of the files in the command, and of the known validators.
+
+    A node chooses its own name. A kept file therefore never names a key that a proposal would add, and does not give a
+    node the name of an account that lacks its call key.
+    """
+    kept = [
+        each
+        for each in known_peers(homes)
+        if each.public_key in status.validators
+        and (each.name not in status.accounts or bytes.fromhex(each.call_key) in status.accounts[each.name])
+    ]
+    return {bytes.fromhex(key): name for key, name in names_of(homes, [*kept, *given]).items()}
 
 
 def label(key: bytes, names: Mapping[bytes, str]) -> str:

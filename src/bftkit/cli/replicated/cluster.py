@@ -1,5 +1,7 @@
 """`bftkit cluster`: show and change the validators, accounts, limits, engine and version of a class's chain."""
 
+import json
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,6 +18,7 @@ from bftkit.errors import ConfigurationError, NotReady, Rejected
 if TYPE_CHECKING:
     from bftkit.apps.replicated import Change
     from bftkit.cli.replicated.approvals import Accounts
+    from bftkit.ops import Home
     from bftkit.ops.identity import Identity
 
 _NODE = click.Path(path_type=Path, exists=True)
@@ -54,14 +57,36 @@ def cluster() -> None:
 @contextmanager
 def _accounts(target: Target, known: Sequence["Identity"] = ()) -> Iterator["Accounts"]:
     from bftkit.cli.replicated.approvals import Accounts
+    from bftkit.cli.replicated.changes import names_in
+
+    with target.clients() as clients:
+        accounts = Accounts(clients, {}, target.timeout)
+        accounts.names = names_in(accounts.status, _homes(target), known)
+        yield accounts
+
+
+def _homes(target: Target) -> list["Home"]:
     from bftkit.ops import homes_at
 
-    names = {each.public_key: each.name for each in known}
-    for home in homes_at(path) if (path := target.path) else ():
-        with suppress(ConfigurationError):
-            names[home.public_key()] = home.name
-    with target.clients() as clients:
-        yield Accounts(clients, names, target.timeout)
+    return homes_at(target.path) if target.path else []
+
+
+def _follow_up(target: Target, leaving: Sequence["Identity"], joining: Sequence["Identity"]) -> None:
+    """Keep the public files of a change that the operator has approved, and name the seeds that it makes obsolete."""
+    from bftkit.ops.peers import keep_peers
+
+    gone = {each.address for each in leaving} - {each.address for each in joining}
+    for home in _homes(target):
+        try:
+            keep_peers(home, joining)
+            if gone.intersection(seeds := home.strings("seeds")):
+                seeds = [
+                    each for each in dict.fromkeys([*seeds, *(new.address for new in joining)]) if each not in gone
+                ]
+                words = "bftkit", "config", "set", str(home.path), f"seeds={json.dumps(seeds)}"
+                print_progress(f"once the change is in effect, drop the old seed and restart: {shlex.join(words)}")
+        except (ConfigurationError, OSError) as error:  # the approval stands
+            print_progress(f"warning: {error}")
 
 
 @cluster.command()
@@ -103,6 +128,8 @@ def _carry_out(accounts: "Accounts", change: "Change", *, ask: bool, yes: bool, 
         lines = _shown(accounts, change)
         if not accounts.is_pending(change):
             changes.require_quorum(change, accounts.status, accounts.node)
+            _, backers = changes.proposals_in(accounts.status).get(name, (change, []))
+            lines += [f"proposed or approved so far by: {', '.join(backers)}"] if backers else []
             ended = _shown(accounts, pending) if pending is not None and change.needs_validators else []
             lines += [f"it replaces the pending {ended[0]}", *ended[1:]] if ended else []
             print_progress("\n".join(lines))
@@ -182,7 +209,8 @@ def approve(
         if is_built and change == Change():  # which would cancel the pending change
             return emit({"state": "done"}, "the change is in effect", as_json=as_json)
         ask = _warn(surprises(accounts.status, given["remove"], given["add"])) or not (cancel or is_built)
-        return _carry_out(accounts, change, ask=ask, yes=yes, wait=wait, as_json=as_json)
+        _carry_out(accounts, change, ask=ask, yes=yes, wait=wait, as_json=as_json)
+        return _follow_up(target, given["remove"], given["add"])
 
 
 def _warn(warnings: Sequence[str]) -> bool:
@@ -263,7 +291,7 @@ def replace(old: Path, new: Path, address: str | None, yes: bool, wait: float, a
     NEW first follows the chain as a full node. The power moves only when it has caught up, and a quorum of the next
     validators has confirmed. If NEW lies in the directory of a local network, this command creates and starts it.
     """
-    from bftkit.cli.replicated.changes import replacement, silent_in, surprises
+    from bftkit.cli.replicated.changes import names_in, replacement, silent_in, surprises
     from bftkit.ops import Home, LocalNetwork
     from bftkit.ops.identity import Identity
 
@@ -278,8 +306,9 @@ def replace(old: Path, new: Path, address: str | None, yes: bool, wait: float, a
             if is_local and leaving.public_key in accounts.status.validators:
                 _create_sibling(new, address)
             joining = Identity.verified(new)
-            accounts.names = {joining.public_key: joining.name, **accounts.names}
+            accounts.names = names_in(accounts.status, _homes(target), [leaving, joining])
             if (change := replacement(accounts.status, leaving, joining, is_local=is_local)) is None:
+                _follow_up(target, [leaving], [joining])
                 return emit({"state": "done"}, "the change is in effect", as_json=as_json)
             silent, warnings = silent_in(accounts.node), surprises(accounts.status, [leaving], [joining])
             if silent and leaving.public_key not in silent:
@@ -287,7 +316,8 @@ def replace(old: Path, new: Path, address: str | None, yes: bool, wait: float, a
             is_doubtful = _warn(warnings)
             if is_local:
                 LocalNetwork([Home(new)], detach=True).start()
-            return _carry_out(accounts, change, ask=is_doubtful, yes=yes, wait=wait, as_json=as_json)
+            _carry_out(accounts, change, ask=is_doubtful, yes=yes, wait=wait, as_json=as_json)
+            return _follow_up(target, [leaving], [joining])
     except NotReady as error:
         error.add_note("a replacement needs a quorum of the present validators; without one, see `genesis restart`")
         raise

@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 POLL_S = 2.0
 """Interval at which the node's files are compared, and the writer's state is reported."""
 
+REMINDER_S = 300.0
+"""Interval at which a lasting failure is reported again, so that its alert keeps firing."""
+
 CLOSE_S = 10.0
 """How long a stop waits for a disk that hangs."""
 
@@ -71,7 +74,7 @@ def _digests(home: "Home") -> Digests:
         for path in sorted({*home.path.glob("*.toml"), *home.path.glob("tokens.json")}):
             with suppress(OSError):
                 if path.is_file():  # a pipe would block
-                    digests[_encodable(path.name)] = sha256(path.read_bytes()).hexdigest()
+                    digests[encodable(path.name)] = sha256(path.read_bytes()).hexdigest()
     return digests
 
 
@@ -91,7 +94,7 @@ class Recorder:
         """The validators, as of the last event."""
         self._failure = ""
         self.last_event: int = 0
-        self._started = self._entry("node.started", "the node has started", actors=_user())
+        self._started = self._entry("node.started", "the node has started", actors=user_actors())
         self._started.details.update(
             key=validator.public_key.hex(), version=version("bftkit"), pid=os.getpid(), files=files
         )
@@ -188,9 +191,9 @@ class Recorder:
         return AuditEntry(
             time=datetime.now(UTC),
             chain=genesis.chain_id,
-            node=_encodable(self._name),
+            node=encodable(self._name),
             action=action,
-            text=_encodable(text),
+            text=encodable(text),
             control=control_of(action),
             position=Position(genesis.hash.hex(), height, block_hash),
             **fields,
@@ -202,13 +205,15 @@ def _is_epoch(event: ValidatorEvent) -> bool:
     return event.kind == "epoch" and {"engine", "engine_options", "first_height", "validators"} <= event.details.keys()
 
 
-def _encodable(text: str) -> str:
+def encodable(text: str) -> str:
+    """Return a text without the lone surrogates for which JSON has no form."""
     return text.encode(errors="backslashreplace").decode()
 
 
-def _user() -> tuple[Actor, ...]:
+def user_actors() -> tuple[Actor, ...]:
+    """Return the user of this process, if it has a name."""
     try:
-        return (Actor("user", _encodable(getpass.getuser())),)
+        return (Actor("user", encodable(getpass.getuser())),)
     except (KeyError, OSError):  # a container may run as a user without a name
         return ()
 
@@ -239,10 +244,12 @@ async def audit_log(validator: Validator, home: "Home") -> AsyncIterator[None]:
 
     async def poll() -> None:
         problem: str | None = None
+        reported_at = 0.0
         while True:
             await anyio.sleep(POLL_S)
             before, problem = problem, writer.problem
-            if problem and not before:
+            if problem and (not before or time.monotonic() - reported_at > REMINDER_S):
+                reported_at = time.monotonic()
                 validator.record("audit-failed", f"cannot write the audit log: {problem}", level="error")
             elif before and not problem:
                 validator.record("audit-recovered", "the audit log is written again")

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from bftkit.chain import StatusDocument, TroubleCode, ValidatorSet
+from bftkit.ops.audit.stopped import ending_text, last_run
 from bftkit.ops.doctor.findings import CannotCheck, Finding, Severity
 from bftkit.ops.doctor.node import Check, ExaminedNode
 
@@ -60,10 +61,16 @@ def of_troubles(check: str, passing: str) -> Check:
 
 
 def live(node: ExaminedNode) -> Iterator[Finding]:
-    """The running node answers at its monitor port."""
+    """The running node answers at its monitor port, and a stopped node has not failed."""
     if not node.is_running:
-        raise CannotCheck("the node is not running")
-    if node.answer is None:
+        if (last := last_run(node.home)) is None or (last.action, last.outcome) == ("node.stopped", "done"):
+            raise CannotCheck("the node is not running")
+        if last.outcome == "failed":
+            advice = "The last CRITICAL line of its log has the cause. Correct that, and start the node."
+            yield Finding("FAIL", ending_text(last), advice)
+        else:
+            yield Finding("WARN", ending_text(last), "Look for the kernel's out-of-memory killer, and start the node.")
+    elif node.answer is None:
         yield Finding("WARN", "the node has no monitor port", 'Set monitor = "127.0.0.1:26660", and restart it.')
     elif not isinstance(node.answer, StatusDocument):
         advice = "Read its log: it may still be starting, or the log shows where its event loop is blocked."
@@ -98,7 +105,7 @@ def margin(node: ExaminedNode) -> Iterator[Finding]:
     status = node.status
     if status.crash_margin is None:
         raise CannotCheck("a full node need not hear the validators")
-    missing = ", ".join(each.key[:8] for each in status.nodes if each.power and not each.is_voting)
+    missing = ", ".join(each.key[:12] for each in status.nodes if each.power and not each.is_voting)
     text = f"{status.voting_power:,} of {sum(status.validators.values()):,} of the power can vote"
     advice = f"Bring back {missing}, before you restart or upgrade another validator."
     if status.crash_margin < 0:
@@ -148,7 +155,7 @@ def fault_tolerance(node: ExaminedNode) -> Iterator[Finding]:
         yield Finding("PASS", f"the {len(validators.keys)} validators survive the crash of any one")
     else:
         advice = "Use four or more validators, each with less than a third of the power."
-        yield Finding("WARN", f"the chain halts while the validator {heaviest.hex()[:8]} is down", advice)
+        yield Finding("WARN", f"the chain halts while the validator {heaviest.hex()[:12]} is down", advice)
 
 
 def majority_engine(node: ExaminedNode) -> Iterator[Finding]:
