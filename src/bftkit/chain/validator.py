@@ -15,7 +15,6 @@ import msgspec
 from anyio.abc import TaskGroup
 
 from bftkit.chain.config import LIVE_SETTINGS, ValidatorConfig
-from bftkit.chain.config_watcher import ConfigWatcher
 from bftkit.chain.event_loop import Signal, callback_context, finish_in_thread, thread_safe_caller
 from bftkit.chain.key_calls import answer, is_guarded, wait_for_key
 from bftkit.chain.monitoring.event_log import Level, ValidatorEvent
@@ -55,6 +54,7 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from prometheus_client.registry import Collector
 
+    from bftkit.chain.config_watcher import ConfigWatcher
     from bftkit.chain.mempool import Mempool, MempoolLink
     from bftkit.chain.monitoring.document import StatusDocument
     from bftkit.chain.monitoring.traces import BlockTraces
@@ -175,7 +175,11 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._key = key
         self._application = application
         self._own_transport = transport
-        self._watcher = ConfigWatcher(config.file, config, self._on_edit, self._log) if config.file else None
+        self._watcher: ConfigWatcher | None = None
+        if config.file:
+            from bftkit.chain import config_watcher
+
+            self._watcher = config_watcher.ConfigWatcher(config.file, config, self._on_edit, self._log)
         self._tls: TlsTransport | None = None
         self._is_running = self._has_stopped = False
         self._height = -1
