@@ -4,9 +4,11 @@ import shutil
 
 import pytest
 
+from bftkit.errors import ConfigurationError
 from bftkit.ops import fetch_status
 from bftkit.ops.blocks import block_heights
 from tests.ops.commands import bftkit
+from tests.ops.in_process import node_in
 from tests.ops.networks import ABCI, CLASS, eventually, networks  # noqa: F401
 from tests.ops.test_control import JOURNAL
 
@@ -37,7 +39,10 @@ def test_an_abci_chain_is_restored_and_restarted_but_its_application_is_not_over
     network.stop()
     shutil.rmtree(home.data_dir)
     assert "still has a state" in bftkit("backup", "restore", home.path, file, "--with-application", code=1)["error"]
-    lose_the_disk(network, home)
+    with pytest.raises(ConfigurationError, match="has not succeeded"), node_in(home):
+        pass
+    assert [each.name for each in home.data_dir.iterdir()] == ["restoring"]
+    shutil.rmtree(home.path / "application")
     bftkit("backup", "restore", home.path, file, "--with-application")
     bftkit("genesis", "restart", home.path)
     network.start()

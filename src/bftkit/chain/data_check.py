@@ -7,7 +7,7 @@ from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.storage.atomic_write import join
 from bftkit.chain.storage.files import FileStorage
-from bftkit.chain.storage.signers import LOG_DIRECTORY
+from bftkit.chain.storage.signers import LOG_DIRECTORY, require_no_failed_restore
 from bftkit.chain.storage.store import BLOCKS_FILE, directory_of
 from bftkit.chain.storage.wal.segment import list_segments, read_segment_header, segment_name
 from bftkit.errors import CorruptLog, StorageError, UnsupportedFormat
@@ -32,6 +32,7 @@ def check_data(data_dir: Path, genesis: Genesis, public_key: bytes) -> bool:
     if not data_dir.is_dir():
         return False
     storage, directory = FileStorage(data_dir), directory_of(genesis)
+    require_no_failed_restore(storage)
     if not storage.exists(directory):
         others = [name for name in storage.list("") if re.fullmatch(r"[a-z0-9-]*\.[0-9a-f]{8}", name)]
         if others and not genesis.restarts:

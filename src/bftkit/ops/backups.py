@@ -72,7 +72,7 @@ def _require_new(path: Path) -> None:
 async def restore_backup(
     home: Home, path: str | os.PathLike[str], kind: Kind | None, *, trusted_hash: bytes | None = None
 ) -> BackupSummary:
-    """Restore a home without data from a backup. After a failure, its data directory is empty again.
+    """Restore a home without data from a backup. After a failure, the node cannot start until a restore succeeds.
 
     Args:
         home: The node's directory, with its settings, genesis and key.
@@ -104,9 +104,10 @@ async def restore_backup(
                     raise ConfigurationError(f"the node has stopped itself before height {summary.header.height}")
         except BaseException as error:
             if not is_restored and not isinstance(error, StorageLocked):  # another process may have started the node
-                _empty(home.data_dir)
+                with suppress(OSError):  # then the staged data stays, with which the key abstains
+                    _discard(home.data_dir)
                 if isinstance(error, BftkitError):
-                    error.add_note(f"nothing is restored, and {home.data_dir} is empty again")
+                    error.add_note("nothing is restored; repeat the restore before you start the node")
             raise
         height, block_hash = summary.header.height, summary.header.hash.hex()
         text = f"restored the backup {os.fspath(path)} up to block {height}"
@@ -114,8 +115,11 @@ async def restore_backup(
     return summary
 
 
-def _empty(directory: Path) -> None:
+def _discard(directory: Path) -> None:
+    """Leave a data directory as a failed `stage_backup` does. In an empty one, the key would start as a new one."""
+    (mark := directory / "restoring").mkdir(exist_ok=True)
+    sync_directory(str(directory))
     for entry in directory.iterdir():
-        if entry.name != "lost+found":
+        if entry.name not in (mark.name, "lost+found"):
             with suppress(OSError):
                 shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()

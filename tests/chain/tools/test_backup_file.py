@@ -1,15 +1,18 @@
-"""A backup is verified offline, and one that is refused leaves nothing behind."""
+"""A backup is verified offline, and one that is refused leaves no data behind."""
 
 import tracemalloc
+from contextlib import ExitStack
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
-from bftkit.chain import StoredBlocks, ValidatorConfig, stage_backup, verify_backup
+from bftkit.chain import StoredBlocks, ValidatorConfig, check_data, stage_backup, verify_backup
+from bftkit.chain.keys.stopped_node import stopped_store
 from bftkit.chain.protocol.block import FinalBlock
+from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.chain.tools.backup_file import BLOCK, CHANGE, CHUNK, START, Frames, Start
-from bftkit.errors import ConfigurationError, InvalidBackup
+from bftkit.errors import ConfigurationError, InvalidBackup, StorageError
 from tests.chain.parts import SignedChain, certify, public_key
 
 
@@ -40,7 +43,7 @@ def refused(directory, chain, path, match, **options):
         verify_backup(path, chain.genesis, **options)
     with pytest.raises(InvalidBackup, match=match):
         stage_backup(path, config, public_key(1), **options)
-    assert not list(directory.glob("data/*"))
+    assert list(directory.glob("data/**/*")) == [directory / "data/restoring"]
 
 
 def test_a_backup_is_proved_from_the_genesis_and_becomes_a_data_directory(tmp_path):
@@ -55,6 +58,24 @@ def test_a_backup_is_proved_from_the_genesis_and_becomes_a_data_directory(tmp_pa
         assert list(stored.validator_changes()) == chain.headers(2)
     with pytest.raises(ConfigurationError, match="overwrites nothing"):
         stage_backup(path, config, public_key(1))
+
+
+def test_a_key_cannot_start_as_a_new_one_after_a_failed_restore(tmp_path):
+    chain, parts = parts_of()
+    config, key = ValidatorConfig(chain.genesis, tmp_path / "data"), public_key(1)
+    uses = (
+        lambda: ChainStore(storage_at(config.data_dir), chain.genesis, key).close(),
+        lambda: ExitStack().enter_context(stopped_store(config, key)),  # a signer imports the last vote
+        lambda: check_data(tmp_path / "data", chain.genesis, key),
+    )
+    for damaged in [], parts[:2]:
+        with pytest.raises(InvalidBackup):
+            stage_backup(write(tmp_path, damaged), config, key)
+        for use in uses:
+            with pytest.raises(StorageError, match="has not succeeded"):
+                use()
+    stage_backup(write(tmp_path, parts), config, key)
+    uses[0]()
 
 
 def test_a_changed_or_missing_byte_is_noticed(tmp_path):

@@ -54,6 +54,10 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
     "protocol.consensus.abstention": [
         ("a key may have voted above the barrier", "Abstention.on_barrier", "state.height + 1", "state.height", _LOST),
     ],
+    "storage.signers": [
+        ("no key starts after a failed restore", "require_no_failed_restore", "storage.exists(STAGING_DIRECTORY)",
+         "False", _in_a_directory(files.test_a_key_cannot_start_as_a_new_one_after_a_failed_restore)),
+    ],
     "storage.store": [
         ("a lost log holds for the next key", "ChainStore._replay", "live.lost or self", "live.lost and self",
          _NEXT_KEY, True),

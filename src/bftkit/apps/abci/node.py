@@ -59,6 +59,8 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
         load_engine(engine)  # fail before waiting for the application
     if chain is None and config.state_sync and config.state_sync.trusted_height:
         raise ConfigurationError(f"state_sync needs {home.genesis_file}; copy it from another node")
+    if (home.data_dir / "restoring").exists():  # refuse before any file is created, which would block the next restore
+        raise ConfigurationError(f"a restore of {home.data_dir} has not succeeded; repeat `bftkit backup restore`")
     with (
         locked(home.data_dir),
         closing(Database(home.data_dir)) as store,

@@ -5,6 +5,7 @@ from contextlib import closing, contextmanager
 
 from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.storage.atomic_write import join
+from bftkit.chain.storage.signers import require_no_failed_restore
 from bftkit.chain.storage.store import BLOCKS_FILE, ChainStore, directory_of, storage_at
 from bftkit.core.ids import ZERO_DIGEST
 from bftkit.errors import StorageError
@@ -17,7 +18,7 @@ def stopped_store(config: ValidatorConfig, key: bytes) -> Iterator[ChainStore | 
     Raises:
         StorageError: The node is running, or its data lacks this key's signatures.
     """
-    storage = storage_at(config.data_dir)
+    require_no_failed_restore(storage := storage_at(config.data_dir))
     if not storage.exists(join(directory_of(config.genesis), BLOCKS_FILE)):
         yield None
         return

@@ -15,10 +15,23 @@ from bftkit.errors import StorageError
 
 LOG_DIRECTORY = "log"
 
+STAGING_DIRECTORY = "restoring"
+"""Exists in a data directory from the start of a restore until one has succeeded."""
+
 Signers = dict[bytes, tuple[int, int]]
 """For each key that has run here with power, its log's last index and the chain's height when it last stored blocks."""
 
 _RULE = 'see "A restored, copied or lost directory" in the documentation'
+
+
+def require_no_failed_restore(storage: Storage) -> None:
+    """Raise StorageError if a restore has begun and not succeeded. The directory is not that of a new key."""
+    if storage.exists(STAGING_DIRECTORY):
+        raise StorageError(
+            "a restore of this data directory has not succeeded, so the key could sign twice; restore a backup, "
+            f"or remove {STAGING_DIRECTORY}/ if the key has never voted ({_RULE})",
+            STAGING_DIRECTORY,
+        )
 
 
 def has_lapsed(storage: Storage, directory: str, key: bytes, signers: Signers, settled_height: int) -> bool:

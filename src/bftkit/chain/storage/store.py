@@ -55,7 +55,14 @@ from bftkit.chain.storage.database import Database
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.payload_files import PayloadFiles
-from bftkit.chain.storage.signers import Signers, create_log, has_lapsed, open_log, signers_after
+from bftkit.chain.storage.signers import (
+    Signers,
+    create_log,
+    has_lapsed,
+    open_log,
+    require_no_failed_restore,
+    signers_after,
+)
 from bftkit.chain.storage.snapshot_files import ChunkFiles, Shelf
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import StorageError
@@ -165,9 +172,7 @@ class ChainStore:
         self._genesis, self._key = genesis, key
         self.syncs: dict[str, Durations] = {"log": Durations(), "blocks": Durations()}
         """How long it has taken to write and sync each file."""
-        if not create and not storage.exists(join(self.directory, BLOCKS_FILE)):
-            raise StorageError(f"no blocks found in {self.directory!r}", self.directory)
-        make_durable_directory(storage, self.directory)
+        self._prepare_directory(storage, create=create)
         with ExitStack() as opened:
             opened.callback(storage.lock(join(self.directory, LOCK_FILE)).release)
             self._database = opened.enter_context(closing(storage.open_database(join(self.directory, BLOCKS_FILE))))
@@ -199,6 +204,12 @@ class ChainStore:
             if stored is None or (key in self.state.validators and key not in self._signers):
                 self._commit({_STATE: _encoded(self.state)}, self.first_block, 0)
             self._opened = opened.pop_all()
+
+    def _prepare_directory(self, storage: Storage, *, create: bool) -> None:
+        require_no_failed_restore(storage)
+        if not create and not storage.exists(join(self.directory, BLOCKS_FILE)):
+            raise StorageError(f"no blocks found in {self.directory!r}", self.directory)
+        make_durable_directory(storage, self.directory)
 
     def _value(self, key: int, decoder: "msgspec.msgpack.Decoder[_T]", what: str) -> _T | None:
         return _decoded(decoder, blob, what) if (blob := self._database.blob(key)) else None

@@ -11,12 +11,14 @@ from bftkit.chain.protocol.events import Install, Store, StoreChanges, Write
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.records import LostLog
 from bftkit.chain.runtime.driver import Caller
+from bftkit.chain.storage.atomic_write import make_durable_directory
 from bftkit.chain.storage.files import FileStorage
+from bftkit.chain.storage.signers import STAGING_DIRECTORY
 from bftkit.chain.storage.store import MIN_BLOCK_BYTES, ChainStore, directory_of
 from bftkit.chain.tools.backup_file import BackupReader, BackupSummary
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 
-STAGING_DIRECTORY, STAGING_LOCK = "restoring", "restoring.lock"
+STAGING_LOCK = "restoring.lock"
 FLUSHED_BYTES = 4 << 20
 
 _NO_DATA = {STAGING_DIRECTORY, STAGING_LOCK, "lost+found"}
@@ -33,6 +35,9 @@ def stage_backup(
 
     The directory records that the key's log was lost. The node therefore signs no vote until a quorum of the other
     validators has told it their heights, and a later epoch has begun. The old node must never run again.
+
+    After a failure or a crash, the directory keeps the subdirectory `restoring`. No node starts there until a restore
+    has succeeded.
 
     Args:
         path: The backup.
@@ -52,29 +57,37 @@ def stage_backup(
     if not isinstance(config.data_dir, str | os.PathLike):
         raise ConfigurationError("a backup can be restored only into a directory")
     root, name = Path(config.data_dir), directory_of(config.genesis)
-    with Path(path).open("rb") as file:
-        reader = BackupReader(file, config.genesis)
-        if root.exists() and {each.name for each in root.iterdir()} - _NO_DATA:
-            raise ConfigurationError(
-                f"{root} is not empty, and a restore overwrites nothing; stop the node, and move that directory aside"
-            )
-        storage, staging = FileStorage(root), root / STAGING_DIRECTORY
-        lock = storage.lock(STAGING_LOCK)
-        try:
-            shutil.rmtree(staging, ignore_errors=True)  # an interrupted attempt
+    if root.exists() and {each.name for each in root.iterdir()} - _NO_DATA:
+        raise ConfigurationError(
+            f"{root} is not empty, and a restore overwrites nothing; stop the node, and move that directory aside"
+        )
+    storage, staging = FileStorage(root), root / STAGING_DIRECTORY
+    lock = storage.lock(STAGING_LOCK)
+    try:
+        make_durable_directory(storage, STAGING_DIRECTORY)  # from now on, no node starts here
+        _clear(staging)  # an interrupted attempt
+        with Path(path).open("rb") as file:
+            reader = BackupReader(file, config.genesis)
             with closing(ChainStore(FileStorage(staging), config.genesis, public_key)) as store:
                 summary = _fill(store, reader, trusted_hash)
-            if config.state_sync is not None and config.state_sync.trusted_height > summary.header.height:
-                raise ConfigurationError("state_sync has a later trusted_height than the backup's; remove one of them")
-            if storage.exists(name):
-                raise StorageError(f"a node has started in {root} during the restore", name)
-            storage.rename(f"{STAGING_DIRECTORY}/{name}", name)
-            storage.sync_directory("")
-        finally:
-            shutil.rmtree(staging, ignore_errors=True)
-            (root / STAGING_LOCK).unlink(missing_ok=True)
-            lock.release()
+        if config.state_sync is not None and config.state_sync.trusted_height > summary.header.height:
+            raise ConfigurationError("state_sync has a later trusted_height than the backup's; remove one of them")
+        if storage.exists(name):
+            raise StorageError(f"a node has started in {root} during the restore", name)
+        storage.rename(f"{STAGING_DIRECTORY}/{name}", name)
+        storage.sync_directory("")
+        shutil.rmtree(staging)
+        storage.sync_directory("")
+    finally:
+        _clear(staging)
+        (root / STAGING_LOCK).unlink(missing_ok=True)
+        lock.release()
     return summary
+
+
+def _clear(staging: Path) -> None:
+    for each in staging.glob("*"):
+        shutil.rmtree(each, ignore_errors=True)
 
 
 async def require_no_state(caller: Caller, application: object, genesis: Genesis, *, was_tried: bool) -> None:
