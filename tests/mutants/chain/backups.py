@@ -50,6 +50,9 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
     "protocol.consensus.proposer": [
         ("a claim to abstain yields one block for each term", "Proposer.next_call", "proposals.is_term_over() and ", "",
          abstention.test_a_false_claim_neither_shortens_a_term_nor_replaces_a_leader, True),
+        ("a claim to abstain yields one block for each timeout", "Proposer.next_call",
+         "self._committed_at + context.timeout_ms", "0",
+         abstention.test_a_false_claim_causes_no_stream_of_blocks_if_terms_are_short),
     ],
     "protocol.consensus.abstention": [
         ("a key may have voted above the barrier", "Abstention.on_barrier", "state.height + 1", "state.height", _LOST),

@@ -39,6 +39,10 @@ def await_return(world: ChainWorld, instance: int) -> None:
     world.expect("the return", lambda: world.nodes[instance].machine.ordering is not None, within_ms=15_000)
 
 
+def lie(machine, random, message):
+    return [replace(message, first_epoch=message.height + 1) if isinstance(message, Status) else message]
+
+
 @engines
 @pytest.mark.parametrize("leads", [False, True])
 def test_the_validators_of_an_idle_chain_are_restored_one_after_another(engine, leads):
@@ -66,12 +70,16 @@ def test_a_restored_validator_returns_to_an_idle_chain_whose_leader_is_down():
 def test_a_false_claim_neither_shortens_a_term_nor_replaces_a_leader(tells_leader):
     world = idle("pbft", term_ms=10_000)
     first, height = leader(world), world.checks.height
-
-    def lie(machine, random, message):
-        return [replace(message, first_epoch=message.height + 1) if isinstance(message, Status) else message]
-
     world.corrupt(liar := (first + 3) % 4, lie)
     world.drops = lambda sender, receiver, message: (sender, receiver, tells_leader) == (liar, first, False)
     world.run(15_000)
     assert world.checks.height == height + tells_leader
     assert not any(node.machine.watchdog.suspected for node in world.correct)
+
+
+def test_a_false_claim_causes_no_stream_of_blocks_if_terms_are_short():
+    world = idle("pbft", term_ms=0)
+    height = world.checks.height
+    world.corrupt(3, lie)
+    world.run(4 * world.nodes[0].machine.context.timeout_ms)
+    assert 0 < world.checks.height - height <= 4

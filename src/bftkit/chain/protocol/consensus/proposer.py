@@ -194,7 +194,9 @@ class Proposer:
         required, interval_ms = self._is_required(state, ancestors), state.parameters.block_interval_ms
         earliest_ms = state.earliest_time_ms(ancestors)
         if ordering.leader == context.key:
-            required = required or (proposals.is_term_over() and bool(self._peers.abstaining(state)))
+            if proposals.is_term_over() and self._peers.abstaining(state):
+                # A term may last 0 ms, and a false claim must not cause a stream of blocks.
+                required = required or context.has_come(self._committed_at + context.timeout_ms)
             # A majority cannot drop a block from the future, so the leader must know the others' clocks.
             knows_time = not state.validators.majority or self._peers.hears_quorum()
             is_wanted = (required or self.may_have_work) and knows_time
