@@ -72,8 +72,11 @@ def test_a_replacement_gives_no_organization_a_second_account():
 def test_an_operator_is_warned_if_an_account_outlasts_its_node_or_claims_a_new_one():
     assert not changes.surprises(STATUS, [DOCK], [EAST]) + changes.surprises(STATUS, [DOCK], [member("dock", 5)])
     for keys in [call_key(DOCK), b"k" * 32], [b"k" * 32]:
-        [warning] = changes.surprises(replace(STATUS, accounts=STATUS.accounts | {"dock": keys}), [DOCK], [])
-        assert "no account is removed with dock" in warning
+        for joining in [], [EAST]:
+            [warning] = changes.surprises(replace(STATUS, accounts=STATUS.accounts | {"dock": keys}), [DOCK], joining)
+            assert "no account is removed with dock" in warning
+    prepared = replace(STATUS, accounts=STATUS.accounts | {"dock": [call_key(DOCK), call_key(EAST)]})
+    assert not changes.surprises(prepared, [DOCK], [EAST])
     claiming = replace(STATUS, accounts=STATUS.accounts | {"acme": [call_key(ACME), call_key(EAST)]})
     for leaving in [], [DOCK]:
         [warning] = changes.surprises(claiming, leaving, [EAST])

@@ -93,12 +93,16 @@ def surprises(status: GovernanceStatus, leaving: Collection[Identity], joining: 
         for each in joining
         if each.public_key not in status.validators and set(accounts_of(each)) - {each.name} - passed_on
     ]
+    new_keys = {bytes.fromhex(each.call_key) for each in joining}
+
+    def stays(name: str) -> bool:
+        keys = changed.get(name, status.accounts[name])
+        return bool(keys) and new_keys.isdisjoint(keys)
+
     return warnings + [
         f"no account is removed with {each.name}, so its organization may still approve changes"
         for each in leaving
-        if each.public_key in status.validators
-        and not joining
-        and all(changed.get(name, True) for name in accounts_of(each))
+        if each.public_key in status.validators and all(map(stays, accounts_of(each)))
     ]
 
 

@@ -310,7 +310,8 @@ def replace(old: Path, new: Path, address: str | None, yes: bool, wait: float, a
             if (change := replacement(accounts.status, leaving, joining, is_local=is_local)) is None:
                 _follow_up(target, [leaving], [joining])
                 return emit({"state": "done"}, "the change is in effect", as_json=as_json)
-            silent, warnings = silent_in(accounts.node), surprises(accounts.status, [leaving], [joining])
+            silent = silent_in(accounts.node)
+            warnings = [] if is_local else surprises(accounts.status, [leaving], [joining])
             if silent and leaving.public_key not in silent:
                 warnings.append(f"this node hears {leaving.name}, but not {silent[0].hex()}")
             is_doubtful = _warn(warnings)
