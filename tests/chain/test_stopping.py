@@ -11,6 +11,7 @@ import pytest
 
 from bftkit import ApplicationError, TransactionRejected
 from bftkit.chain import DeferredExecution, Executed, MemoryStorage, Mempool, Validator, ValidatorConfig
+from bftkit.chain.protocol.events import BackupWanted
 from bftkit.chain.runtime import driver
 from bftkit.chain.runtime.driver import Caller
 from bftkit.testing import LocalChain
@@ -77,6 +78,19 @@ def test_a_call_that_only_reads_is_cancelled_after_two_timeouts(method):
     node.machine._wants_export = True
     world.expect("the warning", lambda: any(f"{method} has not returned" in each.text for each in node.reports))
     world.expect_blocks(3)
+
+
+def test_a_backup_waits_for_the_pause_after_a_slow_export():
+    world = ChainWorld(profile=EXACT, block_interval_ms=100)
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(2)
+    node = world.nodes[0]
+    node.call_us["export"] = 10**12
+    for _ in range(12):
+        node.submit(BackupWanted())
+        world.run(node.machine.context.timeout_ms // 2)
+    assert sum("export has not returned" in each.text for each in node.reports) == 1
 
 
 async def test_a_hung_admit_refuses_its_transaction_and_no_other():

@@ -33,6 +33,8 @@ MUTANTS = mutants_of("lifetime", "bftkit.chain", {
         ("a hung admit is cancelled", "Machine._time_call", "isinstance(call, events.Admit)", "False", _HUNG, "admit"),
         ("a hung export is cancelled", "Machine._time_call", "isinstance(call, events.Export)", "False",
          _HUNG, "export"),
+        ("a backup waits after a slow export", "Machine._handle", "self.context.now >= self._next_export", "True",
+         stopping.test_a_backup_waits_for_the_pause_after_a_slow_export),
     ],
     "runtime.driver": [
         ("a stop lets a commit finish", "Caller._limit_stop", '"commit", ', "",

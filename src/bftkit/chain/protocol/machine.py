@@ -237,7 +237,7 @@ class Machine:
                 self._readers.pop()  # the new request stands for it
             self._readers.append((self.barriers.request(), event.number))
         elif isinstance(event, events.BackupWanted):
-            self._wants_export = True
+            self._wants_export |= self.context.now >= self._next_export  # the backup asks again
         elif isinstance(event, events.Connected):
             self.fetcher.forget(new := self.peers.on_connected(event.peers, event.strangers))
             self.context.send(new, self._status())
