@@ -8,7 +8,7 @@ import pytest
 
 from tests.house.sources import ROOT, Source
 
-OPTIONAL = ("mempool", "pool", "intake", "offers", "gossip", "snapshot_files", "state_sync")
+OPTIONAL = ("mempool", "pool", "intake", "offer", "offers", "gossip", "snapshot_files", "state_sync")
 """The modules of the mempool and of state sync."""
 
 INFRASTRUCTURE = (

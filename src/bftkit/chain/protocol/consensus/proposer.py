@@ -17,7 +17,7 @@ from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.consensus.votes import EvidencePool, Votes
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.events import Admit, Propose, Report, Validate
-from bftkit.chain.protocol.mempool.offers import Offer
+from bftkit.chain.protocol.mempool.offer import Offer
 from bftkit.chain.protocol.mempool.pool import Entry
 from bftkit.chain.protocol.messages import Proposal
 from bftkit.chain.protocol.peers import Peers

@@ -16,7 +16,8 @@ from bftkit.chain.protocol.block import Block
 from bftkit.chain.protocol.context import Context, MempoolRules
 from bftkit.chain.protocol.events import Admit, Outcome, Report
 from bftkit.chain.protocol.mempool.check import run_check
-from bftkit.chain.protocol.mempool.offers import Offer, Offers
+from bftkit.chain.protocol.mempool.offer import Offer
+from bftkit.chain.protocol.mempool.offers import Offers
 from bftkit.chain.protocol.mempool.pool import ENTRY_BYTES, PEER_DIVISOR, Admission, Entry, Pool, first_batch
 from bftkit.chain.protocol.messages import BATCH_BYTES, Acknowledgement, Transactions
 from bftkit.chain.protocol.validator_set import short

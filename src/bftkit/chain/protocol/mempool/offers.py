@@ -17,12 +17,12 @@ A search lasts about a tick at most, and the payload of its last call is the blo
 
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterable
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice, zip_longest
 from typing import TypeVar
 
 from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.mempool.offer import ALL, Offer
 from bftkit.chain.protocol.mempool.pool import FRAMING_BYTES, Entry, Lane, Pool, first_batch
 
 MIN_WINDOW = 64
@@ -46,36 +46,6 @@ RECHECK_BATCH = 256
 MAX_ROUNDS = 4
 """How often one offer is made again after a recheck, which may refuse transactions. Then it omits the stale ones."""
 
-_ALL = 1 << 30
-
-
-@dataclass(slots=True)
-class Offer:
-    """The transactions for one call of `propose`, and then its outcome."""
-
-    entries: list[Entry] = field(default_factory=list)
-    is_full: bool = False
-    """Whether one of the best transactions was left out for lack of room."""
-    has_more: bool = False
-    """Whether one may have been left out because of their number."""
-    swept: list[Lane] = field(default_factory=list)
-    """The senders that have had their place in a sweep."""
-    sweep_start: int = _ALL
-    """The index of the first entry that the sweep has added."""
-    needs_verdict: bool = False
-    """Whether `validate` must accept the payload before the search builds on it."""
-    contents: set[bytes] | None = None
-    """The transactions in the payload, or None if there is no payload."""
-    taken: list[Entry] = field(default_factory=list)
-    """The entries that are among the contents."""
-    problem: str = ""
-    """Why the call has failed, or `validate` has refused its payload."""
-
-    @property
-    def is_partial(self) -> bool:
-        """Whether the pool may have ready transactions that the offer lacks."""
-        return self.is_full or self.has_more
-
 
 _T = TypeVar("_T")
 _Calls = Generator[Callable[[], Offer], Offer, _T]
@@ -87,9 +57,9 @@ class Offers:
 
     def __init__(self, context: Context, pool: Pool) -> None:
         self._context, self._pool = context, pool
-        self._window = _ALL
+        self._window = ALL
         """The number of the best transactions in an offer: twice as many as `propose` has recently taken."""
-        self._limit = _ALL
+        self._limit = ALL
         """The number of all transactions in an offer. A lost view sets it to 0, and each harmless offer doubles it."""
         self._is_slow = self._owes_turn = False
         """Whether the last search has had time for one offer only. The next offer has a sweep, and perhaps a turn."""
@@ -208,7 +178,7 @@ class Offers:
 
     def on_published(self) -> None:
         """Allow longer offers again."""
-        self._limit = min(max(1, 2 * self._limit), _ALL)
+        self._limit = min(max(1, 2 * self._limit), ALL)
 
     def on_unapplied(self, entries: list[Entry]) -> None:
         """Hold back what this node has proposed in vain, or it would fill one block after another."""
@@ -282,7 +252,7 @@ class Offers:
                 if taken or offer.is_partial:
                     self._window = max(MIN_WINDOW, 2 * len(taken or entries))
             if entries and not taken:
-                self._limit = min(2 * self._limit, _ALL)
+                self._limit = min(2 * self._limit, ALL)
             if is_settled or not (entries and offer.is_partial) or self.is_late:
                 return offer, fallback
 
@@ -344,7 +314,7 @@ class Offers:
                 if not (is_longer or (is_behind and self._has_room(offer))):
                     return kept, True
                 continue
-            was_wide, self._size = self._size >= MIN_WINDOW, min(2 * self._size, _ALL)
+            was_wide, self._size = self._size >= MIN_WINDOW, min(2 * self._size, ALL)
             if not is_longer or offer.taken != offer.entries:
                 return kept, was_wide and not is_longer
 
