@@ -1,5 +1,6 @@
 """`genesis restart` continues a chain that a plugin, a clock, the application or lost validators have halted."""
 
+import shutil
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC, datetime
@@ -199,7 +200,8 @@ async def test_a_class_whose_time_is_in_the_future_gets_the_true_time(tmp_path):
     assert [await count(0), await count(YEAR_S)] == [1, 2]
     assert "--time 2" in str(bftkit("genesis", "restart", home.path, code=1))
     assert "--time is" in str(bftkit("genesis", "restart", home.path, "--time", "2999-01-01T00:00:00Z", code=1))
-    bftkit("genesis", "restart", home.path, "--time", datetime.now(UTC).isoformat())
+    [warning] = bftkit("genesis", "restart", home.path, "--time", datetime.now(UTC).isoformat())["warnings"]
+    assert "earlier backups" in warning
     assert await count(0) == 3
 
 
@@ -215,3 +217,21 @@ async def test_four_validators_whose_time_is_in_the_future_get_the_true_time(tmp
         for validator in validators:
             await validator.wait_for_height(5)
             assert validator.status_document().blocks[-1].time_ms < (time.time() + YEAR_S / 2) * 1_000
+
+
+async def test_a_node_without_snapshots_is_repaired_from_a_copy_as_the_warning_says(tmp_path):
+    chain = Chain(tmp_path, 4)
+    healthy, *_, lost = chain.homes
+    await chain.reach(1)
+    backups, snapshots = chain.restart("--dry-run")["warnings"]
+    assert "earlier backups" in backups and "`export`" in snapshots
+    chain.restart()
+    await chain.reach(2)
+    shutil.rmtree(lost.data_dir)
+    await chain.reach(4, [0, 1, 2])
+    shutil.copytree(healthy.data_dir, lost.data_dir, ignore=shutil.ignore_patterns("log"))
+    chain.applications[3].height = 0
+    with pytest.raises(ApplicationError, match="needs its state from height 1"):
+        await chain.reach(4, [3])
+    chain.applications[3].height = chain.applications[0].height
+    await chain.reach(5, [0, 1, 3])  # the quorum needs the repaired node

@@ -52,7 +52,7 @@ async def backup_of(
             f"has not exported a snapshot from height {store.first_block - (not genesis.parent_hash)} to "
             f"{machine.execution.height - 1} within {timeout:g} s; try again when a block has followed its next one"
             if machine.context.can_export
-            else "lacks the method `export`"
+            else "lacks the method `export`; instead, copy a stopped node's data and its application's state"
         )
         raise NotReady(f"this node has no blocks before height {store.first_block}, and its application {what}")
     frames = _frames(machine, store, snapshot, machine.execution.height)

@@ -9,13 +9,19 @@ import rich_click as click
 
 from bftkit.cli.home.genesis import expect_option
 from bftkit.cli.home.options import path_argument, scheduled_swaps, toml_values, unix_ms
-from bftkit.cli.options import emit, json_option, refuse_options
+from bftkit.cli.options import emit, json_option, print_progress, refuse_options
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.ops import Home
 
 _CHANGES = ("without", "validator", "engine", "engine-option", "time", "swap", "no-swaps", "expect", "dry-run")
+_OLD_BACKUPS = "earlier backups belong to the old genesis, and restore no node of the new chain; save a new one"
+_NO_SNAPSHOTS = (
+    "unless the application has the methods `export` and `restore`, the new chain cannot be backed up, and a node with "
+    "empty data cannot rebuild its state from the blocks; copy the application's state before you start the node, and "
+    'see "Without snapshots" in the documentation on repairing a node'
+)
 
 
 def _key_of(text: str, homes: Sequence["Home"]) -> bytes:
@@ -86,16 +92,22 @@ def restart(path: Path, undo: bool, dry_run: bool, as_json: bool, **options: Any
     The command replaces genesis.toml, keeps the old one as genesis.N.toml, and deletes no data. Nodes with the same
     last block get the same genesis from the same options. Compare the printed hash with every other organization
     before you start the node. A node whose height is lower must first catch up under the old genesis.
+
+    If a bug of the application has stopped the nodes, fix it and start them again: that needs no new genesis. After a
+    restart, only an application with snapshots can be backed up. --dry-run shows the warnings too.
     """
     from bftkit.ops import homes_at, restarting
 
-    homes = homes_at(path)
+    homes, warnings = homes_at(path), list[str]()
     if undo:
         refuse_options([f"--{name}" for name in _CHANGES], "cannot be combined with --undo")
         done = restarting.undo(homes)
     else:
         if options["no_swaps"]:
             refuse_options(["--swap"], "cannot be combined with --no-swaps")
+        # A class always has snapshots. Any other application would have to run to show whether it has.
+        warnings = [_OLD_BACKUPS] + [_NO_SNAPSHOTS] * any("class" not in home.application() for home in homes)
+        print_progress("\n".join(f"warning: {each}" for each in warnings))
         done = restarting.restart(
             homes,
             without=[_key_of(each, homes) for each in options["without"]],
@@ -117,4 +129,5 @@ def restart(path: Path, undo: bool, dry_run: bool, as_json: bool, **options: Any
     lines.append("nothing was written" if dry_run else f"replaced the genesis of {', '.join(names)}")
     document = {"hash": genesis.hash.hex(), "initial_height": genesis.initial_height, "engine": genesis.engine}
     document |= {"restarts": genesis.restarts, "validators": powers, "written": [] if dry_run else names}
+    document |= {"warnings": warnings}
     emit(document, "\n".join([*lines, f"genesis hash: {genesis.hash.hex()}"]), as_json=as_json)
