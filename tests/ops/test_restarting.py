@@ -151,8 +151,11 @@ async def test_a_dead_set_of_validators_is_replaced(tmp_path):
 async def test_lost_validators_are_left_out(tmp_path):
     chain = Chain(tmp_path, 2)
     await chain.reach(1)
+    before, error = chain.files(), chain.restart("--without", "n1", "--without", DEAD_KEY.hex(), code=2)["error"]
+    assert "before a rotation" in error and chain.homes[1].public_key().hex() in error and chain.files() == before
     assert chain.restart("--without", "n1")["written"] == ["n0"]
     assert len((await chain.reach(2, [0])).validators) == 1
+    assert chain.restart("--without", "n1")["restarts"] == 2
 
 
 async def test_a_node_that_is_behind_goes_back_and_catches_up(tmp_path):

@@ -59,7 +59,7 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
         public_key: The key of the node that has run in the data directory.
         chain_id: The new identifier; by default, the old one.
         without: The validators that are lost or faulty. They have no power on the new chain, even if the application
-            returns some.
+            returns some. Each must be a validator of the next block, or be excluded already.
         engine: The new chain's engine; by default, the one that was running.
         engine_options: The options of `engine`.
         validators: The new chain's validators, if the application has returned a set that cannot run; by default,
@@ -85,6 +85,11 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
         raise ConfigurationError("engine_options needs an engine")
     with closing(ChainStore(storage_at(config.data_dir), old, public_key, create=False)) as store:
         state = store.state
+    if strangers := [key for key in without if key not in state.validators and key not in old.excluded]:
+        raise ConfigurationError(
+            f"cannot leave out {strangers[0].hex()}, which is not a validator after block {state.height}; the key may "
+            f"be from before a rotation. The validators are {', '.join(key.hex() for key in state.validators.keys)}"
+        )
     choice = state.engine if engine is None else EngineChoice.of(engine, engine_options)
     powers = state.validators.powers if validators is None else validators
     # If a restarted chain has halted before its first block, the application is still at the earlier chain's last one.

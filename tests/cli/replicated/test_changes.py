@@ -115,3 +115,11 @@ def test_each_part_of_a_change_is_shown_and_named():
         other = Change(**{key: value for key, value in parts.items() if key != name})
         assert changes.described(other, STATUS, {}) != lines
         assert changes.id_of(other) != changes.id_of(whole)
+
+
+def test_a_public_file_from_before_a_rotation_is_called_stale():
+    stale = Identity.signed("dock", "127.0.0.1:1", SigningKey(bytes([9]) * 32), SigningKey(bytes([104]) * 32))
+    with pytest.raises(Rejected, match="is stale"):
+        changes.replacement(STATUS, stale, EAST)
+    [warning] = changes.surprises(STATUS, [stale], [])  # which would remove the account, and leave the validator
+    assert "is stale" in warning

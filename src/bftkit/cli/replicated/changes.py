@@ -66,7 +66,7 @@ def replacement(status: GovernanceStatus, old: Identity, new: Identity, *, is_lo
     if is_new_in and not is_old_in:
         return None
     if is_new_in or not is_old_in:
-        raise Rejected(f"{new.name} is already a validator" if is_new_in else f"{old.name} is not a validator")
+        raise Rejected(f"{new.name} is already a validator" if is_new_in else not_a_validator(old))
     validators = {old.public_key: 0, new.public_key: status.validators[old.public_key]}
     accounts = membership(status, [old], [new])["accounts"]
     if sum(map(bool, (status.accounts | accounts).values())) > len(status.accounts) and not is_local:
@@ -77,8 +77,15 @@ def replacement(status: GovernanceStatus, old: Identity, new: Identity, *, is_lo
     return Change(validators=validators, accounts=accounts)
 
 
+def not_a_validator(node: Identity) -> str:
+    """Say that a public file names a key without power."""
+    return (
+        f"{node.name} is not a validator with the key {node.key}; if it has rotated its key, this public.toml is stale"
+    )
+
+
 def surprises(status: GovernanceStatus, leaving: Collection[Identity], joining: Collection[Identity]) -> list[str]:
-    """Return a warning for each account that does not leave or come with its node.
+    """Return a warning for each account that does not leave or come with its node, and each node that cannot leave.
 
     An account can list any key, and a node signs its own public file, so another organization can arrange both.
     """
@@ -99,6 +106,7 @@ def surprises(status: GovernanceStatus, leaving: Collection[Identity], joining: 
         keys = changed.get(name, status.accounts[name])
         return bool(keys) and new_keys.isdisjoint(keys)
 
+    warnings += [not_a_validator(each) for each in leaving if each.public_key not in status.validators]
     return warnings + [
         f"no account is removed with {each.name}, so its organization may still approve changes"
         for each in leaving
