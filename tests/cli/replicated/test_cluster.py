@@ -40,7 +40,9 @@ def test_organizations_replace_a_dead_member_each_alone(cli, tmp_path, monkeypat
         assert a(*replace).json == first == b("status").json["changes"][0]
 
         assert b("approve", "--yes").code == 2
-        assert b("approve", first["id"][:-1], "--yes").code == 1
+        short = b("approve", first["id"][:-1], "--yes")
+        assert short.code == 1 and "too short" in short.err
+        assert "OLD comes first" in b("replace", east.public_file, dead.public_file).json["note"]
         monkeypatch.setattr("sys.stdin", io.StringIO("n\ny\n"))
         declined = b("approve")
         assert (declined.code, b("status").json["changes"]) == (1, [first])

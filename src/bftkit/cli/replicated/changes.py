@@ -14,10 +14,12 @@ from bftkit.ops import Home
 from bftkit.ops.identity import Identity
 from bftkit.ops.peers import known_peers, names_of
 
+ID_DIGITS = 32
+
 
 def id_of(change: Change) -> str:
     """Return the name of a change. It has 128 bits, so that a proposer cannot find two changes with one name."""
-    return digest_of_change(change).hex()[:32]
+    return digest_of_change(change).hex()[:ID_DIGITS]
 
 
 def proposals_in(status: GovernanceStatus) -> dict[str, tuple[Change, list[str]]]:

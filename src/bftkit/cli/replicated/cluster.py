@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from bftkit.ops import Home
     from bftkit.ops.identity import Identity
 
+_ALREADY_DONE = "nothing to do: the chain already is as this change would make it"
 _NODE = click.Path(path_type=Path, exists=True)
 _without = click.option(
     "--without",
@@ -124,7 +125,7 @@ def _carry_out(accounts: "Accounts", change: "Change", *, ask: bool, yes: bool, 
     from bftkit.cli.replicated import changes
 
     name, pending, missing = changes.id_of(change), accounts.status.pending, 0
-    if not accounts.is_done(change):
+    if not (was_done := accounts.is_done(change)):
         lines = _shown(accounts, change)
         if not accounts.is_pending(change):
             changes.require_quorum(change, accounts.status, accounts.node)
@@ -144,7 +145,8 @@ def _carry_out(accounts: "Accounts", change: "Change", *, ask: bool, yes: bool, 
         return emit(document, "\n".join(lines), as_json=as_json)
     if change.version and accounts.status.has_failed_migration:
         raise Rejected(f"version {accounts.status.version} runs, but its migration has failed; see the nodes' logs")
-    return emit({"id": name, "state": "done"}, "the change is in effect", as_json=as_json)
+    text = _ALREADY_DONE if was_done else "the change is in effect"
+    return emit({"id": name, "state": "done"}, text, as_json=as_json)
 
 
 def _validator(accounts: "Accounts", text: str) -> bytes:
@@ -188,7 +190,8 @@ def approve(
     """Approve the change ID that another account has proposed, or propose one with options.
 
     Without either, show the only proposal and ask. An account approves one change at a time, so this replaces its
-    earlier approval. VALIDATOR is a key, 8 digits of it, or a public.toml.
+    earlier approval. A change that you state with options is approved without asking, unless it has a warning or would
+    replace a pending change. VALIDATOR is a key, 8 digits of it, or a public.toml.
     """
     from bftkit.apps.replicated import Change
     from bftkit.cli.replicated.changes import surprises
@@ -206,9 +209,9 @@ def approve(
             accounts.approve(None)
             return emit({"state": "withdrawn"}, "the approval is withdrawn", as_json=as_json)
         change = Change() if cancel else _built(accounts, given) if is_built else _proposed(accounts, name)
-        if is_built and change == Change():  # which would cancel the pending change
-            return emit({"state": "done"}, "the change is in effect", as_json=as_json)
         ask = _warn(surprises(accounts.status, given["remove"], given["add"])) or not (cancel or is_built)
+        if is_built and change == Change():  # which would cancel the pending change
+            return emit({"state": "done"}, _ALREADY_DONE, as_json=as_json)
         _carry_out(accounts, change, ask=ask, yes=yes, wait=wait, as_json=as_json)
         return _follow_up(target, given["remove"], given["add"])
 
@@ -221,7 +224,7 @@ def _warn(warnings: Sequence[str]) -> bool:
 
 
 def _proposed(accounts: "Accounts", name: str | None) -> "Change":
-    from bftkit.cli.replicated.changes import id_of, proposals_in
+    from bftkit.cli.replicated.changes import ID_DIGITS, id_of, proposals_in
 
     known = {each: change for each, (change, _) in proposals_in(accounts.status).items()}
     if name is None:
@@ -229,6 +232,8 @@ def _proposed(accounts: "Accounts", name: str | None) -> "Change":
             raise Rejected(f"there are {len(known)} proposals; `bftkit cluster status` shows each with its ID")
         return next(iter(known.values()))
     known |= {id_of(each): each for each in [accounts.status.pending] if each is not None}
+    if len(name) < ID_DIGITS:
+        raise Rejected(f"the ID is too short: give all {ID_DIGITS} digits, because another change may begin like it")
     if name not in known:
         raise Rejected("no proposal has this ID: it may be in effect or withdrawn; see `bftkit cluster status`")
     return known[name]
@@ -290,6 +295,9 @@ def replace(old: Path, new: Path, address: str | None, yes: bool, wait: float, a
 
     NEW first follows the chain as a full node. The power moves only when it has caught up, and a quorum of the next
     validators has confirmed. If NEW lies in the directory of a local network, this command creates and starts it.
+
+    You state the change yourself, so the command approves it without asking, unless it has a warning or would replace
+    a pending change.
     """
     from bftkit.cli.replicated.changes import names_in, replacement, silent_in, surprises
     from bftkit.ops import Home, LocalNetwork
@@ -309,7 +317,11 @@ def replace(old: Path, new: Path, address: str | None, yes: bool, wait: float, a
             accounts.names = names_in(accounts.status, _homes(target), [leaving, joining])
             if (change := replacement(accounts.status, leaving, joining, is_local=is_local)) is None:
                 _follow_up(target, [leaving], [joining])
-                return emit({"state": "done"}, "the change is in effect", as_json=as_json)
+                text = (
+                    f"nothing to do: the new member {joining.name} is already a validator, and the old member "
+                    f"{leaving.name} is not; if you have not replaced it before, check the order: OLD comes first"
+                )
+                return emit({"state": "done", "note": text}, text, as_json=as_json)
             silent = silent_in(accounts.node)
             warnings = [] if is_local else surprises(accounts.status, [leaving], [joining])
             if silent and leaving.public_key not in silent:
