@@ -238,3 +238,21 @@ async def test_a_node_without_snapshots_is_repaired_from_a_copy_as_the_warning_s
         await chain.reach(4, [3])
     chain.applications[3].height = chain.applications[0].height
     await chain.reach(5, [0, 1, 3])  # the quorum needs the repaired node
+
+
+async def test_the_blocks_before_a_restart_are_read_and_proved(tmp_path):
+    chain, proof = Chain(tmp_path), tmp_path / "proof"
+    [home] = chain.homes
+    chain.applications[0].changes[1] = {"validators": {home.public_key(): 2}}
+    for height in (2, 3):
+        await chain.reach(height)
+        chain.restart()
+    async with chain.running(4) as [validator]:
+        await validator.wait_for_height(4)
+        assert bftkit("blocks", home.path, "--height=3")["height"] == 3
+        old = bftkit("prove", proof, "--home", home.path, "--height=2")["genesis"]
+    assert [each["height"] for each in bftkit("blocks", home.path, "--from=1")] == [1, 2, 3, 4]
+    assert bftkit("verify", proof, "--genesis", old)["height"] == 2
+    assert "genesis.0.toml" in bftkit("verify", proof, "--genesis", home.path, code=1)["error"]
+    (home.path / "genesis.0.toml").unlink()
+    assert "before the restart at height 3" in bftkit("blocks", home.path, "--height=2", code=1)["error"]

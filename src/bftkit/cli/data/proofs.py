@@ -43,7 +43,7 @@ def prove(file: Path, words: tuple[str, ...], height: int | None, since: int, as
     import msgspec
 
     from bftkit.ops import homes_at
-    from bftkit.ops.blocks import prove_block, require_complete
+    from bftkit.ops.blocks import genesis_of, prove_block, require_complete
     from bftkit.plain_file import create_file
 
     call = {name: options.pop(name) for name in ("lane", "caller", "named")}
@@ -59,11 +59,17 @@ def prove(file: Path, words: tuple[str, ...], height: int | None, since: int, as
         raise click.UsageError("The proof of a block needs --home.")
     else:
         proof = prove_block(max(homes_at(path), key=lambda each: each.is_running()), height, since)
-    if path is not None:
-        require_complete(proof, genesis_at(path), since)
-    create_file(file, msgspec.msgpack.encode(proof), 0o600)
     height = proof.headers[-1][0].height
-    emit({"height": height}, f"Wrote the proof for height {height} to {file}.", as_json=as_json)
+    document: dict[str, Any] = {"height": height}
+    text = f"Wrote the proof for height {height} to {file}."
+    if path is not None:
+        home = max(homes_at(path), key=lambda each: each.is_running())
+        genesis, document["genesis"] = genesis_of(home, height)
+        require_complete(proof, genesis, since)
+        if document["genesis"] != home.genesis_file:
+            text += f" The block is from before a restart, so the verifier needs {document['genesis']}."
+    create_file(file, msgspec.msgpack.encode(proof), 0o600)
+    emit(document, text, as_json=as_json)
 
 
 def _prove_state(
