@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from bftkit import SigningKey
 from bftkit.chain import StateSync, write_private_key
+from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.cli.applications.replicated import account_of, call_key_of, node_of
 from bftkit.cli.main import run
 from bftkit.ops import Home, homes_at
@@ -60,12 +61,24 @@ def test_each_organization_gets_the_same_genesis_from_any_order(homes):
     assert bftkit("genesis", "show", homes[0].genesis_file)["hash"] == documents[0]["hash"]
 
 
-def test_a_genesis_is_never_replaced_but_the_command_may_be_repeated():
+def test_a_genesis_is_not_replaced_silently_but_the_command_may_be_repeated():
     with organizations() as homes:
         first, settings = found(homes[0], homes), homes[0].config_file.read_text()
         assert found(homes[0], homes, "--expect", first["hash"]) == first
         assert first["hash"] in found(homes[0], homes[:3], code=2)["error"]
         assert homes[0].config_file.read_text() == settings
+
+
+def test_a_mistyped_genesis_is_replaced_unless_the_node_has_run(homes):
+    home = homes[0]
+    found(home, homes, "--chain-id=tarde", "--power=dock=0")
+    assert "with --replace" in found(home, homes[:3], "--chain-id=trade", code=2)["error"]
+    found(home, homes[:3], "--chain-id=trade", "--replace")
+    config = home.config()
+    assert (config.genesis.chain_id, len(config.seeds), config.allowed_peers) == ("trade", 2, ())
+    ChainStore(storage_at(home.data_dir), config.genesis, home.public_key()).close()
+    assert "has run on it" in found(home, homes, "--replace", code=2)["error"]
+    assert home.config().genesis.hash == config.genesis.hash
 
 
 def test_another_hash_than_the_expected_one_writes_nothing():

@@ -160,20 +160,32 @@ def founding_risks(genesis: Genesis, founders: Sequence[Identity], accounts: Map
     return risks
 
 
-def adopt_genesis(home: Home, genesis: Genesis, peers: Sequence[Identity], seeds: Sequence[str] = ()) -> None:
+def adopt_genesis(
+    home: Home, genesis: Genesis, peers: Sequence[Identity], seeds: Sequence[str] = (), *, replace: bool = False
+) -> None:
     """Write a home's genesis, list and name its peers, and admit those without power. A repetition changes nothing.
+
+    With `replace`, a node that has never run gives up another genesis, with its seeds and allowed peers.
 
     Raises:
         ConfigurationError: The home has another genesis.
     """
+    if home.genesis_file.exists() and (present := read_genesis(home.genesis_file)).hash != genesis.hash:
+        problem = f"{home.genesis_file} is another genesis, with the hash {present.hash.hex()}"
+        if home.is_running() or any(home.data_dir.glob("*/blocks.db")):
+            raise ConfigurationError(
+                f"{problem}, and the node has run on it. To keep that chain, keep its genesis. To abandon the chain "
+                f"with all its blocks, stop the node, move {home.data_dir} and the application's state aside, and "
+                "repeat the command with --replace"
+            )
+        if not replace:
+            raise ConfigurationError(f"{problem}; the node has no blocks, so repeat the command with --replace")
+        with home.claim():
+            home.edit(seeds=[], allowed_peers=[])
+            home.genesis_file.unlink()
     own, known, allowed = home.public_key(), home.strings("seeds"), home.strings("allowed_peers")
     if not home.genesis_file.exists():
         write_genesis(genesis, home.genesis_file)
-    elif (present := read_genesis(home.genesis_file)).hash != genesis.hash:
-        raise ConfigurationError(
-            f"{home.genesis_file} is another genesis, with the hash {present.hash.hex()}; if the node has never run, "
-            "delete that file, empty seeds and allowed_peers in node.toml, and repeat the command"
-        )
     others = sorted((each for each in peers if each.public_key != own), key=lambda each: each.name)
     seeds = [*known, *seeds, *(each.address for each in others)]
     allowed += [each.key for each in others if each.public_key not in genesis.validators]

@@ -48,6 +48,13 @@ expect_option: Decorator = click.option(
 """The option with which an operator compares a genesis with that of the others."""
 
 
+_replace_option: Decorator = click.option(
+    "--replace",
+    is_flag=True,
+    help="Replace another genesis, with its seeds and allowed peers, if the node has no blocks.",
+)
+
+
 def _require_hash(made: "Genesis", expected: str | None) -> None:
     if expected not in (None, made.hash.hex()):
         raise BftkitError(f"the genesis has the hash {made.hash.hex()}, not {expected}; nothing was written")
@@ -81,8 +88,9 @@ def _report(home: "Home", founders: Sequence["Identity"], warnings: list[str], *
 @click.argument("files", metavar="PUBLIC.toml...", nargs=-1, required=True, type=click.Path(path_type=Path))
 @genesis_options
 @expect_option
+@_replace_option
 @json_option
-def new(path: Path, files: tuple[Path, ...], expect: str | None, as_json: bool, **options: Any) -> int:
+def new(path: Path, files: tuple[Path, ...], expect: str | None, replace: bool, as_json: bool, **options: Any) -> int:
     """Write the genesis of a new chain into HOME, from the public.toml of all founders, including this one.
 
     The founders become the node's seeds. The same files and options give the same genesis, in any order. Before you
@@ -95,7 +103,7 @@ def new(path: Path, files: tuple[Path, ...], expect: str | None, as_json: bool, 
     home, founders, values = one_home(path), [Identity.verified(file) for file in files], genesis_values(options)
     made = make_genesis(home, kind_for(home.application()), founders, **values)
     _require_hash(made, expect)
-    adopt_genesis(home, made, founders)
+    adopt_genesis(home, made, founders, replace=replace)
     return _report(home, founders, founding_risks(made, founders, values.get("accounts")), as_json=as_json)
 
 
@@ -123,6 +131,7 @@ def new(path: Path, files: tuple[Path, ...], expect: str | None, as_json: bool, 
     "--trusted-height", type=Integer(min=1), help="Start from a snapshot, and trust the block at this height."
 )
 @click.option("--trusted-hash", metavar="HASH", callback=_hash, help="That block's hash, from a source that you trust.")
+@_replace_option
 @json_option
 def join(
     path: Path,
@@ -130,9 +139,9 @@ def join(
     seeds: tuple[str, ...],
     peers: tuple[Path, ...],
     expect: str | None,
-    trusted_height: int | None,
-    trusted_hash: str | None,
+    replace: bool,
     as_json: bool,
+    **trusted: Any,
 ) -> int:
     """Copy the genesis of an existing chain into HOME, for a full node or a future validator.
 
@@ -145,17 +154,17 @@ def join(
     from bftkit.ops.identity import Identity, dialable_address
     from bftkit.ops.peers import keep_peers
 
-    if (trusted_height is None) != (trusted_hash is None):
+    if (trusted["trusted_height"] is None) != (trusted["trusted_hash"] is None):
         raise click.UsageError("Give --trusted-height and --trusted-hash together.")
     home, given, addresses = one_home(path), read_genesis(file), [str(dialable_address(seed)) for seed in seeds]
     _require_hash(given, expect)
     check_engines(given)
     members = [*map(Identity.verified, peers)]
-    adopt_genesis(home, given, [], seeds=addresses)
+    adopt_genesis(home, given, [], seeds=addresses, replace=replace)
     keep_peers(home, members)
-    if trusted_height:
+    if trusted["trusted_height"]:
         table = present if isinstance(present := home.settings().get("state_sync"), dict) else {}
-        home.edit(state_sync=table | {"trusted_height": trusted_height, "trusted_hash": trusted_hash})
+        home.edit(state_sync=table | trusted)
     return _report(home, [], risks_of(given), as_json=as_json)
 
 
