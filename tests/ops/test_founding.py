@@ -207,3 +207,8 @@ def test_the_home_of_an_embedded_node_names_no_application(tmp_path, capsys):
     assert (Home(home).application(), Home(home).config().genesis.app_state) == ({"colour": "blue"}, {})
     assert run(["node", "run", str(home)]) == 2
     assert "only your own program can start" in capsys.readouterr().err
+
+
+def test_up_points_to_the_command_that_starts_a_signer(tmp_path):
+    bftkit("signer", "init", tmp_path / "signer", "--address=127.0.0.1:1")
+    assert "bftkit signer run" in bftkit("up", tmp_path / "signer", code=2)["error"]

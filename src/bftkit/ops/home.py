@@ -289,6 +289,10 @@ def homes_at(path: str | os.PathLike[str]) -> list[Home]:
     if home.config_file.exists():
         return [home]
     found = [file.parent for file in home.path.glob("*/node.toml")] if home.path.is_dir() else []
+    if not found and (home.path / "signer.key").exists():
+        raise ConfigurationError(
+            f"{path} is a signer's directory, not a node's; start it with: bftkit signer run {path}"
+        )
     if not found:
         raise ConfigurationError(
             f"there is no node.toml in {path} or in its subdirectories; `bftkit init` or `testnet new` creates one"

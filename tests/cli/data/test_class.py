@@ -48,7 +48,7 @@ def saved(tmp_path_factory):
         bftkit("call", *at, "put", "bob", "last")
         for name, words in CLAIMS.items():
             bftkit("prove", *at, root / name, *(each.replace('""', "") for each in words))
-        bftkit("prove", *at, root / "other", "put", "eve", "other", "--id=first", code=1)
+        assert "--caller" in bftkit("prove", *at, root / "other", "put", "eve", "other", "--id=first", code=1)["error"]
         for words in (["nothing"], ["notes"], ["writes", "1"], ["slots", "[1]"]):
             bftkit("prove", *at, root / "other", *words, code=2)
         height = bftkit("backup", "save", home.path, root / "backup")["height"]

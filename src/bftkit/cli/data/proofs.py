@@ -105,7 +105,10 @@ def _prove_state(
         proved_by(claim, proof.certificate.result.app_hash)
     except Rejected as error:
         if lane:
-            error.add_note("the chain has no result for this caller, --id and arguments; it keeps one for an hour")
+            error.add_note(
+                f"the chain has no result for the caller {'/'.join(caller)} with this --id and these arguments; it "
+                "keeps one for an hour. If the call was made with another token, give --caller ACCOUNT/TOKEN_NAME"
+            )
         raise
     return ProofFile([*headers, (proof.header, proof.certificate)], msgspec.msgpack.encode(claim))
 
