@@ -1,16 +1,19 @@
 """Organizations found a chain from their public files, of which some are hostile, and others join it."""
 
 import sys
-from contextlib import contextmanager
+import traceback
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit import SigningKey
+from bftkit import ApplicationError, SigningKey
 from bftkit.chain import StateSync, write_private_key
 from bftkit.chain.storage.store import ChainStore, storage_at
+from bftkit.cli.applications import kind_of
 from bftkit.cli.applications.replicated import account_of, call_key_of, node_of
 from bftkit.cli.main import run
 from bftkit.ops import Home, homes_at
@@ -212,3 +215,26 @@ def test_the_home_of_an_embedded_node_names_no_application(tmp_path, capsys):
 def test_up_points_to_the_command_that_starts_a_signer(tmp_path):
     bftkit("signer", "init", tmp_path / "signer", "--address=127.0.0.1:1")
     assert "bftkit signer run" in bftkit("up", tmp_path / "signer", code=2)["error"]
+
+
+@pytest.mark.parametrize("given", ["--factory=Ticker", "--class=Ticker", "--class=open_node"])
+def test_an_application_with_five_methods_is_pointed_to_a_factory(tmp_path, given):
+    assert "--factory" in bftkit("init", tmp_path / "a", given.replace("=", "=tests.ops.ticker:"), code=2)["error"]
+
+
+def failing_function(home):
+    return 1 / 0
+
+
+@asynccontextmanager
+async def failing_manager(home):
+    yield 1 / 0
+
+
+@pytest.mark.parametrize("name", ["failing_function", "failing_manager"])
+def test_a_factory_that_raises_is_named_with_only_its_own_frames(tmp_path, name):
+    bftkit("init", tmp_path / "a", f"--factory={__name__}:{name}")
+    home = Home(tmp_path / "a")
+    with pytest.raises(ApplicationError, match=f"{name} has raised ZeroDivisionError") as caught:
+        anyio.run(kind_of(home).open(home).__aenter__)
+    assert [each.name for each in traceback.extract_tb(caught.value.__cause__.__traceback__)] == [name]

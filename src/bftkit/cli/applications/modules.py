@@ -55,3 +55,14 @@ def load(home: Home, settings: Mapping[str, Any], key: str) -> Any:
     if not callable(found):
         raise ConfigurationError(f"the {key} {name} is a {type(found).__name__}, which cannot be called")
     return found
+
+
+FACTORY_HINT = (
+    "for an application with the five methods, give --factory a function such as "
+    "`def open_node(home): return Validator(home.config(), home.key(), MyApplication(home.path))`"
+)
+
+
+def has_five_methods(found: object) -> bool:
+    """Return whether a class or an object is an application for `Validator`."""
+    return all(callable(getattr(found, name, None)) for name in ("tip", "propose", "validate", "execute", "commit"))

@@ -16,7 +16,7 @@ from bftkit.apps.replicated.http import HttpConfig, TokenFile, serve
 from bftkit.apps.replicated.model.machine import state_machine_of
 from bftkit.apps.replicated.node.founding import first_change
 from bftkit.chain import Genesis, Validator, read_private_key, write_private_key
-from bftkit.cli.applications.modules import load, located
+from bftkit.cli.applications.modules import FACTORY_HINT, has_five_methods, load, located
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import BftkitError, ConfigurationError, single_error
 from bftkit.extras import missing_extra
@@ -76,10 +76,14 @@ def instance_of(home: Home, table: Mapping[str, Any] | None = None) -> Replicate
     """Return a new instance of a home's class, or raise ConfigurationError."""
     table = home.application() if table is None else table
     make = load(home, table, "class")
+    is_replicated = isinstance(make, type) and issubclass(make, Replicated)
+    if not is_replicated and has_five_methods(make):
+        raise ConfigurationError(f"{table['class']} does not derive from bftkit.Replicated; {FACTORY_HINT}")
     try:
         instance: Replicated = make()
     except (Exception, SystemExit) as error:
-        raise ConfigurationError(f"cannot create an instance of {table['class']}: {error!r}") from error
+        hint = "" if is_replicated else "; a function that opens a Validator needs --factory"
+        raise ConfigurationError(f"cannot create an instance of {table['class']}: {error!r}{hint}") from error
     return instance
 
 
