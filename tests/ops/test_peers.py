@@ -1,6 +1,7 @@
 """A home keeps the public files of its peers, and a name that a node has chosen cannot pass for another's."""
 
 import shutil
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from bftkit import SigningKey
 from bftkit.cli.home.status import find_nodes
 from bftkit.cli.main import run
-from bftkit.cli.replicated.changes import names_in
+from bftkit.cli.replicated import changes
 from bftkit.ops import Home
 from bftkit.ops.audit.stopped import record_command
 from bftkit.ops.identity import Identity
@@ -54,15 +55,16 @@ def test_a_name_cannot_pass_for_another_name_or_for_a_key(home):
     assert with_names(alike, names) == alike
 
 
-def test_an_approval_names_neither_a_new_key_nor_a_validator_with_the_name_of_another_account(home):
-    (other,) = read_peers(home)
-    keep_peers(home, [newcomer := stranger("east"), impostor := stranger("bank")])
+def test_an_approval_names_neither_a_new_key_nor_a_validator_with_the_name_of_another_account():
+    member, newcomer, impostor = peers = [*map(stranger, ("acme", "east", "bank"))]
     status = SimpleNamespace(
-        validators={other.public_key: 1, impostor.public_key: 1},
-        accounts={"n1": [bytes.fromhex(other.call_key)], "bank": [bytes(32)]},
+        validators={member.public_key: 1, impostor.public_key: 1},
+        accounts={"acme": [bytes.fromhex(member.call_key)], "bank": [bytes(32)]},
     )
-    assert sorted(names_in(status, [home], []).values()) == ["n0", "n1"]
-    assert names_in(status, [home], [newcomer])[newcomer.public_key] == "east"
+    with TemporaryDirectory() as directory:
+        keep_peers(home := Home(directory), peers)
+        assert changes.names_in(status, [home], []) == {member.public_key: "acme"}
+        assert changes.names_in(status, [home], [newcomer])[newcomer.public_key] == "east"
 
 
 def test_an_edit_says_whether_a_running_node_needs_a_restart(home):

@@ -2,6 +2,7 @@
 
 from tests.cli.replicated import test_call as call, test_changes as changes
 from tests.mutants.runner import Mutant, fails, rewriting
+from tests.ops import test_peers as peers
 
 CHANGES = "bftkit.cli.replicated.changes"
 
@@ -19,6 +20,20 @@ MUTANTS = [
         f"{CHANGES}:membership",
         rewriting("if accounts.get(each.name):", "if False:"),
         fails(changes.test_a_new_node_cannot_take_over_an_account_by_its_name),
+    ),
+    Mutant(
+        "a proposed key shows a kept name",
+        "A name that a node has chosen cannot make a change look safer than it is.",
+        f"{CHANGES}:names_in",
+        rewriting("each.public_key in status.validators", "True"),
+        fails(peers.test_an_approval_names_neither_a_new_key_nor_a_validator_with_the_name_of_another_account),
+    ),
+    Mutant(
+        "a validator shows the name of another account",
+        "A name that a node has chosen cannot make a change look safer than it is.",
+        f"{CHANGES}:names_in",
+        rewriting("each.name not in status.accounts", "True"),
+        fails(peers.test_an_approval_names_neither_a_new_key_nor_a_validator_with_the_name_of_another_account),
     ),
     Mutant(
         "a replacement adds an account",
