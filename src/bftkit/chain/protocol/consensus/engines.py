@@ -78,4 +78,6 @@ def check_changes(result: BlockResult, state: ChainState, context: Context) -> N
         try:
             check_usable(context.find_engine(choice.name), choice, validators, context.genesis)
         except EngineError as error:
-            raise ApplicationError(f"the result for height {result.height} is unusable: {error}") from error
+            text = f"the result for height {result.height} is unusable: {error}"
+            scheduled = schedule_problem(context.find_engine, state, context.genesis)
+            raise ApplicationError(f"{text}; {scheduled}" if scheduled else text) from error
