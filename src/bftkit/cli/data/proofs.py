@@ -84,11 +84,16 @@ def _prove_state(
     from bftkit.ops.blocks import ProofFile
 
     claim_of: Callable[[Proof], Claim]
+    hint = ""
     if lane := call["lane"]:
         if (method := client.methods(target.timeout).get(words[0])) is None:
             raise ConfigurationError(f"the class has no method {words[0]!r}; `bftkit call` lists the methods")
         caller, command = _caller(call["caller"], target), method.encode(words[1:], dict(call["named"]))
         request, claim_of = ProofRequest(lane=lane, caller=caller), lambda each: CallClaim(each, caller, lane, command)
+        hint = (
+            f"the chain has no result for the caller {'/'.join(caller)} with this --id and these arguments; it "
+            "keeps one for an hour. If the call was made with another token, give --caller ACCOUNT/TOKEN_NAME"
+        )
     else:
         name, key = words[0], words[1] if words[1:] else None
         schema = field_schema(client.prove(ProofRequest(row=field_key(name or "?")), target.timeout), name or "?")
@@ -104,11 +109,8 @@ def _prove_state(
     try:
         proved_by(claim, proof.certificate.result.app_hash)
     except Rejected as error:
-        if lane:
-            error.add_note(
-                f"the chain has no result for the caller {'/'.join(caller)} with this --id and these arguments; it "
-                "keeps one for an hour. If the call was made with another token, give --caller ACCOUNT/TOKEN_NAME"
-            )
+        if hint:
+            error.add_note(hint)
         raise
     return ProofFile([*headers, (proof.header, proof.certificate)], msgspec.msgpack.encode(claim))
 
