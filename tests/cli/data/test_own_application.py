@@ -106,7 +106,7 @@ def test_a_refused_backup_loses_nothing_and_the_genuine_one_then_restores(saved,
     for content, text in ((data[:-40], "truncated"), (front + data[-37:-32] + sha256(front).digest(), "app hash")):
         file.write_bytes(content)
         assert text in bftkit("backup", "restore", emptied.path, file, code=1)["error"]
-        assert not list(emptied.data_dir.iterdir())
+        assert [each.name for each in emptied.data_dir.iterdir()] == ["restoring"]  # which keeps the node from starting
     assert bftkit("backup", "restore", emptied.path, saved.file, "--trusted-hash", saved.summary["hash"])
     restored = bftkit("audit", "show", emptied.path, "--action", "backup.restored")["entries"]
     assert [each["position"]["height"] for each in restored] == [saved.summary["height"]]
