@@ -21,8 +21,10 @@ def test_the_table_has_every_package_of_every_extra():
         for requirement in requirements
         if not requirement.startswith("bftkit[")
     }
-    homes = {**packages_distributions(), "google": ["protobuf"]}  # a namespace
-    assert {homes.get(name, [name])[0].replace("_", "-"): extra for name, extra in EXTRAS.items()} == declared
+    homes = {name: found[:1] for name, found in packages_distributions().items()}
+    homes |= {"google": ["protobuf"], "opentelemetry": [each for each in declared if "opentelemetry" in each]}
+    listed = {each.replace("_", "-"): extra for name, extra in EXTRAS.items() for each in homes.get(name, [name])}
+    assert listed == declared
 
 
 @pytest.mark.parametrize("module", ["click", "psutil", "rich", "rich_click"])
