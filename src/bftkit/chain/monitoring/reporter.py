@@ -134,9 +134,9 @@ class Reporter:
         self, level: int, kind: str, text: str, peer: bytes | None = None, details: dict[str, Any] | None = None
     ) -> None:
         """Log an event, and keep it for `follow`."""
+        text = text.encode(errors="backslashreplace").decode()  # UTF-8 has no form for a lone surrogate
         log_event(_logger, level, short(self._key), kind, text)
         height, now_ms = self._machine.state.height if self._machine else 0, int(self._clock() * 1_000)
-        text = text.encode(errors="backslashreplace").decode()  # JSON has no form for a lone surrogate
         key = peer.hex() if peer else None
         self.events.add(ValidatorEvent(0, now_ms, LEVELS[level], kind, text, height, key, details or {}))
         if self._call_soon is not None:
