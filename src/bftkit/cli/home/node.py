@@ -111,8 +111,9 @@ def exit_code_of(error: Exception) -> int:
 async def _serve(home: "Home", kind: "Kind", report_start: Callable[[], object]) -> None:
     from bftkit.ops import operate, rotation
 
-    is_first = True
-    while True:
+    is_first = is_due = True
+    while is_due:
+        is_due = False  # the application may end the block itself, as at a halt height
         if rotation.change_over(home):
             _logger.info("changed over to the key %s", home.public_key().hex(), extra={"event": "key-rotated"})
         call_key = rotation.published_call_key(home)
@@ -121,6 +122,7 @@ async def _serve(home: "Home", kind: "Kind", report_start: Callable[[], object])
                 is_first = False
                 report_start()
             await rotation.wait_until_due(validator, home, call_key)
+            is_due = True
 
 
 def _limit_log(home: "Home") -> None:
