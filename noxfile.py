@@ -163,7 +163,7 @@ def pure(session: nox.Session) -> None:
 def outside(session: nox.Session) -> None:
     """Test with the programs of other projects: ABCI applications, Chromium, Node.js, SoftHSM, nginx and Helm."""
     synchronize(session, "--group=outside")
-    run_tests(session, 3, "tests/outside", *session.posargs)
+    run_tests(session, 3, "tests/outside", *(session.posargs or ["-m", "not slow"]))
 
 
 @nox.session(reuse_venv=True, default=False)
