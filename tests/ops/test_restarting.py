@@ -205,7 +205,7 @@ async def test_a_class_whose_time_is_in_the_future_gets_the_true_time(tmp_path):
     assert "--time is" in str(bftkit("genesis", "restart", home.path, "--time", "2999-01-01T00:00:00Z", code=1))
     [warning] = bftkit("genesis", "restart", home.path, "--time", datetime.now(UTC).isoformat())["warnings"]
     assert "earlier backups" in warning
-    assert await count(0) == 3
+    assert await count(-2) == 3  # with a slow clock, the call arrives before the first block has set the time back
 
 
 @pytest.mark.slow

@@ -593,11 +593,13 @@ class State:
     ) -> Iterator[Fate | ClientError | TransactionRejected | None]:
         """Yield for each call why the next block would not run it, or None. With `Fate.USED`, its lane has a row."""
         state, share = self.committed, self.committed.share_of(transaction)
-        lanes = Lanes(self._rows, state.time_ms, state.charter.limits)
+        lanes, earliest_ms = Lanes(self._rows, state.time_ms, state.charter.limits), state.time_ms
+        if state.position.genesis_hash != self._genesis.hash:  # a restart may have set the time back
+            earliest_ms = min(earliest_ms, self._genesis.time_ms)
         for call in transaction.calls:
             # Only a committed block proves that a call has expired, because a proposer may choose any later time than
             # that block's. Until then the call is admitted, and so causes such a block.
-            caller, time_ms = transaction.caller_of(call), max(min(now_ms, call.expires_ms - 1), state.time_ms)
+            caller, time_ms = transaction.caller_of(call), max(min(now_ms, call.expires_ms - 1), earliest_ms)
             if (fate := lanes.fate(share, caller, call, time_ms)) is Fate.USED:
                 yield fate
             elif fate is Fate.EXPIRED:
