@@ -524,13 +524,12 @@ async def test_a_stranger_may_send_a_large_message_to_a_public_node():
 
 async def test_peers_take_turns_and_their_unread_messages_are_bounded():
     with ExitStack() as stack:
+        patched(stack).setattr("bftkit.chain.network.connection.SLICE_S", 3_600)  # or a slow machine reads less
         async with Node(0, public=True) as node:
             for index in (7, 1, 2):
                 (await join(stack, node, identity(index))).write(MESSAGE, *[b""] * 5_000)
             await until(lambda: len(node._inbox.queue) == 3)
-            queues = [node._connections[PUBLIC[index]].messages for index in (7, 1, 2)]
-            await until(lambda: sum(map(len, queues)) >= 16 + 256 + 256)  # a reader may yield before its queue is full
-            assert list(map(len, queues)) == [16, 256, 256]
+            assert [len(node._connections[PUBLIC[index]].messages) for index in (7, 1, 2)] == [16, 256, 256]
             senders = [await sender_of(node) for _ in range(30)]
             assert [senders.count(PUBLIC[index]) for index in (7, 1, 2)] == [10, 10, 10]
 
