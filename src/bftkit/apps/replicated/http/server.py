@@ -69,7 +69,7 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
     except RuntimeError:
         raise ConfigurationError("the HTTP API needs asyncio or uvloop; it does not run on trio") from None
     if config.tokens is not None and not node.account:
-        key = node._call_key.public_key.hex()  # noqa: SLF001 - only this message needs the key
+        key = node.call_public_key.hex()
         raise ConfigurationError(
             f"tokens need an account, but this node signs with {key}, which no account of the genesis has; "
             "pass `call_key` to the Node, or `account` if the key was added later"
