@@ -9,7 +9,7 @@ from bftkit.ops import fetch_status
 from bftkit.ops.blocks import block_heights
 from tests.ops.commands import bftkit
 from tests.ops.in_process import node_in
-from tests.ops.networks import ABCI, CLASS, eventually, networks  # noqa: F401
+from tests.ops.networks import ABCI, CLASS, eventually
 from tests.ops.test_control import JOURNAL
 
 pytestmark = pytest.mark.processes
@@ -32,7 +32,7 @@ def saved_with_a_snapshot(home, directory):
     return eventually(save)
 
 
-def test_an_abci_chain_is_restored_and_restarted_but_its_application_is_not_overwritten(networks, tmp_path):  # noqa: F811
+def test_an_abci_chain_is_restored_and_restarted_but_its_application_is_not_overwritten(networks, tmp_path):
     [home] = (network := networks(*ABCI, validators=1)).homes
     file = saved_with_a_snapshot(home, tmp_path)
     height = bftkit("backup", "verify", file, "--genesis", home.path)["height"]
@@ -51,7 +51,7 @@ def test_an_abci_chain_is_restored_and_restarted_but_its_application_is_not_over
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [JOURNAL, ABCI, _CLASS], ids=["own", "abci", "class"])
-def test_one_node_and_then_all_nodes_are_restored(networks, tmp_path, options):  # noqa: F811
+def test_one_node_and_then_all_nodes_are_restored(networks, tmp_path, options):
     first, second, _, lost = (network := networks(*options, "--term-ms=500")).homes
     file = saved_with_a_snapshot(first, tmp_path)
     lose_the_disk(network, lost)

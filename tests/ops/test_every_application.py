@@ -15,7 +15,7 @@ from bftkit.errors import BftkitError
 from bftkit.ops import Home, fetch_status
 from tests.docs.pages import ROOT, blocks_of, text_of
 from tests.ops.commands import bftkit
-from tests.ops.networks import ABCI, eventually, networks  # noqa: F401
+from tests.ops.networks import ABCI, eventually
 
 pytestmark = pytest.mark.processes
 
@@ -82,7 +82,7 @@ def has_finding(directory, check):
 
 
 @pytest.mark.parametrize("kind", [OwnNode, Abci, Bank])
-def test_an_application_is_operated_with_the_common_commands(networks, tmp_path, kind):  # noqa: F811
+def test_an_application_is_operated_with_the_common_commands(networks, tmp_path, kind):
     application = kind()
     network = networks(*application.options(tmp_path))
     first, second, _, last = network.homes
