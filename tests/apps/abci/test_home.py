@@ -9,7 +9,7 @@ from bftkit import ConfigurationError, SigningKey
 from bftkit.apps.abci.genesis import GenesisDocument, Rules, key_json
 from bftkit.apps.abci.home import AbciHome
 from bftkit.apps.abci.state import Parameters
-from bftkit.chain import read_genesis
+from bftkit.chain import ValidatorSet, read_genesis
 from bftkit.cli.main import run
 from bftkit.ops import Home, homes_at
 from bftkit.plain_file import create_private_file
@@ -119,6 +119,19 @@ def test_a_genesis_in_the_form_of_tendermint_0_34(home):
     assert home.document() == GenesisDocument(
         "c", 1_714_555_800_500_000_000, 1, Parameters(), None, b"\xab", b"", Rules()
     )
+
+
+@pytest.mark.parametrize("is_exported", [False, True])
+def test_a_genesis_in_the_form_of_the_cosmos_sdk(home, is_exported):
+    consensus = {"params": {"block": {"max_bytes": "22020096", "max_gas": "77000"}, "version": {"app": "0"}}}
+    if is_exported:
+        consensus["validators"] = [{"pub_key": key_json(KEY.public_key), "power": "7", "name": "first"}]
+    fields = {"app_name": "demo", "app_version": "", "initial_height": 8, "app_hash": "q80=" if is_exported else None}
+    home.document_file.write_text(json.dumps(DOCUMENT | fields | {"app_state": {}, "consensus": consensus}))
+    document = home.document()
+    assert (document.initial_height, document.parameters, document.app_state) == (8, Parameters(max_gas=77_000), b"{}")
+    assert document.app_hash == (b"\xab\xcd" if is_exported else b"")
+    assert document.validators == (ValidatorSet.of({KEY.public_key: 7}) if is_exported else None)
 
 
 def test_a_key_must_be_whole(tmp_path, capsys):

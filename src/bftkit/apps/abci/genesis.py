@@ -61,6 +61,13 @@ class _Validator(msgspec.Struct, frozen=True):
     address: str = ""
 
 
+class _Consensus(msgspec.Struct, frozen=True):
+    """Where the Cosmos SDK keeps two of CometBFT's fields, since its version 0.50."""
+
+    params: dict[str, dict[str, Any] | None] | None = None
+    validators: list[_Validator] | None = None
+
+
 class _Document(msgspec.Struct, frozen=True):
     chain_id: str
     genesis_time: str
@@ -69,7 +76,7 @@ class _Document(msgspec.Struct, frozen=True):
     validators: list[_Validator] | None = None
     app_hash: str | None = None
     app_state: msgspec.Raw = msgspec.Raw()
-    consensus: dict[str, Any] | None = None
+    consensus: _Consensus | None = None
     bftkit: Rules = Rules()
 
 
@@ -93,16 +100,15 @@ class GenesisDocument:
 
     @classmethod
     def decode(cls, data: bytes) -> "GenesisDocument":
-        """Parse the file.
+        """Parse the file, in the format of CometBFT or of the Cosmos SDK.
 
         Raises:
             ValueError: The document is invalid, or asks for something that is not supported.
         """
         document = msgspec.json.decode(data, type=_Document, strict=False)
-        if document.consensus is not None:
-            raise ValueError('"consensus" belongs to the Cosmos SDK; use "consensus_params" and "validators"')
+        sdk, app_hash = document.consensus or _Consensus(), document.app_hash or ""
         powers = {}
-        for each in document.validators or ():
+        for each in document.validators or sdk.validators or ():
             key = each.pub_key.decode(PUBLIC_KEY_TYPE)
             if key in powers or each.power < 1 or each.address.lower() not in ("", address_of(key).hex()):
                 raise ValueError(f"validator {each.pub_key.value} is listed twice, has no power or has another address")
@@ -111,9 +117,9 @@ class GenesisDocument:
             document.chain_id,
             _parse_time(document.genesis_time),
             document.initial_height or 1,
-            _parse_parameters(document.consensus_params or {}),
+            _parse_parameters(document.consensus_params or sdk.params or {}),
             ValidatorSet.of(powers) if powers else None,
-            bytes.fromhex(document.app_hash or ""),
+            b64decode(app_hash, validate=True) if document.consensus else bytes.fromhex(app_hash),
             bytes(document.app_state),
             document.bftkit,
         )
