@@ -150,6 +150,8 @@ Snapshot: Any = _message("Snapshot")
 Transactions: Any = _message("Transactions")
 """Also the payload of a block."""
 TxResult: Any = _message("TxResult")
+BlockParams: Any = _message("BlockParams")
+ValidatorUpdate: Any = _message("ValidatorUpdate")
 
 
 def text(data: bytes) -> str:
