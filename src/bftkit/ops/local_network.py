@@ -1,5 +1,6 @@
 """Start, stop and kill the processes of the nodes on this machine."""
 
+import math
 import os
 import signal
 import subprocess
@@ -126,7 +127,7 @@ class LocalNetwork:
         command += [] if self._detach else [f"--parent={os.getpid()}"]
         with home.log_file.open("ab") as log:
             self._offsets[str(home.path)] = log.tell()
-            # In its own session, a node gets no Ctrl-C from the terminal, and `kill` reaches its application too.
+            # In its own session, a node gets no Ctrl-C from the terminal, and `kill` reaches its workers too.
             self._children[str(home.path)] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
@@ -159,12 +160,13 @@ class LocalNetwork:
         child = self._child(home)
         return child.pid if child else home.pid()
 
-    def stop(self, *homes: Home, timeout: float = STOP_TIMEOUT_S) -> list[Home]:
+    def stop(self, *homes: Home, timeout: float | None = None) -> list[Home]:
         """Ask nodes to stop, and wait until they have ended.
 
         Args:
             *homes: The nodes. By default, all.
-            timeout: The time after which a node is killed, in seconds.
+            timeout: The time after which a node is killed, in seconds. By default it is 30, but there is no limit if a
+                node has an ABCI application, which must not be left within a block.
 
         Returns:
             The nodes that were running.
@@ -172,6 +174,8 @@ class LocalNetwork:
         Raises:
             NodeFailed: A node still runs, because it is not a process of `bftkit node run` that this user may signal.
         """
+        if timeout is None:
+            timeout = math.inf if any(map(_has_abci_application, homes or self.homes)) else STOP_TIMEOUT_S
         return self._end(homes or self.homes, timeout)
 
     def kill(self, *homes: Home) -> list[Home]:
@@ -213,6 +217,12 @@ class LocalNetwork:
             with suppress(ProcessLookupError, PermissionError):
                 is_leader = number == signal.SIGKILL and os.getsid(pid) == pid
                 (os.killpg if is_leader else os.kill)(pid, number)
+
+
+def _has_abci_application(home: Home) -> bool:
+    with suppress(BftkitError):  # a node can be stopped although its settings have become invalid
+        return "abci" in home.application()
+    return False
 
 
 def _is_ready(home: Home) -> bool:

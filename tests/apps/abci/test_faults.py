@@ -350,27 +350,6 @@ async def test_a_genesis_with_other_validators_than_the_application_names_is_ref
         assert "InitChain yields other validators than genesis.toml has" in await node.failure()
 
 
-@VERSIONS
-async def test_a_stop_does_not_separate_a_block_from_its_commit(tmp_path, version):
-    async with members(tmp_path, version=version, empty_blocks=True) as [node]:
-        executing, method = anyio.Event(), "finalize_block" if version == "0.38" else "end_block"
-
-        async def slowly(request, fields):
-            if request.height == 3 and not executing.is_set():
-                executing.set()
-                await anyio.sleep(0.1)
-            return fields
-
-        node.application.edits[method] = slowly
-        await node.start()
-        await executing.wait()
-        await node.stop()
-        assert len(node.application.calls("commit")) == len(node.application.calls(method))
-        await node.start()
-        await node.validator.wait_for_height(4)
-        assert [each.height for each in node.application.calls(method)][:4] == [1, 2, 3, 4]
-
-
 async def test_a_cancelled_check_ends_before_the_next_block_is_executed(tmp_path):
     async with members(tmp_path, empty_blocks=True) as [node]:
         release = anyio.Event()

@@ -219,6 +219,11 @@ class AbciApplication:
         """Execute a block, store its results, and then let the application commit it."""
         await self._stop_at_halt_height()
         await self.connections.mempool.wait_until_idle()  # the validator may have cancelled a slow `CheckTx`
+        # The application may have changed its state, and outlive this node. So a stop waits for as long as it takes.
+        with anyio.CancelScope(shield=True):
+            return await self._execute(block)
+
+    async def _execute(self, block: Block) -> Executed:
         before, transactions = self._state, _split(block.payload)
         execute = self._finalize_block if self.version == "0.38" else self._deliver_block
         app_hash, execution = await execute(block, transactions)

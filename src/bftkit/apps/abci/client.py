@@ -6,7 +6,7 @@ the application may hold them back until it gets a `Flush`.
 
 import logging
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -27,6 +27,9 @@ REPORT_INTERVAL_S = 10
 
 RETRY_S = 0.1
 """Time between two attempts to connect."""
+
+DRAIN_S = 5.0
+"""How long a stop waits for the responses to calls outside a block, such as `Query`."""
 
 _FLUSH = Request(flush={})
 _logger = logging.getLogger("bftkit.abci")
@@ -233,8 +236,14 @@ async def connected(address: str | tuple[str, int], version: Version) -> AsyncIt
             try:
                 yield Connections(*opened)
             finally:
-                for connection in opened:
-                    connection.close()
+                try:
+                    # Closing earlier could cut a request in two, or reset the connection under a response.
+                    with anyio.move_on_after(DRAIN_S, shield=True), suppress(ApplicationError):
+                        for connection in opened:
+                            await connection.wait_until_idle()
+                finally:
+                    for connection in opened:
+                        connection.close()
     finally:
         with anyio.CancelScope(shield=True):
             for stream in streams:

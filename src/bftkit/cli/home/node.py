@@ -33,7 +33,7 @@ from bftkit.errors import (
     UnsupportedFormat,
 )
 from bftkit.log_lines import log_to_stderr
-from bftkit.platform import die_with_parent, raise_open_file_limit
+from bftkit.platform import raise_open_file_limit
 
 if TYPE_CHECKING:
     from bftkit.ops import Home, Kind
@@ -47,6 +47,7 @@ APPLICATION_STOP_S = 10.0
 LOG_BYTES, LOG_CHECK_S = 64 << 20, 10.0
 """The size at which node.log is rotated, and the interval at which it is measured, in seconds."""
 
+_GUARD = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
 _EXIT_CODES: tuple[tuple[type[Exception] | tuple[type[Exception], ...], int], ...] = (
     ((StateDiverged, StateDamaged, CorruptLog), UNSAFE),
     (KeyUnavailable, CHECK_FAILED),  # an HSM or a signer may return
@@ -153,17 +154,18 @@ def beside(home: "Home", command: list[str] | None) -> Iterator[None]:
     if command is None:
         yield
         return
-    try:
-        # The application must not keep its port after this process was killed. No other thread runs yet.
-        tie = partial(die_with_parent, os.getpid())
-        process = subprocess.Popen(command, cwd=home.path, stdin=subprocess.DEVNULL, preexec_fn=tie)  # noqa: PLW1509
-    except OSError as error:
-        raise ConfigurationError(f"cannot start the application {command[0]}: {error.strerror}") from error
-    try:
-        yield
-    finally:
-        process.terminate()
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(APPLICATION_STOP_S)
-        process.kill()
-        process.wait()
+    # Ctrl-C must not end the application within a block, so it has a process group of its own. The guard leads that
+    # group, and kills it when this process ends in any way, or the application would keep its port.
+    with subprocess.Popen(_GUARD, stdin=subprocess.PIPE, process_group=0) as guard:
+        try:
+            process = subprocess.Popen(command, cwd=home.path, stdin=subprocess.DEVNULL, process_group=guard.pid)
+        except OSError as error:
+            raise ConfigurationError(f"cannot start the application {command[0]}: {error.strerror}") from error
+        try:
+            yield
+        finally:
+            process.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(APPLICATION_STOP_S)
+            process.kill()
+            process.wait()

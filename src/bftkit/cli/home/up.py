@@ -110,7 +110,7 @@ def _follow(network: "LocalNetwork", logs: Mapping["Home", BinaryIO]) -> int:
 def down(path: Path, kill: bool, as_json: bool) -> None:
     """Stop the node in PATH, or all nodes in its subdirectories. Their data stays.
 
-    A node that has not stopped 30 seconds after SIGTERM is killed.
+    A node that has not stopped 30 seconds after SIGTERM is killed. ABCI nodes may take any time for their last block.
     """
     from bftkit.ops import LocalNetwork, homes_at
 

@@ -63,7 +63,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60
+      # An ABCI application must not be left within a block, and a migration may be slow.
+      terminationGracePeriodSeconds: {{ if $node.sidecar }}3600{{ else }}60{{ end }}
       securityContext:
         runAsNonRoot: true
         runAsUser: {{ int $.Values.user }}
