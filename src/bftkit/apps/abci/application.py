@@ -16,6 +16,8 @@ from bftkit.apps.abci.client import Connections, Version, body_of
 from bftkit.apps.abci.evidence import offences
 from bftkit.apps.abci.genesis import GenesisDocument
 from bftkit.apps.abci.handshake import shake_hands
+from bftkit.apps.abci.hashes import validators_hash
+from bftkit.apps.abci.header import header_fields, time_ns
 from bftkit.apps.abci.messages import Message, Request, Transactions, text, time_of
 from bftkit.apps.abci.state import MAX_BLOCK_TRANSACTIONS, State, address_of, in_order
 from bftkit.apps.abci.store import Database, Execution
@@ -272,7 +274,7 @@ class AbciApplication:
         opening = await self.connections.consensus.call(
             "begin_block",
             hash=block.hash,
-            header=_header_fields(block, self._state),
+            header=header_fields(block, transactions, self._state, self.genesis),
             last_commit_info=self._commit_info(block.last_certificate),
             byzantine_validators=await self._misbehavior(block),
         )
@@ -289,8 +291,8 @@ class AbciApplication:
         return {
             "misbehavior": await self._misbehavior(block),
             "height": block.height,
-            "time": time_of(block.time_ms * 10**6),
-            "next_validators_hash": self._state.next_validators.hash,
+            "time": time_of(time_ns(block, self.genesis)),
+            "next_validators_hash": validators_hash(in_order(self._state.next_validators)),
             "proposer_address": address_of(block.proposer),
         }
 
@@ -303,25 +305,7 @@ class AbciApplication:
         return {"votes": votes}
 
     async def _misbehavior(self, block: Block | ProposalContext) -> list[dict[str, object]]:
-        return [each.fields() for each in await offences(block.evidence, block.time_ms, self._state, self._store)]
-
-
-def _header_fields(block: Block, before: State) -> dict[str, object]:
-    """Return the fields of CometBFT's header that a block has, given the state after its parent."""
-    header = block.header
-    return {
-        "version": {"block": messages.BLOCK_VERSION, "app": before.parameters.app_version},
-        "chain_id": header.chain_id,
-        "height": header.height,
-        "time": time_of(header.time_ms * 10**6),
-        "last_block_id": {"hash": header.parent_hash if block.last_certificate.votes else b""},
-        "data_hash": header.payload_hash,
-        "validators_hash": header.validators_hash,
-        "next_validators_hash": before.next_validators.hash,
-        "app_hash": before.app_hash,
-        "last_results_hash": before.results_hash,
-        "proposer_address": address_of(header.proposer),
-    }
+        return [each.fields() for each in await offences(block, self._state, self.genesis, self._store)]
 
 
 def _check_repetition(earlier: State, state: State) -> None:

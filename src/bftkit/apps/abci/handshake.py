@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from bftkit import ApplicationError, ConfigurationError, StateDiverged
 from bftkit.apps.abci.client import Connections, Version
 from bftkit.apps.abci.genesis import GenesisDocument
+from bftkit.apps.abci.hashes import EMPTY_HASH
 from bftkit.apps.abci.messages import BLOCK_VERSION, P2P_VERSION, Message, time_of
 from bftkit.apps.abci.state import State, in_order, updated_validators
 from bftkit.apps.abci.store import Database
@@ -116,9 +117,12 @@ async def _initialize(
         )
     if validators is None:
         raise ConfigurationError("neither genesis.json nor the response to InitChain names a validator")
-    parameters = replace(parameters, app_version=parameters.app_version or app_version)
+    if response.HasField("consensus_params"):
+        app_version = parameters.app_version
+    elif earlier is not None:  # a later version of the program may execute the blocks again
+        app_version = earlier.app_version
     height, app_hash = genesis.initial_height - 1, response.app_hash or genesis.app_hash
-    state = State(height, app_hash, b"", parameters, validators, validators, validators)
+    state = State(height, app_hash, EMPTY_HASH, parameters, validators, validators, validators, app_version=app_version)
     if earlier is None:
         await store.run(Database.install, state, validators)
     elif earlier != state:

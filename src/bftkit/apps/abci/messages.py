@@ -38,10 +38,12 @@ SCHEMA = {
     "4 version VersionParams, 5 abci AbciParams",
     # The header, which only 0.34 sends
     "Version": "1 block uint64, 2 app uint64",
-    "BlockId": "1 hash bytes",
+    "PartSetHeader": "1 total uint32, 2 hash bytes",
+    "BlockId": "1 hash bytes, 2 part_set_header PartSetHeader",
     "Header": "1 version Version, 2 chain_id string, 3 height int64, 4 time Time, 5 last_block_id BlockId, "
-    "7 data_hash bytes, 8 validators_hash bytes, 9 next_validators_hash bytes, 11 app_hash bytes, "
-    "12 last_results_hash bytes, 14 proposer_address bytes",
+    "6 last_commit_hash bytes, 7 data_hash bytes, 8 validators_hash bytes, 9 next_validators_hash bytes, "
+    "10 consensus_hash bytes, 11 app_hash bytes, 12 last_results_hash bytes, 13 evidence_hash bytes, "
+    "14 proposer_address bytes",
     # Results
     "EventAttribute": "1 key bytes, 2 value bytes, 3 index bool",
     "Event": "1 type bytes, 2 attributes EventAttribute[]",

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from bftkit import ApplicationError
+from bftkit.apps.abci.hashes import results_hash
 from bftkit.apps.abci.messages import Message, time_of
 from bftkit.chain import Executed, Genesis, ValidatorSet
 
@@ -102,14 +103,18 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     """The validators of the next block."""
     next_validators: ValidatorSet
     """The validators of the block after the next."""
+    results_height: int = 0
+    """The height of the last block that had transactions."""
+    app_version: int = 0
+    """The version in the next header. It comes from `Info`, until the application returns any parameters."""
 
     def commitment(self) -> bytes:
         """Return the chain's app hash, which also certifies the parameters and results. An empty block keeps it.
 
         It begins with the application's hash, so that operators can recognize that in an error.
         """
-        digest = sha256(msgspec.msgpack.encode((self.app_hash, self.results_hash, self.parameters))).digest()
-        return (self.app_hash or b"")[:32] + digest
+        agreed = self.app_hash, self.results_hash, self.results_height, self.parameters, self.app_version
+        return (self.app_hash or b"")[:32] + sha256(msgspec.msgpack.encode(agreed)).digest()
 
     def executed(self, retain_height: int = 0) -> Executed:
         """Return this state as a result, which the next block's certificate proves.
@@ -142,10 +147,17 @@ class State(msgspec.Struct, frozen=True, array_like=True):
             following = updated_validators(self.next_validators, changes)
         except ValueError as error:
             raise ApplicationError(f"the updates of block {self.height + 1} are invalid: {error}") from None
-        # As in CometBFT, logs and events need not be deterministic.
-        agreed = [(each.code, each.data, each.gas_wanted, each.gas_used) for each in results]
-        digest = sha256(msgspec.msgpack.encode(agreed)).digest() if agreed else self.results_hash
-        return State(self.height + 1, app_hash, digest, parameters, self.validators, self.next_validators, following)
+        return State(
+            self.height + 1,
+            app_hash,
+            results_hash(results) if results else self.results_hash,
+            parameters,
+            self.validators,
+            self.next_validators,
+            following,
+            self.height + 1 if results else self.results_height,
+            parameters.app_version if updates.HasField("consensus_param_updates") else self.app_version,
+        )
 
 
 def updated_validators(before: ValidatorSet | None, updates: Iterable[Message]) -> ValidatorSet:

@@ -177,7 +177,7 @@ class Database:
         self._rows("REPLACE INTO properties VALUES (?, ?)", name, value)
 
     def _put_state(self, state: State) -> None:
-        data = _encode((state.app_hash, state.results_hash, state.parameters))
+        data = _encode((state.app_hash, state.results_hash, state.parameters, state.results_height, state.app_version))
         self._rows(
             "INSERT INTO blocks (height, state) VALUES (?1, ?2) ON CONFLICT DO UPDATE SET state = ?2",
             state.height,
@@ -311,8 +311,11 @@ class Database:
         """Return the state after a block, if it is stored."""
         if (data := self._value("SELECT state FROM blocks WHERE height = ?", height)) is None:
             return None
-        app_hash, results_hash, parameters = self._decoded(data, tuple[bytes | None, bytes, Parameters])
-        return State(height, app_hash, results_hash, parameters, *map(self.validators, range(height, height + 3)))
+        app_hash, results_hash, parameters, *rest = self._decoded(
+            data, tuple[bytes | None, bytes, Parameters, int, int]
+        )
+        last, current, following = map(self.validators, range(height, height + 3))
+        return State(height, app_hash, results_hash, parameters, last, current, following, *rest)
 
     def history(self, first: int, last: int) -> list[tuple[Header, ValidatorSet]]:
         """Return the stored headers in an inclusive range of heights, each with its validators."""

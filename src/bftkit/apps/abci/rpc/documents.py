@@ -1,7 +1,6 @@
 """The JSON shapes of CometBFT's results.
 
-A 64-bit number is a string, a hash is hexadecimal, and the encoder turns other `bytes` into base64. A hash of
-CometBFT's that a block here does not have is empty.
+A 64-bit number is a string, a hash is hexadecimal, and the encoder turns other `bytes` into base64.
 
 Describing a block's results can take seconds, so callers do that in a thread.
 """
@@ -16,7 +15,8 @@ from bftkit.apps.abci import messages
 from bftkit.apps.abci.application import transactions_of
 from bftkit.apps.abci.client import Version
 from bftkit.apps.abci.evidence import Offence
-from bftkit.apps.abci.genesis import format_time, key_json, parameters_json
+from bftkit.apps.abci.genesis import GenesisDocument, format_time, key_json, parameters_json
+from bftkit.apps.abci.header import header_fields, time_ns
 from bftkit.apps.abci.messages import Message, text
 from bftkit.apps.abci.state import Parameters, State, address_of, in_order
 from bftkit.apps.abci.store import Execution, Located
@@ -115,29 +115,19 @@ def block_id(block_hash: bytes) -> Document:
     return {"hash": upper_hex(block_hash), "parts": {"total": int(bool(block_hash)), "hash": upper_hex(block_hash)}}
 
 
-def block_time(header: Header) -> str:
+def block_time(header: Header, genesis: GenesisDocument) -> str:
     """Return a block's time."""
-    return format_time(header.time_ms * 10**6)
+    return format_time(time_ns(header, genesis))
 
 
-def header(block: Block, before: State) -> Document:
+def header(block: Block, before: State, genesis: GenesisDocument) -> Document:
     """Describe a block's header, given the state after its parent."""
-    own = block.header
-    return {
-        "version": {"block": str(messages.BLOCK_VERSION), "app": str(before.parameters.app_version)},
-        "chain_id": own.chain_id,
-        "height": str(own.height),
-        "time": block_time(own),
-        "last_block_id": block_id(own.parent_hash if block.last_certificate.votes else b""),
-        "last_commit_hash": "",
-        "data_hash": upper_hex(own.payload_hash),
-        "validators_hash": upper_hex(own.validators_hash),
-        "next_validators_hash": upper_hex(before.next_validators.hash),
-        "consensus_hash": "",
-        "app_hash": upper_hex(before.app_hash),
-        "last_results_hash": upper_hex(before.results_hash),
-        "evidence_hash": "",
-        "proposer_address": upper_hex(address_of(own.proposer)),
+    fields = header_fields(block, transactions_of(block.payload) or (), before, genesis)
+    return {name: upper_hex(value) if isinstance(value, bytes) else value for name, value in fields.items()} | {
+        "version": {name: str(number) for name, number in fields["version"].items()},
+        "height": str(block.height),
+        "time": block_time(block.header, genesis),
+        "last_block_id": block_id(fields["last_block_id"]["hash"]),
     }
 
 
@@ -158,11 +148,11 @@ def _evidence(offence: Offence) -> Document:
     }
     powers = offence.validators.powers
     stakes = {"TotalVotingPower": str(sum(powers.values())), "ValidatorPower": str(powers[own.validator])}
-    value = {**votes, **stakes, "Timestamp": format_time(offence.time_ms * 10**6)}
+    value = {**votes, **stakes, "Timestamp": format_time(offence.time_ns)}
     return {"type": "tendermint/DuplicateVoteEvidence", "value": value}
 
 
-def whole_block(block: Block, before: State, offences: Iterable[Offence]) -> Document:
+def whole_block(block: Block, before: State, genesis: GenesisDocument, offences: Iterable[Offence]) -> Document:
     """Describe a block with its identifier."""
     votes = dict(block.last_certificate.votes)
     signatures = [
@@ -174,7 +164,7 @@ def whole_block(block: Block, before: State, offences: Iterable[Offence]) -> Doc
         }
         for key, address, _ in (in_order(before.last_validators) if votes else ())
     ]
-    described = header(block, before)
+    described = header(block, before, genesis)
     commit = {"height": str(before.height if votes else 0), "round": 0, "block_id": described["last_block_id"]}
     return {
         "block_id": block_id(block.hash),
@@ -187,12 +177,12 @@ def whole_block(block: Block, before: State, offences: Iterable[Offence]) -> Doc
     }
 
 
-def block_meta(block: Block, before: State) -> Document:
+def block_meta(block: Block, before: State, genesis: GenesisDocument) -> Document:
     """Summarize a block."""
     return {
         "block_id": block_id(block.hash),
         "block_size": str(len(msgspec.msgpack.encode(block))),
-        "header": header(block, before),
+        "header": header(block, before, genesis),
         "num_txs": str(len(transactions_of(block.payload) or ())),
     }
 

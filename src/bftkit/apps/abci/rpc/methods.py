@@ -163,7 +163,7 @@ class Methods:
     def _node_info(self, key: bytes) -> Document:
         known, identifier = self._application.known, address_of(key).hex()
         protocols = {"p2p": messages.P2P_VERSION, "block": messages.BLOCK_VERSION}
-        protocols["app"] = known.parameters.app_version if known else 0
+        protocols["app"] = known.app_version if known else 0
         is_own = key == self.validator.public_key
         return {
             "protocol_version": {name: str(number) for name, number in protocols.items()},
@@ -188,7 +188,7 @@ class Methods:
             sync[f"{end}_block_hash"] = upper_hex(own.hash if own else None)
             sync[f"{end}_app_hash"] = upper_hex(before.app_hash if before else None)
             sync[f"{end}_block_height"] = str(height if own else 0)
-            sync[f"{end}_block_time"] = documents.block_time(own) if own else "1970-01-01T00:00:00Z"
+            sync[f"{end}_block_time"] = documents.block_time(own, self._genesis) if own else "1970-01-01T00:00:00Z"
         requests = {upper_hex(address_of(each)): str(request.engine) for each, request in status.swap_requests.items()}
         return {
             "node_info": self._node_info(key),
@@ -373,7 +373,8 @@ class Methods:
         if height is None and not self.height:
             return {"block_id": documents.block_id(b""), "block": None}
         block, before = await self._block_at(self._checked(height))
-        return documents.whole_block(block, before, await offences(block.evidence, block.time_ms, before, self._store))
+        found = await offences(block, before, self._genesis, self._store)
+        return documents.whole_block(block, before, self._genesis, found)
 
     async def block_results(self, height: int | None = None) -> Document:
         """Return the results of a block, by default the latest."""
@@ -390,5 +391,8 @@ class Methods:
         lowest = max(minHeight, self.validator.status().first_block, highest - MAX_METAS + 1)
         if lowest > highest:
             raise RpcError(f"min height {lowest} can't be greater than max height {highest}")
-        metas = [documents.block_meta(*await self._block_at(height)) for height in range(highest, lowest - 1, -1)]
+        metas = [
+            documents.block_meta(*await self._block_at(height), self._genesis)
+            for height in range(highest, lowest - 1, -1)
+        ]
         return {"last_height": str(latest), "block_metas": metas}
