@@ -42,6 +42,11 @@ def test_init_adopts_the_key_and_the_genesis_of_a_cometbft_node(tmp_path):
     assert (genesis.chain_id, genesis.engine, genesis.validators) == ("cosmos", "raft", {KEY.public_key: 7})
 
 
+def test_a_hidden_home_gives_the_node_its_name(tmp_path, capsys):
+    assert run(["init", str(tmp_path / ".cometbft"), "--abci"]) == 0
+    assert capsys.readouterr().out.startswith("cometbft: ")
+
+
 def test_a_testnet_gives_its_validators_and_a_document_to_the_application(tmp_path):
     (source := tmp_path / "genesis.json").write_text(json.dumps(DOCUMENT | {"app_state": {"coins": 1}}))
     options = ["--abci", "--set", f"genesis_json={source}", "--set", "abci_version=0.34", "--swap", "9=hotstuff"]

@@ -51,9 +51,10 @@ def init(directory: Path, name: str | None, address: str, listen: str | None, as
     from bftkit.ops.identity import NAME
 
     home, application = Home(directory), application_table(options)
-    if name is None and not NAME.fullmatch(home.path.name):
+    default = home.path.name.removeprefix(".")  # a home such as ~/.cometbft
+    if name is None and not NAME.fullmatch(default):
         raise click.UsageError("Give --name, because a node's name has only lowercase letters, digits and hyphens.")
-    identity = create_home(home, kind_for(application), application, name or home.path.name, address, listen)
+    identity = create_home(home, kind_for(application), application, name or default, address, listen)
     nodes, lines = described([home])
     lines += [f"public key: {identity.key}", f"next: send {directory / 'public.toml'} to the other organizations"]
     emit(nodes[0] | {"key": identity.key, "public_file": home.public_file}, "\n".join(lines), as_json=as_json)
