@@ -232,6 +232,11 @@ class Validator(anyio.AsyncContextManagerMixin):
         return self._tls.address if self._tls else None
 
     @property
+    def peer_addresses(self) -> dict[bytes, str]:
+        """The "host:port" that each peer of the default transport advertises. It may be empty, or untrue."""
+        return self._tls.addresses() if self._tls else {}
+
+    @property
     def monitor_address(self) -> str | None:
         """The "host:port" at which the setting `monitor` is served, or None. It tells the port if that was 0."""
         return self._monitor_address

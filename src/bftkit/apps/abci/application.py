@@ -93,6 +93,8 @@ class AbciApplication:
         self._store, self._halt_height = store, halt_height
         self.known: State | None = None
         """The state after the last committed block, or None before the handshake or the end of state sync."""
+        self.decided_height: int = 0
+        """The height of the last block whose execution has begun in this run."""
         self._stored_height = self._retain_height = 0
         self._prepared: tuple[object, list[bytes]] | None = None
         """What `PrepareProposal` was last asked, and its answer."""
@@ -227,6 +229,7 @@ class AbciApplication:
 
     async def _execute(self, block: Block) -> Executed:
         before, transactions = self._state, _split(block.payload)
+        self.decided_height = block.height
         execute = self._finalize_block if self.version == "0.38" else self._deliver_block
         app_hash, execution = await execute(block, transactions)
         state = before.after(app_hash, execution.results, execution.closing, self.chain.excluded)

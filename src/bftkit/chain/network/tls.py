@@ -183,6 +183,10 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """List the connected peers: those that this node has dialled, other known peers, and strangers by age."""
         return list(self._connections)
 
+    def addresses(self) -> dict[bytes, str]:
+        """Return the address in each connected peer's record."""
+        return {key: connection.session.record.address for key, connection in self._connections.items()}
+
     def strangers(self) -> list[bytes]:
         """List the connected peers that are not known."""
         return [key for key in self._connections if key not in self._budgets]

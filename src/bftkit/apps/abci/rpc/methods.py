@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from ipaddress import ip_address
 
 import anyio
 
@@ -82,6 +83,13 @@ def _check_length(tx: bytes) -> None:
         raise RpcError("tx is missing or empty")
     if len(tx) > MAX_TX_BYTES:
         raise RpcError(f"Tx too large. Max size is {MAX_TX_BYTES}, but got {len(tx)}")
+
+
+def _ip_in(address: str) -> str:
+    """Return the IP address in a peer's "host:port", or nothing. A hostile peer may advertise any text."""
+    with suppress(ValueError):
+        return str(ip_address(address.rpartition(":")[0].strip("[]").partition("%")[0]))
+    return ""
 
 
 class Methods:
@@ -200,11 +208,12 @@ class Methods:
     async def net_info(self) -> Document:
         """List the peers."""
         peers, address = self.validator.status().peers, self.validator.address
+        hosts = {key: _ip_in(each) for key, each in self.validator.peer_addresses.items()}
         return {
             "listening": address is not None,
             "listeners": [f"Listener(@{address})"] if address else [],
             "n_peers": str(len(peers)),
-            "peers": [{"node_info": self._node_info(key), "remote_ip": ""} for key in peers],
+            "peers": [{"node_info": self._node_info(key), "remote_ip": hosts.get(key, "")} for key in peers],
         }
 
     async def genesis(self) -> Document:
@@ -212,9 +221,15 @@ class Methods:
         return {"genesis": self._genesis.as_json(self.version)}
 
     async def validators(self, height: int | None = None, page: int = 1, per_page: int = 0) -> Document:
-        """List the validators of a height, by default the next."""
-        height, rows = self._checked(height, 1), _page(page, per_page)
-        listed = in_order((await self.state_after(height - 1)).validators)
+        """List the validators of a height, by default the one after the last decided block.
+
+        An application may ask during a block, and derive its updates from the answer. If that lagged behind
+        CometBFT's, the application would remove a validator twice.
+        """
+        known, rows = self._verified_state(), _page(page, per_page)
+        height = self._checked(height, 2 if self._application.decided_height > known.height else 1)
+        is_ahead = height == known.height + 2
+        listed = in_order(known.next_validators if is_ahead else (await self.state_after(height - 1)).validators)
         _check_page(page, rows, len(listed))
         shown = [
             documents.validator_info(key, power) | {"proposer_priority": "0"}
