@@ -277,8 +277,8 @@ async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch)
     monkeypatch.setattr("bftkit.chain.protocol.state_sync.RETRY_TIMEOUTS", 4)
     async with members(tmp_path, 2, version) as (old, new):
         await prepare_state_sync(old, new)
-        # The first snapshot is rejected, and a chunk of the second is asked for again.
-        offers, chunks = iter([{"result": 3}]), iter([{"result": messages.RETRY_CHUNK}])
+        # The first attempt is aborted, and a chunk of the second is asked for again.
+        offers, chunks = iter([{"result": 2}]), iter([{"result": messages.RETRY_CHUNK}])
         new.application.edits["offer_snapshot"] = lambda _, fields: next(offers, fields)
         new.application.edits["apply_snapshot_chunk"] = lambda _, fields: (
             ((retry := next(chunks, None)) and new.application.chunks.pop() and retry) or fields
@@ -290,6 +290,10 @@ async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch)
         assert (offer.snapshot.height, offer.snapshot.chunks) == (10, 4)
         assert offer.app_hash.hex().upper() == (await old.rpc("block", height=11))["block"]["header"]["app_hash"]
         assert not new.application.calls("init_chain")
+        sender = (await old.rpc("status"))["node_info"]["id"].encode()
+        assert {each.sender for each in new.application.calls("apply_snapshot_chunk")} == {sender}
+        opening = "finalize_block" if version == "0.38" else "begin_block"
+        assert new.application.calls(opening)[0] == old.application.calls(opening)[10]
         assert await new.rpc("block", height=11) == await old.rpc("block", height=11)
         await new.stop()
         new.restart_application()

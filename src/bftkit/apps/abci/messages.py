@@ -65,7 +65,7 @@ SCHEMA = {
     "RequestEndBlock": "1 height int64",
     "RequestOfferSnapshot": "1 snapshot Snapshot, 2 app_hash bytes",
     "RequestLoadSnapshotChunk": "1 height uint64, 2 format uint32, 3 chunk uint32",
-    "RequestApplySnapshotChunk": "1 index uint32, 2 chunk bytes",
+    "RequestApplySnapshotChunk": "1 index uint32, 2 chunk bytes, 3 sender bytes",
     "RequestPrepareProposal": "1 max_tx_bytes int64, 2 txs bytes[], 3 local_last_commit ExtendedCommitInfo, "
     "4 misbehavior Misbehavior[], 5 height int64, 6 time Time, 7 next_validators_hash bytes, 8 proposer_address bytes",
     "RequestProcessProposal": f"1 txs bytes[], 2 proposed_last_commit CommitInfo, {_BLOCK}, 8 proposer_address bytes",
@@ -90,7 +90,7 @@ SCHEMA = {
     "ResponseListSnapshots": "1 snapshots Snapshot[]",
     "ResponseOfferSnapshot": "1 result int32",
     "ResponseLoadSnapshotChunk": "1 chunk bytes",
-    "ResponseApplySnapshotChunk": "1 result int32, 2 refetch_chunks uint32[]",
+    "ResponseApplySnapshotChunk": "1 result int32, 2 refetch_chunks uint32[], 3 reject_senders bytes[]",
     "ResponseProcessProposal": "1 status int32",
     "ResponseFinalizeBlock": "1 events Event[], 2 tx_results TxResult[], 3 validator_updates ValidatorUpdate[], "
     "4 consensus_param_updates ConsensusParams, 5 app_hash bytes",
@@ -106,7 +106,8 @@ SCHEMA = {
 ACCEPT = 1
 """The positive verdict on a proposal, a snapshot or a chunk."""
 REJECT_PROPOSAL = 2
-RETRY_CHUNK = 3
+REJECT_OFFER, REJECT_FORMAT = 3, 4
+RETRY_CHUNK, RETRY_SNAPSHOT = 3, 4
 ABSENT, COMMIT = 1, 2
 """The values of `block_id_flag`."""
 DUPLICATE_VOTE = 1

@@ -40,9 +40,9 @@ class _WithSnapshots:
         self.validator: Validator | None = None
 
     async def restore(self, _: int, file: BinaryIO) -> Executed:
-        if self.validator is None or (following := self.validator.status().snapshot_result) is None:
+        if self.validator is None or (status := self.validator.status()).snapshot_result is None:
             raise NotReady("no snapshot is being restored")
-        return await self._importer.restore(following, file)
+        return await self._importer.restore(status.snapshot_result, file, min(status.snapshot_sources, default=None))
 
 
 @asynccontextmanager

@@ -7,6 +7,8 @@ as in CometBFT, and only the chunks are a claim.
 
 import logging
 import tempfile
+from collections import Counter
+from hashlib import sha256
 from pathlib import Path
 from typing import Annotated, BinaryIO
 
@@ -20,14 +22,14 @@ from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.client import method_name
 from bftkit.apps.abci.handshake import ask_info
 from bftkit.apps.abci.messages import Message
-from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, State
+from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, State, address_of
 from bftkit.apps.abci.store import Database
 from bftkit.chain import BlockResult, Executed, Header, ValidatorSet
 
 MAX_FRAME_BYTES = 16 << 20
 """The size of the largest chunk or manifest. CometBFT's limit for a chunk is slightly lower."""
 
-CHUNK_ATTEMPTS = 3
+CHUNK_ATTEMPTS = 10
 """How often a chunk is applied if the application asks for it again."""
 
 _logger = logging.getLogger("bftkit.abci")
@@ -142,8 +144,10 @@ class Importer:
 
     def __init__(self, application: AbciApplication, store: Database) -> None:
         self._application, self._store = application, store
+        self._rejected: set[bytes | int] = set()
+        """The hashes of the offers, and the formats, that the application has rejected."""
 
-    async def restore(self, following: BlockResult, file: BinaryIO) -> Executed:
+    async def restore(self, following: BlockResult, file: BinaryIO, source: bytes | None = None) -> Executed:
         """Verify a snapshot's manifest against the next block's result, and give the chunks to the application.
 
         Raises:
@@ -166,7 +170,7 @@ class Importer:
         self._application.known = None  # the validator may have refused an earlier result
         # After a crash at the very end, the application has the state and may refuse to restore it again.
         if await self._store.run(Database.state, state.height) != state or not await self._has(state):
-            await self._apply(snapshot, state, file)
+            await self._apply(snapshot, state, file, address_of(source).hex().encode() if source else b"")
             if not await self._has(state):
                 raise ApplicationError("after the last chunk, Info does not return the certified height and app hash")
         await self._store.run(Database.install, state, self._application.chain.validator_set, manifest.history)
@@ -177,20 +181,43 @@ class Importer:
         info = await ask_info(self._application.connections, self._application.version)
         return bool((info.last_block_height, info.last_block_app_hash) == (state.height, state.app_hash))
 
-    async def _apply(self, snapshot: Message, state: State, file: BinaryIO) -> None:
+    async def _offer(self, snapshot: Message, state: State) -> None:
+        digest = sha256(snapshot.SerializeToString()).digest()
+        if digest in self._rejected or snapshot.format in self._rejected:
+            raise ApplicationError("the application has already rejected this snapshot or its format")
         connection = self._application.connections.snapshot
-        _expect_acceptance(
-            "offer_snapshot", await connection.call("offer_snapshot", snapshot=snapshot, app_hash=state.app_hash)
-        )
-        for index in range(snapshot.chunks):
+        response = await connection.call("offer_snapshot", snapshot=snapshot, app_hash=state.app_hash)
+        # A verdict on chunks is not kept, because another peer may have good ones for the same offer.
+        if response.result in (messages.REJECT_OFFER, messages.REJECT_FORMAT):
+            self._rejected.add(digest if response.result == messages.REJECT_OFFER else snapshot.format)
+        _expect_acceptance("offer_snapshot", response)
+
+    async def _apply(self, snapshot: Message, state: State, file: BinaryIO, sender: bytes) -> None:
+        """Apply the lowest chunk that the application lacks or has asked for again, until there is none."""
+        connection, offsets, attempts = self._application.connections.snapshot, [file.tell()], Counter[int]()
+        again, first_new = set[int](), 0
+        await self._offer(snapshot, state)
+        while (index := min(again, default=first_new)) < snapshot.chunks:
+            attempts[index] += 1
+            if attempts[index] > CHUNK_ATTEMPTS:
+                raise ApplicationError(f"the application has refused chunk {index} {CHUNK_ATTEMPTS} times")
+            file.seek(offsets[index])
             chunk = await anyio.to_thread.run_sync(_read_frame, file)
-            for attempt in range(1, CHUNK_ATTEMPTS + 1):
-                response = await connection.call("apply_snapshot_chunk", index=index, chunk=chunk)
-                if response.refetch_chunks:  # all sources of this file have the same bytes
-                    raise ApplicationError(f"the application has refused the chunks {response.refetch_chunks[:10]}")
-                if response.result != messages.RETRY_CHUNK or attempt == CHUNK_ATTEMPTS:
-                    _expect_acceptance("apply_snapshot_chunk", response)
-                    break
+            offsets[index + 1 : index + 2] = [file.tell()]
+            response = await connection.call("apply_snapshot_chunk", index=index, chunk=chunk, sender=sender)
+            first_new = max(first_new, index + 1)
+            again = (again - {index}) | {each for each in response.refetch_chunks if each < first_new}
+            if response.result == messages.RETRY_CHUNK:
+                again.add(index)
+            elif response.result == messages.RETRY_SNAPSHOT:
+                again, first_new = set(), 0
+            else:
+                _expect_acceptance("apply_snapshot_chunk", response)
+            # All sources of this file have the same bytes, so another sender would not help.
+            if sender and sender in response.reject_senders and (again or first_new < snapshot.chunks):
+                raise ApplicationError(f"the application has rejected the sender of chunk {index}")
+            if not first_new:
+                await self._offer(snapshot, state)
 
 
 def _expect_acceptance(kind: str, response: Message) -> None:

@@ -45,6 +45,8 @@ class ValidatorStatus:
     """During state sync, the downloaded and the total bytes of the snapshot, which are 0 until one is found."""
     snapshot_result: BlockResult | None
     """During state sync, the certified result of the block after that snapshot."""
+    snapshot_sources: tuple[bytes, ...]
+    """The public keys of the peers that supply that snapshot."""
     is_catching_up: bool
     """Whether this node needs a snapshot, or its application does not keep up with the chain."""
     engine: EngineChoice
@@ -148,6 +150,7 @@ def status_of(machine: Machine) -> ValidatorStatus:
         mempool_bytes=machine.intake.pool.size if machine.intake else 0,
         snapshot_progress=download.progress() if download and (snapshot or download.is_needed) else None,
         snapshot_result=snapshot.offer.certificate.result if snapshot else restored,
+        snapshot_sources=tuple(machine.download.waiting_for()[1]) if machine.download else (),
         is_catching_up=is_catching_up,
         engine=engine,
         leader=machine.ordering.leader if machine.ordering else None,
