@@ -114,12 +114,13 @@ class Mempool(Generic[T]):
         rechecks: The number of transactions that `admit` gets again after each block, besides those of the next offer.
             If a verdict depends on the earlier ones since the last block, as in ABCI, make it more than the pool holds.
             All are then checked in the order of their arrival, before any new one.
+        evicts: Whether a full pool drops its worst transaction. Otherwise it refuses new ones before `admit` sees them.
 
     Raises:
         ConfigurationError: An argument is invalid.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the limits are keywords with defaults
         self,
         check: Callable[[bytes], T],
         admit: Callable[[T], Admission | None] | Callable[[T], Coroutine[Any, Any, Admission | None]] | None = None,
@@ -130,13 +131,14 @@ class Mempool(Generic[T]):
         max_per_sender: int = 4_096,
         lifetime_s: int = MempoolRules.lifetime_s,
         rechecks: int = MempoolRules.rechecks,
+        evicts: bool = True,
     ) -> None:
         plain = check, split
         if not all(map(callable, (*plain, admit or check))) or any(map(inspect.iscoroutinefunction, plain)):
             raise ConfigurationError("check and split must be plain functions, and admit a function or None")
         if admit_many is not None and (admit is not None or not callable(admit_many)):
             raise ConfigurationError("admit_many must be a coroutine function, and excludes admit")
-        self._rules = MempoolRules(check, split, max_bytes, max_per_sender, lifetime_s, rechecks)
+        self._rules = MempoolRules(check, split, max_bytes, max_per_sender, lifetime_s, rechecks, evicts)
         check_ranges(self._rules, _RANGES)
         self._admit, self._admit_many = admit, admit_many
         self._link: MempoolLink | None = None
@@ -184,6 +186,18 @@ class Mempool(Generic[T]):
         if type(reason) is not str or not reason:
             raise TypeError(f"the reason must be a string with some text, not {reason!r:.200}")
         self._running().remove(Removed([sha256(each).digest() for each in transactions], reason))
+
+    def forget(self, transactions: Iterable[bytes]) -> None:
+        """Let transactions of a block be submitted again, as after a failure. Call this from `commit` or `finalize`.
+
+        Args:
+            transactions: The transactions. Their receipts still end with that block.
+
+        Raises:
+            NotReady: The validator is not running.
+        """
+        if hashes := [sha256(each).digest() for each in transactions]:
+            self._running().remove(Removed(hashes, ""))
 
     def pending(self) -> list[bytes]:
         """List the transactions in the pool.

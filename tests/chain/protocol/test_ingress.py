@@ -20,12 +20,12 @@ STRANGER = 4
 class Rig(Lone):
     """A validator behind its channels. The test runs the jobs of its workers."""
 
-    def __init__(self, workers: int = 0, split=split, **rules) -> None:
+    def __init__(self, workers: int = 0, split=split, *, max_bytes=16 << 20, evicts=True, **rules) -> None:
         self.checked: list[bytes] = []
         self.admitted: list[bytes] = []
         self.remembered: list[tuple] = []
         self.jobs: list[events.Work] = []
-        super().__init__(mempool=MempoolRules(self.check, split, 16 << 20, 4_096), **rules)
+        super().__init__(mempool=MempoolRules(self.check, split, max_bytes, 4_096, evicts=evicts), **rules)
         self.ledger.admit = self.admit  # type: ignore[method-assign]
         self.ingress = Ingress(self.machine, workers, lambda *claim: self.remembered.append(claim))
 

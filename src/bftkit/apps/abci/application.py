@@ -32,7 +32,7 @@ class Transaction:
 
     data: bytes
     gas_wanted: int | None = None
-    """What `CheckTx` has last returned, or None before the first check."""
+    """What the first `CheckTx` has returned, or None before it."""
 
 
 @dataclass(slots=True)
@@ -84,9 +84,10 @@ class AbciApplication:
         self.version: Version = version
         self.genesis: GenesisDocument = genesis
         self.chain: Genesis = chain
-        # CheckTx rebuilds its state after each Commit, so it must see all transactions again, in order.
+        # CheckTx rebuilds its state after each Commit, so it must see all transactions again, in order. That state
+        # counts each accepted transaction, so a full pool must refuse one before CheckTx.
         self.mempool: Mempool[Transaction] = Mempool(
-            Transaction, split=_split, admit_many=self._check, rechecks=1 << 30
+            Transaction, split=_split, admit_many=self._check, rechecks=1 << 30, evicts=False
         )
         self.submissions: dict[bytes, Submission] = {}
         """The transactions whose responses are wanted."""
@@ -144,9 +145,10 @@ class AbciApplication:
             result = body_of(response, "check_tx")
         except ApplicationError as error:  # any peer can send a transaction, so this must not stop the node
             return TransactionRejected(str(error))
-        if transaction.gas_wanted is None and (submission := self.submissions.get(transaction.data)):
-            submission.checked = result
-        transaction.gas_wanted = result.gas_wanted
+        if transaction.gas_wanted is None:
+            transaction.gas_wanted = result.gas_wanted
+            if submission := self.submissions.get(transaction.data):
+                submission.checked = result
         if result.code:
             return TransactionRejected(f"CheckTx has returned the code {result.code}: {text(result.log):.500}")
         if parameters.max_gas >= 0 and not 0 <= result.gas_wanted <= parameters.max_gas:
@@ -225,7 +227,8 @@ class AbciApplication:
         await self.connections.mempool.wait_until_idle()  # the validator may have cancelled a slow `CheckTx`
         # The application may have changed its state, and outlive this node. So a stop waits for as long as it takes.
         with anyio.CancelScope(shield=True):
-            return await self._execute(block)
+            executed = await self._execute(block)
+        return executed  # noqa: RET504 - mypy assumes that the scope may swallow an exception
 
     async def _execute(self, block: Block) -> Executed:
         before, transactions = self._state, _split(block.payload)
@@ -253,6 +256,7 @@ class AbciApplication:
         for data, result in zip(transactions, execution.results, strict=True):
             if (submission := self.submissions.get(data)) and submission.executed is None:
                 submission.executed = result
+        self.mempool.forget(compress(transactions, [result.code for result in execution.results]))
         return state.executed(self._retain_height)
 
     async def _finalize_block(self, block: Block, transactions: list[bytes]) -> tuple[bytes | None, Execution]:

@@ -72,6 +72,7 @@ class MempoolRules:
     max_per_sender: int
     lifetime_s: int = 600
     rechecks: int = 64
+    evicts: bool = True
 
 
 @dataclass(eq=False)

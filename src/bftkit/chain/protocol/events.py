@@ -80,6 +80,7 @@ class Removed(msgspec.Struct, frozen=True):
 
     hashes: list[bytes]
     reason: str
+    """Why, or nothing for those of the block that is being committed that may be submitted again."""
 
 
 class Signed(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ import pytest
 
 from bftkit import ApplicationError
 from bftkit.chain import Admission, BlockParameters, Executed
-from bftkit.chain.protocol.events import Propose, Submitted
+from bftkit.chain.protocol.events import Propose, Removed, Submitted
 from bftkit.chain.protocol.mempool.intake import REMEMBERED
 from bftkit.chain.protocol.messages import Proposal, Transactions
 from tests.chain.lone import TICK
@@ -125,3 +125,28 @@ def test_the_hashes_of_final_transactions_and_of_dead_blocks_are_bounded():
     intake = rig.machine.intake
     assert len(intake._contents) <= 2 and len(intake._final) == REMEMBERED
     assert sha256(b"0").digest() not in intake._final
+
+
+def test_a_forgotten_transaction_returns_only_after_the_copies_in_flight():
+    rig = Rig()
+    rig.settle(Submitted(b"one"))
+    block = rig.block(b"one\ntwo")
+    assert rig.accepts(block)
+    rig.settle(Removed([sha256(b"one").digest()], ""))
+    rig.cast(block, 1, 2)
+    assert rig.outcome(b"one").height == 1
+    rig.settle(rig.message(1, Transactions(0, (b"one", b"two"))))
+    assert rig.admitted == [b"one"]
+    rig.wait(2 * TICK)
+    rig.settle(rig.message(1, Transactions(1, (b"one", b"two"))))
+    assert rig.admitted == [b"one", b"one"]
+
+
+def test_a_pool_that_does_not_evict_keeps_all_that_it_has_checked():
+    rig = Rig(max_bytes=1 << 16, evicts=False)
+    relayed, own = ([b"%s%03d" % (name, number) for number in range(900)] for name in (b"a", b"b"))
+    rig.settle(rig.message(1, Transactions(0, tuple(relayed[:100]))))
+    rig.settle(*map(Submitted, own))
+    assert rig.admitted == relayed[:15] + own[:48]
+    assert [entry.data for entry in rig.machine.intake.pool.entries.values()] == rig.admitted
+    assert rig.outcome(own[-1]).reason == "the mempool is full"

@@ -80,6 +80,8 @@ class Intake:
         self._contents: dict[bytes, list[bytes]] = {}
         """The hashes of the transactions in pending blocks, by the hash of the block."""
         self._executed: list[bytes] = []
+        self._forgotten: list[bytes] = []
+        """The executed transactions that may be submitted again after the commit."""
         self._verdicts: dict[bytes, tuple[Any, str]] = {}
         """The valid transactions in the proposals for the next block, which the application has had checked."""
         self._verdict_bytes = self._served = 0
@@ -221,8 +223,11 @@ class Intake:
         if self._rechecks or any(each.batch_limit <= len(old) for each in old):
             return self._ask(old, [])
         new, self._unanswered = self._unanswered, []
-        self._has_news = bool(new)
-        if (new := new or self._release_in_turns()) or old:
+        self._has_news = True
+        while self._has_news and not new:
+            self._has_news = False
+            new = self._release_in_turns() if self._rules.evicts else self._fitting(self._release_in_turns())
+        if new or old:
             return self._ask(old, new)
         self._acknowledge()
         return None
@@ -247,6 +252,20 @@ class Intake:
                     inbox.served = self._served = self._served + 1
                     entries += released
         return entries
+
+    def _fitting(self, entries: list[Entry]) -> list[Entry]:
+        """Refuse the transactions for which the pool, or their source's share of it, has no room."""
+        fitting, size, shares = [], self.pool.size, {key: each.size for key, each in self.pool.sources.items()}
+        for entry in entries:
+            share = shares.get(entry.source, 0) + entry.size
+            is_within_share = entry.source == self._context.key or share <= self._max_bytes // PEER_DIVISOR
+            if is_within_share and size + entry.size <= self._max_bytes:
+                size, shares[entry.source] = size + entry.size, share
+                fitting.append(entry)
+            else:
+                del self._pending[entry.hash]
+                self._on_dropped(entry.hash, "the mempool is full")
+        return fitting
 
     def _release(self, inbox: _Inbox, count: int) -> list[Entry]:
         entries: list[Entry] = []
@@ -370,6 +389,12 @@ class Intake:
         for digest in self._executed:
             self._final[digest] = height
             self._tell(digest, height=height)
+        for digest in self._forgotten:
+            self._final.pop(digest, None)
+            self._remove(digest, "it has just been in a block", self._context.timeout_ms // 2)  # for copies in flight
+            if (entry := self._pending.get(digest)) and not entry.is_released:
+                self._pending.pop(digest).is_released = True
+        self._forgotten = []
         while len(self._final) > REMEMBERED:
             self._final.popitem(last=False)
         self._verdicts, self._verdict_bytes, self._rechecks = {}, 0, self._rules.rechecks
@@ -406,7 +431,10 @@ class Intake:
     def remove(self, hashes: Iterable[bytes], reason: str) -> None:
         """Drop transactions for the application, and refuse the peers' copies for as long as those may live."""
         for digest in hashes:
-            self._remove(digest, reason, 1_000 * self._rules.lifetime_s)
+            if reason:
+                self._remove(digest, reason, 1_000 * self._rules.lifetime_s)
+            else:
+                self._forgotten.append(digest)
 
     def _remove(self, digest: bytes, reason: str, refused_ms: int) -> None:
         self._removed[digest] = self._context.now + refused_ms, reason
