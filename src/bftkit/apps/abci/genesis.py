@@ -198,6 +198,12 @@ def document_for(chain: Genesis, document: GenesisDocument | None) -> GenesisDoc
     return replace(document, validators=chain.validator_set) if _IS_FOUNDED in chain.app_state else document
 
 
+def is_outdated(chain: Genesis, document: GenesisDocument) -> bool:
+    """Return whether a chain's genesis was derived from another `genesis.json`, and from nothing else."""
+    is_derived = chain.app_state.keys() == {_DIGEST} and not chain.restarts
+    return is_derived and chain.app_state[_DIGEST] != document.digest().hex()
+
+
 def _parse_time(written: str) -> int:
     if (match := _TIME.fullmatch(written)) is None:
         raise ValueError(f'genesis_time must have the form "2027-01-31T12:00:00Z", not {written!r:.80}')

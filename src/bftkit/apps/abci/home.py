@@ -14,7 +14,7 @@ import msgspec
 from bftkit import ConfigurationError, SigningKey, StorageError
 from bftkit.addresses import split_address
 from bftkit.apps.abci.client import Version
-from bftkit.apps.abci.genesis import GenesisDocument, document_for
+from bftkit.apps.abci.genesis import GenesisDocument, document_for, is_outdated
 from bftkit.apps.abci.state import State
 from bftkit.apps.abci.store import Database, locked
 from bftkit.chain import Genesis, ValidatorConfig, ValidatorSet, read_config, read_genesis
@@ -127,10 +127,15 @@ class AbciHome:
         return read_document(self.document_file) if self.document_file.exists() else None
 
     def geneses(self) -> tuple[Genesis | None, GenesisDocument]:
-        """Read the chain's genesis, which the first start may have to write, and what `InitChain` gets."""
+        """Read the chain's genesis, which the first start may have to write, and what `InitChain` gets.
+
+        A node without data follows a new `genesis.json`, because a relaunch may replace that file after the reset.
+        """
         document = self.document()
         if self.genesis_file.exists():
-            return (chain := read_genesis(self.genesis_file)), document_for(chain, document)
+            chain = read_genesis(self.genesis_file)
+            if document is None or (self.data_dir / "results.db").exists() or not is_outdated(chain, document):
+                return chain, document_for(chain, document)
         if document is None:
             raise ConfigurationError(f"{self.genesis_file} is missing; run `bftkit genesis new` or `genesis join`")
         return None, document

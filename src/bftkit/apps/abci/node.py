@@ -68,6 +68,8 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
         ExitStack() as listening,
         _first_error(),
     ):
+        if chain is None:
+            home.genesis_file.unlink(missing_ok=True)  # that of an earlier `genesis.json`
         if not (chain and chain.restarts) and not store.claim(document.digest()):
             raise ConfigurationError(f"{home.data_dir} belongs to another genesis; to start a new chain, {RESET_HINT}")
         async with connected(settings.application_address(home.path), settings.abci_version) as connections:
