@@ -42,14 +42,12 @@ NONSENSE = {
     "other method": (lambda *_: Response(commit={}), r"unexpected response \(Commit\) during FinalizeBlock"),
     "garbage": (lambda *_: b"\x02\xff\xff", "malformed message"),
     "huge": (lambda *_: b"\xff" * 9, "exceeds"),
-    "key type": (updates(1, key=b""), "key types other than ed25519"),
+    "key type": (updates(1, key=b""), "a key must be an ed25519 key"),
     "short key": (updates(1, key=b"abc"), "updates of block 3 are invalid"),
     "negative": (updates(-1), "at least 0"),
     "twice": (updates(1, 2), "listed twice"),
     "stranger": (updates(0), "not in the set"),
     "overflow": (updates(2**62), r"at most 2\*\*60"),
-    "extensions": (parameters(abci={"vote_extensions_enable_height": 9}), "vote extensions are not supported"),
-    "key types": (parameters(validator={"pub_key_types": ["secp256k1"]}), "must include it"),
     "no bytes": (parameters(block={"max_bytes": 0}), "max_bytes must be positive"),
 }
 

@@ -78,8 +78,6 @@ def test_a_reset_leaves_the_files_of_the_application(home):
 @pytest.mark.parametrize(
     ("changes", "problem"),
     [
-        ({"consensus_params": {"abci": {"vote_extensions_enable_height": "1"}}}, "vote extensions are not supported"),
-        ({"consensus_params": {"validator": {"pub_key_types": ["secp256k1"]}}}, "key types other than ed25519"),
         ({"consensus_params": {"block": {"max_bytes": "many"}}}, "block.max_bytes must be an integer"),
         ({"consensus_params": {"block": {"max_bytes": "9" * 30}}}, "genesis.json"),
         ({"validators": [{"pub_key": {"type": "tendermint/PubKeySecp256k1", "value": ""}, "power": "1"}]}, "key types"),

@@ -101,6 +101,10 @@ class AbciApplication:
         """What `PrepareProposal` was last asked, and its answer."""
         self.is_stopping: anyio.Event = anyio.Event()
         """Ends the call that waits at the halt height. The validator's stop would otherwise wait for it."""
+        self.ignores_unsupported: bool = False
+        self.is_blocked: anyio.Event = anyio.Event()
+        """Set once a block is due that needs something unsupported."""
+        self._warnings: list[str] = []
 
     @property
     def _state(self) -> State:
@@ -116,11 +120,30 @@ class AbciApplication:
             self.known = self.known.restarted(chain)
         stored = await self._store.run(Database.height)
         self._stored_height = stored or 0
+        self._log_warnings()
         return self.known.executed()
 
+    def _log_warnings(self) -> None:
+        if (warnings := self._state.warnings()) != self._warnings:
+            self._warnings = warnings
+            outcome = "goes on without" if self.ignores_unsupported else "stops before the first block that needs"
+            for each in warnings:
+                _logger.warning("%s; this node %s them", each, outcome)
+
+    def obstacle(self) -> str | None:
+        """Return why this node must not take part in the next block, or None."""
+        height = self._state.height + 1
+        for first, feature in () if self.ignores_unsupported else self._state.unsupported():
+            if first <= height:
+                return f"{feature} are not supported, but block {height} needs them"
+        return None
+
     async def _stop_at_halt_height(self) -> None:
-        """Never return after the halt height, so that the old program neither accepts nor executes a later block."""
-        if 0 < self._halt_height <= self._state.height:
+        """Never return after the halt height or at an obstacle, so that no later block is accepted or executed."""
+        is_halted = 0 < self._halt_height <= self._state.height
+        if not is_halted and self.obstacle():
+            self.is_blocked.set()
+        if is_halted or self.is_blocked.is_set():
             await self.is_stopping.wait()
             raise NotReady("the node has stopped at its halt height")
 
@@ -253,6 +276,7 @@ class AbciApplication:
         else:
             self._retain_height = max(self._retain_height, commit.retain_height)
         self.known = state
+        self._log_warnings()
         for data, result in zip(transactions, execution.results, strict=True):
             if (submission := self.submissions.get(data)) and submission.executed is None:
                 submission.executed = result

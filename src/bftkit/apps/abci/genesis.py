@@ -245,6 +245,7 @@ def _parse_parameters(groups: dict[str, dict[str, Any] | None]) -> Parameters:
 def parameters_json(parameters: Parameters, version: Version) -> dict[str, Any]:
     """Return the consensus parameters in a version's JSON form."""
     block = {"max_bytes": str(parameters.max_bytes), "max_gas": str(parameters.max_gas)}
+    extensions = str(parameters.vote_extensions_enable_height)
     return {
         "block": block | ({"time_iota_ms": "1"} if version == "0.34" else {}),
         "evidence": {
@@ -254,7 +255,7 @@ def parameters_json(parameters: Parameters, version: Version) -> dict[str, Any]:
         },
         "validator": {"pub_key_types": parameters.pub_key_types},
         "version": {"app_version" if version == "0.34" else "app": str(parameters.app_version)},
-        **({"abci": {"vote_extensions_enable_height": "0"}} if version == "0.38" else {}),
+        **({"abci": {"vote_extensions_enable_height": extensions}} if version == "0.38" else {}),
     }
 
 

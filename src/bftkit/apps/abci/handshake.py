@@ -103,9 +103,10 @@ async def _initialize(
     )
     try:
         parameters = genesis.parameters.updated(response.consensus_params)
-        validators = updated_validators(None, response.validators) if response.validators else genesis.validators
+        chosen = updated_validators({}, response.validators) if response.validators else None
     except ValueError as error:
         raise ApplicationError(f"the response to InitChain is invalid: {error}") from None
+    validators, named = chosen or (genesis.validators, ())
     if (
         chain is not None
         and not chain.restarts
@@ -122,7 +123,8 @@ async def _initialize(
     elif earlier is not None:  # a later version of the program may execute the blocks again
         app_version = earlier.app_version
     height, app_hash = genesis.initial_height - 1, response.app_hash or genesis.app_hash
-    state = State(height, app_hash, EMPTY_HASH, parameters, validators, validators, validators, app_version=app_version)
+    sets = validators, validators, validators
+    state = State(height, app_hash, EMPTY_HASH, parameters, *sets, 0, app_version, named, bool(named))
     if earlier is None:
         await store.run(Database.install, state, validators)
     elif earlier != state:

@@ -20,7 +20,7 @@ SCHEMA = {
     "Empty": "",
     "Time": "1 seconds int64, 2 nanos int32",
     # Validators and votes
-    "PublicKey": "1 ed25519 bytes",
+    "PublicKey": "1 ed25519 bytes, 2 secp256k1 bytes",
     "ValidatorUpdate": "1 pub_key PublicKey, 2 power int64",
     "Validator": "1 address bytes, 3 power int64",
     "VoteInfo": "1 validator Validator, 2 signed_last_block bool, 3 block_id_flag int32",

@@ -79,7 +79,7 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                 chain = document.for_chain(store.first_validators() or known.validators)
                 write_genesis(chain, home.genesis_file)
             application = AbciApplication(connections, settings.abci_version, document, chain, store, halt_height)
-            application.known = known
+            application.known, application.ignores_unsupported = known, settings.ignore_unsupported
             # ABCI offers a snapshot only to an application without a state.
             state_sync = replace(config.state_sync or StateSync(), automatic=False)
             config = replace(config, genesis=chain, state_sync=state_sync)
@@ -97,6 +97,7 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                         _check_halt_height(halt_height, application, config.state_sync)
                         tasks.start_soon(exporter.run)
                         tasks.start_soon(_prune, store)
+                        tasks.start_soon(_stop_at_unsupported, application, config)
                         if settings.rpc:
                             listener = listening.enter_context(listen(*host_and_port(settings.rpc)))
                             tasks.start_soon(serve, methods, listener)
@@ -134,6 +135,15 @@ async def _prune(store: Database) -> None:
     """Delete pruned results in steps, between which blocks are stored, also while the chain is idle."""
     while True:
         await anyio.sleep(PRUNING_PAUSE_S if await store.run(Database.prune) else PRUNING_POLL_S)
+
+
+async def _stop_at_unsupported(application: AbciApplication, config: ValidatorConfig) -> None:
+    """Fail when the next block needs something unsupported, after the peers have had time to get the last one."""
+    await application.is_blocked.wait()
+    await anyio.sleep(LINGER_TIMEOUTS * config.leader_timeout_ms / 1_000)
+    raise ApplicationError(
+        f"{application.obstacle()}; to go on without them, set ignore_unsupported = true in [application] on all nodes"
+    )
 
 
 @contextmanager

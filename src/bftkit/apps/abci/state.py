@@ -1,7 +1,7 @@
 """What all nodes agree on after a block, besides the application's own state, and the rules that change it."""
 
 import logging
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256
 
@@ -12,6 +12,8 @@ from bftkit import ApplicationError
 from bftkit.apps.abci.hashes import results_hash
 from bftkit.apps.abci.messages import Message, time_of
 from bftkit.chain import Executed, Genesis, ValidatorSet
+from bftkit.core.bounds import MAX_POWER
+from bftkit.core.ids import MAX_MEMBERS
 
 MAX_BLOCK_BYTES = 8 << 20
 """The size of the largest payload, even if the consensus parameters allow more."""
@@ -23,7 +25,8 @@ EVIDENCE_MAX_AGE = 100
 """Number of blocks within which an equivocation can be reported. Every node keeps that many headers."""
 
 _INT64 = range(-(2**63), 2**63)
-_KEY_BYTES = 32
+_KEY_BYTES, _SECP256K1_BYTES = 32, 33
+_Stakes = tuple[tuple[bytes, int], ...]
 _logger = logging.getLogger("bftkit.abci")
 
 
@@ -37,6 +40,7 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
     max_evidence_bytes: int = 1_048_576
     pub_key_types: tuple[str, ...] = ("ed25519",)
     app_version: int = 0
+    vote_extensions_enable_height: int = 0
 
     @property
     def max_transaction_bytes(self) -> int:
@@ -46,8 +50,10 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
     def updated(self, updates: Message) -> "Parameters":
         """Replace each group of parameters that a `ConsensusParams` message has.
 
+        CometBFT checks further ranges, though not in the response to `InitChain`. Values outside them do no harm here.
+
         Raises:
-            ValueError: A value is invalid or is not supported.
+            ValueError: A value is invalid.
         """
         new = self
         if updates.HasField("block"):
@@ -64,14 +70,12 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
             new = replace(new, pub_key_types=tuple(updates.validator.pub_key_types))
         if updates.HasField("version"):
             new = replace(new, app_version=updates.version.app)
-        if updates.abci.vote_extensions_enable_height:
-            raise ValueError("vote extensions are not supported, so vote_extensions_enable_height must be 0")
-        if "ed25519" not in new.pub_key_types:
-            raise ValueError("key types other than ed25519 are not supported, so pub_key_types must include it")
-        if new.max_bytes == 0 or min(new.max_bytes, new.max_gas) < -1:
-            raise ValueError("block.max_bytes must be positive or -1, and block.max_gas at least -1")
-        if min(new.max_age_num_blocks, new.max_age_duration_ns) < 1 or new.max_age_duration_ns not in _INT64:
-            raise ValueError("the maximum ages of evidence must be positive 64-bit numbers")
+        if updates.HasField("abci"):
+            new = replace(new, vote_extensions_enable_height=updates.abci.vote_extensions_enable_height)
+        if new.max_bytes == 0 or new.max_bytes < -1:
+            raise ValueError("block.max_bytes must be positive or -1")
+        if new.max_age_duration_ns not in _INT64:
+            raise ValueError("evidence.max_age_duration must be a 64-bit number of nanoseconds")
         return new
 
     def fields(self) -> dict[str, object]:
@@ -85,6 +89,7 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
             },
             "validator": {"pub_key_types": self.pub_key_types},
             "version": {"app": self.app_version},
+            "abci": {"vote_extensions_enable_height": self.vote_extensions_enable_height},
         }
 
 
@@ -107,6 +112,31 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     """The height of the last block that had transactions."""
     app_version: int = 0
     """The version in the next header. It comes from `Info`, until the application returns any parameters."""
+    named: _Stakes = ()
+    """All validators that the application has named for that block, if `next_validators` cannot hold them."""
+    lacks_validators: bool = False
+    """Whether `validators` cannot hold those that the application has named for the next block."""
+
+    def unsupported(self) -> list[tuple[int, str]]:
+        """List what the application has set and a node cannot do, each with the first block that needs it."""
+        found = []
+        if (height := self.parameters.vote_extensions_enable_height) > 0:
+            found.append((height, "vote extensions"))
+        if self.lacks_validators or self.named:
+            text = f"more than {MAX_MEMBERS} validators, or validators without an ed25519 key,"
+            found.append((self.height + (1 if self.lacks_validators else 2), text))
+        return found
+
+    def warnings(self) -> list[str]:
+        """Describe what stops the chain at a later block, or may do so."""
+        found = [
+            f"{text} are not supported, but the application needs them "
+            + (f"from block {height}" if height > self.height + 1 else "now")
+            for height, text in self.unsupported()
+        ]
+        if set(self.parameters.pub_key_types) - {"ed25519"}:
+            found.append("validators without an ed25519 key are not supported, but pub_key_types allows them")
+        return found
 
     def commitment(self) -> bytes:
         """Return the chain's app hash, which also certifies the parameters and results. An empty block keeps it.
@@ -114,7 +144,8 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         It begins with the application's hash, so that operators can recognize that in an error.
         """
         agreed = self.app_hash, self.results_hash, self.results_height, self.parameters, self.app_version
-        return (self.app_hash or b"")[:32] + sha256(msgspec.msgpack.encode(agreed)).digest()
+        left_out = self.named, self.lacks_validators
+        return (self.app_hash or b"")[:32] + sha256(msgspec.msgpack.encode((*agreed, *left_out))).digest()
 
     def executed(self, retain_height: int = 0) -> Executed:
         """Return this state as a result, which the next block's certificate proves.
@@ -131,7 +162,9 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         changes = {key: later.get(key, 0) for key in now | later if later.get(key) != now.get(key)}
         powers = chain.validator_set.powers | changes | dict.fromkeys(chain.excluded, 0)
         following = ValidatorSet.of(powers) if any(powers.values()) else chain.validator_set
-        return replace(self, validators=chain.validator_set, next_validators=following)
+        left_out = {key: power for key, power in self.named if key not in later and key not in chain.excluded}
+        named = tuple(sorted((left_out | following.powers).items())) if left_out else ()
+        return replace(self, validators=chain.validator_set, next_validators=following, named=named)
 
     def after(
         self, app_hash: bytes | None, results: Sequence[Message], updates: Message, excluded: Collection[bytes] = ()
@@ -139,12 +172,14 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         """Return the state after the next block, given its results and updates. Those for excluded keys are ignored.
 
         Raises:
-            ApplicationError: An update is invalid or is not supported.
+            ApplicationError: An update is invalid.
         """
         try:
             parameters = self.parameters.updated(updates.consensus_param_updates)
             changes = [each for each in updates.validator_updates if each.pub_key.ed25519 not in excluded]
-            following = updated_validators(self.next_validators, changes)
+            following, named = self.next_validators, self.named
+            if changes:
+                following, named = updated_validators(dict(named or following.stakes), changes, following)
         except ValueError as error:
             raise ApplicationError(f"the updates of block {self.height + 1} are invalid: {error}") from None
         return State(
@@ -157,32 +192,47 @@ class State(msgspec.Struct, frozen=True, array_like=True):
             following,
             self.height + 1 if results else self.results_height,
             parameters.app_version if updates.HasField("consensus_param_updates") else self.app_version,
+            named,
+            bool(self.named),
         )
 
 
-def updated_validators(before: ValidatorSet | None, updates: Iterable[Message]) -> ValidatorSet:
+def updated_validators(
+    before: Mapping[bytes, int], updates: Iterable[Message], running: ValidatorSet | None = None
+) -> tuple[ValidatorSet, _Stakes]:
     """Apply `ValidatorUpdate` messages, in which the power 0 removes a validator.
+
+    Returns:
+        The most powerful validators with an ed25519 key, or `running` if there is none, and all validators if they
+        differ from those.
 
     Raises:
         ValueError: An update or the resulting set is invalid.
     """
     changes: dict[bytes, int] = {}
     for update in updates:
-        key = update.pub_key.ed25519
-        if not key:
-            raise ValueError("key types other than ed25519 are not supported")
+        key = update.pub_key.ed25519 or update.pub_key.secp256k1
+        if len(key) != (_KEY_BYTES if update.pub_key.ed25519 else _SECP256K1_BYTES):
+            raise ValueError("a key must be an ed25519 key of 32 bytes, or a secp256k1 key of 33")
         if len(key) == _KEY_BYTES and not _is_usable(key):
             # CometBFT takes any 32 bytes, so an application may pass on whatever a user has sent.
             _logger.warning("ignoring the validator %s, because anyone can forge its signatures", key.hex())
             continue
         if key in changes:
-            raise ValueError(f"validator {key.hex():.64} is listed twice")
-        if update.power == 0 and key not in (before or ()):
-            raise ValueError(f"validator {key.hex():.64} has the power 0, but is not in the set")
+            raise ValueError(f"validator {key.hex()} is listed twice")
+        if update.power < 0:
+            raise ValueError(f"validator {key.hex()} must have a power of at least 0")
+        if update.power == 0 and key not in before:
+            raise ValueError(f"validator {key.hex()} has the power 0, but is not in the set")
         changes[key] = update.power
-    if before is not None and not changes:
-        return before
-    return ValidatorSet.of((before.powers if before else {}) | changes)
+    named = tuple(sorted(each for each in {**before, **changes}.items() if each[1]))
+    if not 0 < sum(power for _, power in named) <= MAX_POWER:
+        raise ValueError("the total voting power must be positive, and at most 2**60")
+    usable = sorted((each for each in named if len(each[0]) == _KEY_BYTES), key=lambda each: -each[1])
+    validators = ValidatorSet.of(dict(usable[:MAX_MEMBERS])) if usable else running
+    if validators is None:
+        raise ValueError("no validator has an ed25519 key, and other types are not supported")
+    return validators, () if validators.stakes == named else named
 
 
 def _is_usable(key: bytes) -> bool:

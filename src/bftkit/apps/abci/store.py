@@ -177,7 +177,8 @@ class Database:
         self._rows("REPLACE INTO properties VALUES (?, ?)", name, value)
 
     def _put_state(self, state: State) -> None:
-        data = _encode((state.app_hash, state.results_hash, state.parameters, state.results_height, state.app_version))
+        rest = state.results_height, state.app_version, state.named, state.lacks_validators
+        data = _encode((state.app_hash, state.results_hash, state.parameters, *rest))
         self._rows(
             "INSERT INTO blocks (height, state) VALUES (?1, ?2) ON CONFLICT DO UPDATE SET state = ?2",
             state.height,
@@ -312,7 +313,7 @@ class Database:
         if (data := self._value("SELECT state FROM blocks WHERE height = ?", height)) is None:
             return None
         app_hash, results_hash, parameters, *rest = self._decoded(
-            data, tuple[bytes | None, bytes, Parameters, int, int]
+            data, tuple[bytes | None, bytes, Parameters, int, int, tuple[tuple[bytes, int], ...], bool]
         )
         last, current, following = map(self.validators, range(height, height + 3))
         return State(height, app_hash, results_hash, parameters, last, current, following, *rest)

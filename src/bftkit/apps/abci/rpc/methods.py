@@ -202,7 +202,12 @@ class Methods:
             "node_info": self._node_info(key),
             "sync_info": sync | {"catching_up": not status.is_ready},
             "validator_info": documents.validator_info(key, status.power),
-            "bftkit": {"engine": str(status.engine), "swap_requests": requests, "waiting_for": status.waiting_for},
+            "bftkit": {
+                "engine": str(status.engine),
+                "swap_requests": requests,
+                "waiting_for": status.waiting_for,
+                "warnings": self._application.known.warnings() if self._application.known else [],
+            },
         }
 
     async def net_info(self) -> Document:
