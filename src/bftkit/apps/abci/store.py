@@ -312,11 +312,11 @@ class Database:
         """Return the state after a block, if it is stored."""
         if (data := self._value("SELECT state FROM blocks WHERE height = ?", height)) is None:
             return None
-        app_hash, results_hash, parameters, *rest = self._decoded(
+        stored = self._decoded(
             data, tuple[bytes | None, bytes, Parameters, int, int, tuple[tuple[bytes, int], ...], bool]
         )
         last, current, following = map(self.validators, range(height, height + 3))
-        return State(height, app_hash, results_hash, parameters, last, current, following, *rest)
+        return State(height, *stored[:3], last, current, following, *stored[3:])
 
     def history(self, first: int, last: int) -> list[tuple[Header, ValidatorSet]]:
         """Return the stored headers in an inclusive range of heights, each with its validators."""
