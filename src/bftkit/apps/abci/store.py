@@ -312,11 +312,12 @@ class Database:
         """Return the state after a block, if it is stored."""
         if (data := self._value("SELECT state FROM blocks WHERE height = ?", height)) is None:
             return None
-        stored = self._decoded(
+        app_hash, results_hash, parameters, results_height, app_version, named, lacks_validators = self._decoded(
             data, tuple[bytes | None, bytes, Parameters, int, int, tuple[tuple[bytes, int], ...], bool]
         )
         last, current, following = map(self.validators, range(height, height + 3))
-        return State(height, *stored[:3], last, current, following, *stored[3:])
+        rest = results_height, app_version, named, lacks_validators
+        return State(height, app_hash, results_hash, parameters, last, current, following, *rest)
 
     def history(self, first: int, last: int) -> list[tuple[Header, ValidatorSet]]:
         """Return the stored headers in an inclusive range of heights, each with its validators."""
