@@ -115,6 +115,8 @@ class Mempool(Generic[T]):
             If a verdict depends on the earlier ones since the last block, as in ABCI, make it more than the pool holds.
             All are then checked in the order of their arrival, before any new one.
         evicts: Whether a full pool drops its worst transaction. Otherwise it refuses new ones before `admit` sees them.
+        searches: Whether to make further offers for a block if `propose` leaves transactions out. If False, the first
+            payload counts unless it fails, so `propose` itself must keep what it omits from starving the rest.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -132,13 +134,14 @@ class Mempool(Generic[T]):
         lifetime_s: int = MempoolRules.lifetime_s,
         rechecks: int = MempoolRules.rechecks,
         evicts: bool = True,
+        searches: bool = True,
     ) -> None:
         plain = check, split
         if not all(map(callable, (*plain, admit or check))) or any(map(inspect.iscoroutinefunction, plain)):
             raise ConfigurationError("check and split must be plain functions, and admit a function or None")
         if admit_many is not None and (admit is not None or not callable(admit_many)):
             raise ConfigurationError("admit_many must be a coroutine function, and excludes admit")
-        self._rules = MempoolRules(check, split, max_bytes, max_per_sender, lifetime_s, rechecks, evicts)
+        self._rules = MempoolRules(check, split, max_bytes, max_per_sender, lifetime_s, rechecks, evicts, searches)
         check_ranges(self._rules, _RANGES)
         self._admit, self._admit_many = admit, admit_many
         self._link: MempoolLink | None = None

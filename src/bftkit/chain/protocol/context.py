@@ -73,6 +73,7 @@ class MempoolRules:
     lifetime_s: int = 600
     rechecks: int = 64
     evicts: bool = True
+    searches: bool = True
 
 
 @dataclass(eq=False)

@@ -165,7 +165,7 @@ class ChainWorld:
                 node.ledger.pool.append(payload)
             node.submit(Woken() if node.mempool is None else Submitted(payload))
 
-    def use_mempools(self, max_bytes: int = 1 << 20, max_per_sender: int = 4_096, **rules: int) -> None:
+    def use_mempools(self, max_bytes: int = 1 << 20, max_per_sender: int = 4_096, **rules: Any) -> None:
         """Give each node a mempool from its next start on."""
         for node in self.nodes:
             node.mempool = MempoolRules(check, split, max_bytes, max_per_sender, evicts=True, **rules)

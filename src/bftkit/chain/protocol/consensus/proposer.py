@@ -225,6 +225,7 @@ class Proposer:
             tuple(entry.data for entry in offer.entries),
             pending,
             partial(state.is_certified, context.genesis),
+            ordering.leader == context.key,
         )
         requests = self._swaps.granted(state, ancestors)
         self._attempt = _Attempt(_place_of(proposals), draft, requests, offer, context.now)

@@ -425,7 +425,7 @@ class Intake:
         if self._ticked_version == pool.version and not self._rechecks and pool.stale(1, 1):
             self._rechecks, self._continued_in = self._rules.rechecks, pool.version
         self._ticked_version = pool.version
-        pool.end_holds(now)
+        pool.end_holds(now, needs_turn=self._rules.searches)
         return self._has_opened() or self._longest < before
 
     def remove(self, hashes: Iterable[bytes], reason: str) -> None:

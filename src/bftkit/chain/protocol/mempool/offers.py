@@ -57,6 +57,8 @@ class Offers:
 
     def __init__(self, context: Context, pool: Pool) -> None:
         self._context, self._pool = context, pool
+        self._searches = context.mempool is None or context.mempool.searches
+        """If False, the first payload ends a search, unless a call has failed."""
         self._window = ALL
         """The number of the best transactions in an offer: twice as many as `propose` has recently taken."""
         self._limit = ALL
@@ -89,7 +91,7 @@ class Offers:
             self._unswept, self._unserved = min(senders, self._unswept + due), min(senders, self._unserved + due)
             self._spare_until += elapsed_ms // (TURN_DIVISOR * max(1, self._pool.version - self._led[1]))
             self._led = now, self._pool.version
-        self._start(is_wary=not leads)
+        self._start(is_wary=self._searches and not leads)
 
     def _start(self, *, is_wary: bool) -> None:
         self._is_wary = is_wary
@@ -163,6 +165,9 @@ class Offers:
             if not self._calls:
                 self._is_wary, self._sweeps = True, False
         self._calls, self._last = self._calls + 1, offer
+        if offer.contents is not None and not (self._searches or self._is_wary):
+            self._window, self._is_slow, self._owes_turn = ALL, False, False  # forget what the last search has shown
+            return True
         try:
             self._make = self._search.send(offer)
         except StopIteration:

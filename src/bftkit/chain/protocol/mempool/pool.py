@@ -400,12 +400,12 @@ class Pool:
         if len(self._holds) > 4 * len(self._lanes):
             self._holds = sorted({each for each in self._holds if each[0] == each[2].held_until})
 
-    def end_holds(self, now: int) -> None:
-        """End the holds whose time is up."""
+    def end_holds(self, now: int, *, needs_turn: bool = True) -> None:
+        """End the holds whose time is up. With `needs_turn`, a lane that has failed still stays out of the best."""
         while self._holds and self._holds[0][0] <= now:
             until, _, lane = heappop(self._holds)
             if lane.held_until == until:
-                lane.held_until = None
+                lane.held_until, lane.problem = None, lane.problem if needs_turn else ""
                 self._place(lane)
 
     def forgive(self, lanes: Iterable[Lane] | None = None) -> None:
