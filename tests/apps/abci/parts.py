@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import anyio
 import httpx
@@ -16,6 +17,7 @@ import msgspec
 
 from bftkit import BftkitError, SigningKey
 from bftkit.apps.abci import Request, Response
+from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.client import frame, take_frame
 from bftkit.apps.abci.genesis import GenesisDocument, Rules
 from bftkit.apps.abci.home import AbciHome
@@ -28,6 +30,10 @@ from tests.ports import choose_ports
 _spec = importlib.util.spec_from_file_location("abci_app", ROOT / "examples/abci_app.py")
 example: Any = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(example)
+
+
+RESERVED_BYTES = 842
+"""The part of `block.max_bytes` that CometBFT does not offer to the transactions of a chain with one validator."""
 
 
 class Recorded(example.KeyValueStore):  # type: ignore[misc]
@@ -211,12 +217,14 @@ class Member:
 
 
 @asynccontextmanager
-async def members(directory: Path, count: int = 1, version: str = "0.38", *, empty_blocks: bool = False):
-    """Yield nodes that have not been started."""
+async def members(directory: Path, count: int = 1, version: str = "0.38", *, empty_blocks=False, first_block=False):
+    """Yield nodes that have not been started. Without `first_block`, even that block waits for a transaction."""
     homes = [Home(directory / f"node{index}") for index in range(count)]
     rules = Rules(empty_blocks=empty_blocks, block_interval_ms=20 * empty_blocks)
     create_nodes(homes, rules, version)
     async with AsyncExitStack() as stack:
+        if not first_block:  # otherwise the height of the first transaction would depend on the timing
+            stack.enter_context(patch.object(AbciApplication, "_is_first", lambda *_: False))
         limits = httpx.Limits(max_keepalive_connections=0)  # on a slow machine, the server may just be closing one
         http = httpx.AsyncClient(timeout=None, verify=False, trust_env=False, limits=limits)
         await stack.enter_async_context(http)

@@ -19,7 +19,7 @@ from bftkit.apps.abci.state import address_of
 from bftkit.apps.abci.store import Database
 from bftkit.chain import Evidence, ValidatorSet
 from bftkit.chain.protocol.block import vote_bytes
-from tests.apps.abci.parts import example, members, until
+from tests.apps.abci.parts import RESERVED_BYTES, example, members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -119,7 +119,7 @@ async def test_evidence_has_the_time_and_the_power_of_its_own_height(tmp_path, v
 async def test_parameters_limit_the_bytes_and_the_gas_of_a_block(tmp_path, version):
     async with members(tmp_path, version=version) as [node]:
         edits, released = node.application.edits, anyio.Event()
-        updates = {"consensus_param_updates": {"block": {"max_bytes": 20, "max_gas": 10}}}
+        updates = {"consensus_param_updates": {"block": {"max_bytes": RESERVED_BYTES + 20, "max_gas": 10}}}
         edits[closing_method(version)] = lambda _, fields: fields | updates
         edits["check_tx"] = lambda request, _: {"gas_wanted": int(request.tx.partition(b"=")[0])}
         await node.start()
@@ -148,7 +148,7 @@ async def test_parameters_limit_the_bytes_and_the_gas_of_a_block(tmp_path, versi
 
 async def test_empty_transactions_count_towards_the_size_of_a_block(tmp_path):
     async with members(tmp_path, version="0.34") as [node]:
-        node.edit_genesis(consensus_params={"block": {"max_bytes": "20", "max_gas": "-1"}})
+        node.edit_genesis(consensus_params={"block": {"max_bytes": str(RESERVED_BYTES + 20), "max_gas": "-1"}})
         await node.start()
         block, _ = await node.validator.block(await node.commit(b"a=1"))
         for count, is_valid in ((10, True), (11, False)):

@@ -1,6 +1,5 @@
 """Generated blocks, snapshots and RPC requests. Each test runs one node in a thread for all of its examples."""
 
-import dataclasses
 import io
 import json
 import warnings
@@ -24,7 +23,7 @@ from bftkit.apps.abci.rpc.methods import PARAMETERS
 from bftkit.apps.abci.snapshots import Manifest
 from bftkit.apps.abci.store import Database
 from bftkit.chain import ProposalContext
-from tests.apps.abci.parts import members
+from tests.apps.abci.parts import RESERVED_BYTES, members
 
 pytestmark = [pytest.mark.network, pytest.mark.full]
 
@@ -83,7 +82,7 @@ def blocks(draw):
 async def check_block(node, transactions, max_bytes, added):
     application, (block, certificate) = node.calls.validate.__self__, await node.validator.block(2)
     application.known = replace(
-        application.known, parameters=replace(application.known.parameters, max_bytes=max_bytes)
+        application.known, parameters=replace(application.known.parameters, max_bytes=RESERVED_BYTES + max_bytes)
     )
     node.application.edits = {
         "check_tx": lambda *_: {},
@@ -95,16 +94,12 @@ async def check_block(node, transactions, max_bytes, added):
     is_valid = len(payload := payload_of(transactions)) <= max_bytes and len(transactions) <= MAX_COUNT
     assert await application.validate(replace(block, payload=payload), ()) == is_valid
 
-    application._prepared = None  # each example has another application and other parameters at the same height
     expected = fitting(transactions[:MAX_COUNT], max_bytes)
     if application.version == "0.38":
         expected = fitting([*expected, *added], max_bytes)[:MAX_COUNT]
     context = ProposalContext(3, block.time_ms, block.proposer, certificate, (), 1 << 20, True, tuple(transactions))
     try:
         assert (await application.propose(context) or b"") == payload_of(expected)
-        await application.propose(dataclasses.replace(context, time_ms=context.time_ms ^ 1))
-        if application.version == "0.38":  # an answer is reused only for the same millisecond
-            assert node.application.calls("prepare_proposal")[-1].time.nanos // 10**6 == (context.time_ms ^ 1) % 1_000
     except ApplicationError as error:
         raise AssertionError(f"the proposer stops although its application is correct: {error}") from None
 

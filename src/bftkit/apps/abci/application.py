@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress
+from operator import attrgetter
 
 import anyio
 from google.protobuf.message import DecodeError
@@ -33,6 +34,8 @@ class Transaction:
     data: bytes
     gas_wanted: int | None = None
     """What the first `CheckTx` has returned, or None before it."""
+    omissions: int = 0
+    """How often it was in a full block of which `PrepareProposal` has kept nothing."""
 
 
 @dataclass(slots=True)
@@ -87,7 +90,7 @@ class AbciApplication:
         # CheckTx rebuilds its state after each Commit, so it must see all transactions again, in order. That state
         # counts each accepted transaction, so a full pool must refuse one before CheckTx.
         self.mempool: Mempool[Transaction] = Mempool(
-            Transaction, split=_split, admit_many=self._check, rechecks=1 << 30, evicts=False
+            Transaction, split=_split, admit_many=self._check, rechecks=1 << 30, evicts=False, searches=False
         )
         self.submissions: dict[bytes, Submission] = {}
         """The transactions whose responses are wanted."""
@@ -96,9 +99,9 @@ class AbciApplication:
         """The state after the last committed block, or None before the handshake or the end of state sync."""
         self.decided_height: int = 0
         """The height of the last block whose execution has begun in this run."""
-        self._stored_height = self._retain_height = 0
-        self._prepared: tuple[object, list[bytes]] | None = None
-        """What `PrepareProposal` was last asked, and its answer."""
+        self.stored_height: int = 0
+        """The last block that had results at the start. The application executes those up to it again."""
+        self._retain_height = 0
         self.is_stopping: anyio.Event = anyio.Event()
         """Ends the call that waits at the halt height. The validator's stop would otherwise wait for it."""
         self.ignores_unsupported: bool = False
@@ -119,7 +122,7 @@ class AbciApplication:
         if chain.restarts and self.known.height == chain.initial_height - 1:
             self.known = self.known.restarted(chain)
         stored = await self._store.run(Database.height)
-        self._stored_height = stored or 0
+        self.stored_height = stored or 0
         self._log_warnings()
         return self.known.executed()
 
@@ -138,12 +141,15 @@ class AbciApplication:
                 return f"{feature} are not supported, but block {height} needs them"
         return None
 
-    async def _stop_at_halt_height(self) -> None:
-        """Never return after the halt height or at an obstacle, so that no later block is accepted or executed."""
+    def _must_halt(self) -> bool:
         is_halted = 0 < self._halt_height <= self._state.height
         if not is_halted and self.obstacle():
             self.is_blocked.set()
-        if is_halted or self.is_blocked.is_set():
+        return is_halted or self.is_blocked.is_set()
+
+    async def _stop_at_halt_height(self) -> None:
+        """Never return after the halt height or at an obstacle, so that no later block is accepted or executed."""
+        if self._must_halt():
             await self.is_stopping.wait()
             raise NotReady("the node has stopped at its halt height")
 
@@ -151,7 +157,7 @@ class AbciApplication:
 
     async def _check(self, transactions: list[Transaction]) -> list[TransactionRejected | None]:
         # CheckTx may change the application's state, so a transaction that cannot fit does not get that far.
-        limit = self._state.parameters.max_transaction_bytes
+        limit = self._state.max_transaction_bytes
         fits = [self._fits([each.data]) for each in transactions]
         fitting = compress(transactions, fits)
         requests = [Request(check_tx={"tx": each.data, "type": int(each.gas_wanted is not None)}) for each in fitting]
@@ -178,40 +184,51 @@ class AbciApplication:
             return TransactionRejected(f"it wants {result.gas_wanted} gas, but a block has {parameters.max_gas}")
         return None
 
-    async def _reap(self, pending: Sequence[bytes]) -> list[bytes]:
-        """Take the first transactions that fit into a block's bytes and gas."""
-        parameters, taken = self._state.parameters, list[bytes]()
-        room, gas = parameters.max_transaction_bytes, parameters.max_gas
-        for transaction in await self.mempool.check(pending[:MAX_BLOCK_TRANSACTIONS]):
+    async def _reap(self, pending: Sequence[bytes]) -> list[Transaction]:
+        """Take the first transactions that fit into a block's bytes and gas. Those that have blocked others go last."""
+        parameters, taken = self._state.parameters, list[Transaction]()
+        room, gas = self._state.max_transaction_bytes, parameters.max_gas
+        for transaction in sorted(await self.mempool.check(pending), key=attrgetter("omissions"))[
+            :MAX_BLOCK_TRANSACTIONS
+        ]:
             room, gas = room - _size_of([transaction.data]), gas - (transaction.gas_wanted or 0)
             if room < 0 or gas < 0 <= parameters.max_gas:
                 break
-            taken.append(transaction.data)
+            taken.append(transaction)
         return taken
 
     # --- Consensus ---------------------------------------------------------------------------------------------------
 
     def _fits(self, transactions: Sequence[bytes]) -> bool:
-        limit = self._state.parameters.max_transaction_bytes
+        limit = self._state.max_transaction_bytes
         return len(transactions) <= MAX_BLOCK_TRANSACTIONS and _size_of(transactions) <= limit
 
     async def propose(self, context: ProposalContext) -> bytes | None:
         """Take transactions from the mempool, and in 0.38 let `PrepareProposal` change them.
 
+        As in CometBFT, a block is due while the pool has any transaction, even one that the application omits. So a
+        validator that does not lead need not ask its application.
+
         The validator may cancel this call at any point. The connection then still reads the response, and drops it.
         """
-        await self._stop_at_halt_height()
-        transactions = await self._reap(context.transactions)
-        if self.version == "0.38" and (transactions or context.required):
-            # If the gas is used up, many offers for one block differ only in transactions that do not fit.
-            question = context.height, context.time_ms, context.last_certificate, context.evidence, transactions
-            if self._prepared is None or self._prepared[0] != question:
-                self._prepared = question, await self._prepare(context, transactions)
-            transactions = self._prepared[1]
-        return Transactions(txs=transactions).SerializeToString() if transactions else None
+        if self._must_halt() or not (context.required or context.transactions or self._is_first(context)):
+            return None
+        reaped = await self._reap(context.transactions)
+        transactions = [each.data for each in reaped]
+        if self.version == "0.38" and context.leads:
+            offered, transactions = transactions, await self._prepare(context, transactions)
+            if len(offered) < len(context.transactions) and set(transactions).isdisjoint(offered):
+                for each in reaped:
+                    each.omissions += 1
+        payload: bytes = Transactions(txs=transactions).SerializeToString()
+        return payload
+
+    def _is_first(self, context: ProposalContext) -> bool:
+        """Return whether this is the chain's first block, before which the Cosmos SDK answers no query."""
+        return context.height == self.genesis.initial_height
 
     async def _prepare(self, context: ProposalContext, transactions: list[bytes]) -> list[bytes]:
-        limit = self._state.parameters.max_transaction_bytes
+        limit = self._state.max_transaction_bytes
         response = await self.connections.consensus.call(
             "prepare_proposal",
             max_tx_bytes=limit,
@@ -259,7 +276,7 @@ class AbciApplication:
         execute = self._finalize_block if self.version == "0.38" else self._deliver_block
         app_hash, execution = await execute(block, transactions)
         state = before.after(app_hash, execution.results, execution.closing, self.chain.excluded)
-        earlier = await self._store.run(Database.state, block.height) if block.height <= self._stored_height else None
+        earlier = await self._store.run(Database.state, block.height) if block.height <= self.stored_height else None
         if earlier is None:
             await self._store.run(Database.append, state, block.header, execution, self._retain_height)
         else:

@@ -8,7 +8,7 @@ from bftkit import ApplicationError, ConfigurationError, StateDiverged
 from bftkit.apps.abci.client import Connections, Version
 from bftkit.apps.abci.genesis import GenesisDocument
 from bftkit.apps.abci.hashes import EMPTY_HASH
-from bftkit.apps.abci.messages import BLOCK_VERSION, P2P_VERSION, Message, time_of
+from bftkit.apps.abci.messages import BLOCK_VERSION, P2P_VERSION, Message, Response, time_of
 from bftkit.apps.abci.state import State, in_order, updated_validators
 from bftkit.apps.abci.store import Database
 from bftkit.chain import Genesis
@@ -60,7 +60,11 @@ async def shake_hands(
                     f"state, or start from a snapshot after {RESET_HINT}"
                 )
             _logger.info("the application has no state, so the blocks up to %d are executed again", stored)
-        return await _initialize(connections, genesis, chain, store, info.app_version, earlier)
+        response = await _init_chain(connections, version, genesis)
+        return await _initialize(response, genesis, chain, store, info.app_version, earlier)
+    if stored is None and (height + 1, app_hash) == (genesis.initial_height, genesis.app_hash):
+        # The genesis continues from the state that the application has kept, so CometBFT omits InitChain too.
+        return await _initialize(Response().init_chain, genesis, chain, store, info.app_version, None)
     state = await store.run(Database.state, height)
     if state is None or stored is None:
         known = "no data" if stored is None else f"no results for it; its last height is {stored}"
@@ -83,24 +87,29 @@ async def shake_hands(
     return state
 
 
+async def _init_chain(connections: Connections, version: Version, genesis: GenesisDocument) -> Message:
+    listed = in_order(genesis.validators) if genesis.validators else ()
+    # Tendermint 0.34 leaves out the version. CometBFT sends every group, even if it is empty.
+    groups = {"version": None, "abci": None} if version == "0.34" else {}
+    return await connections.consensus.call(
+        "init_chain",
+        time=time_of(genesis.time_ns),
+        chain_id=genesis.chain_id,
+        consensus_params=genesis.parameters.fields() | groups,
+        validators=[{"pub_key": {"ed25519": key}, "power": power} for key, _, power in listed],
+        app_state_bytes=genesis.app_state,
+        initial_height=genesis.initial_height,
+    )
+
+
 async def _initialize(
-    connections: Connections,
+    response: Message,
     genesis: GenesisDocument,
     chain: Genesis | None,
     store: Database,
     app_version: int,
     earlier: State | None,
 ) -> State:
-    listed = in_order(genesis.validators) if genesis.validators else ()
-    response = await connections.consensus.call(
-        "init_chain",
-        time=time_of(genesis.time_ns),
-        chain_id=genesis.chain_id,
-        consensus_params=genesis.parameters.fields(),
-        validators=[{"pub_key": {"ed25519": key}, "power": power} for key, _, power in listed],
-        app_state_bytes=genesis.app_state,
-        initial_height=genesis.initial_height,
-    )
     try:
         parameters = genesis.parameters.updated(response.consensus_params)
         chosen = updated_validators({}, response.validators) if response.validators else None

@@ -26,6 +26,8 @@ EVIDENCE_MAX_AGE = 100
 
 _INT64 = range(-(2**63), 2**63)
 _KEY_BYTES, _SECP256K1_BYTES = 32, 33
+_HEADER_BYTES, _VOTE_BYTES = 731, 111
+"""What CometBFT reserves of `block.max_bytes` for all but the transactions: once, and for each validator."""
 _Stakes = tuple[tuple[bytes, int], ...]
 _logger = logging.getLogger("bftkit.abci")
 
@@ -41,11 +43,6 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
     pub_key_types: tuple[str, ...] = ("ed25519",)
     app_version: int = 0
     vote_extensions_enable_height: int = 0
-
-    @property
-    def max_transaction_bytes(self) -> int:
-        """The size that a block's transactions may have, each with its tag and length."""
-        return MAX_BLOCK_BYTES if self.max_bytes == -1 else min(self.max_bytes, MAX_BLOCK_BYTES)
 
     def updated(self, updates: Message) -> "Parameters":
         """Replace each group of parameters that a `ConsensusParams` message has.
@@ -137,6 +134,13 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         if set(self.parameters.pub_key_types) - {"ed25519"}:
             found.append("validators without an ed25519 key are not supported, but pub_key_types allows them")
         return found
+
+    @property
+    def max_transaction_bytes(self) -> int:
+        """The size that the next block's transactions may have, each with its tag and length."""
+        if (max_bytes := self.parameters.max_bytes) == -1:
+            return MAX_BLOCK_BYTES
+        return min(max(0, max_bytes - _HEADER_BYTES - _VOTE_BYTES * len(self.validators.keys)), MAX_BLOCK_BYTES)
 
     def commitment(self) -> bytes:
         """Return the chain's app hash, which also certifies the parameters and results. An empty block keeps it.

@@ -168,7 +168,7 @@ class ChainWorld:
     def use_mempools(self, max_bytes: int = 1 << 20, max_per_sender: int = 4_096, **rules: Any) -> None:
         """Give each node a mempool from its next start on."""
         for node in self.nodes:
-            node.mempool = MempoolRules(check, split, max_bytes, max_per_sender, evicts=True, **rules)
+            node.mempool = MempoolRules(check, split, max_bytes, max_per_sender, **rules)
 
     def join(self, instance: int, back: int = SNAPSHOT_INTERVAL) -> ChainNode:
         """Start a node, again if it is running, and let it trust the header `back` blocks before the last."""

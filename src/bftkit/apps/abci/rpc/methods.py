@@ -127,6 +127,11 @@ class Methods:
             raise RpcError("the node is restoring a snapshot")
         return known
 
+    def _check_queries(self) -> None:
+        """Raise RpcError unless the application has a verified state, which is not older than a client has seen."""
+        if self._verified_state().height < self._application.stored_height:
+            raise RpcError("the application is executing stored blocks again")
+
     def _checked(self, height: int | None, ahead: int = 0) -> int:
         """Return the requested height, or else the latest, which may be `ahead` of the last block."""
         latest, lowest = self._verified_state().height + ahead, self.validator.status().first_block
@@ -254,7 +259,7 @@ class Methods:
 
     async def abci_info(self) -> Document:
         """Call `Info`."""
-        self._verified_state()
+        self._check_queries()
         with anyio.move_on_after(TIMEOUT_S):
             info = await ask_info(self._application.connections, self.version)
             fields = {
@@ -269,7 +274,7 @@ class Methods:
 
     async def abci_query(self, path: str = "", data: bytes = b"", height: int = 0, prove: bool = False) -> Document:
         """Call `Query`."""
-        self._verified_state()
+        self._check_queries()
         with anyio.move_on_after(TIMEOUT_S):
             connection = self._application.connections.query
             response = await connection.call("query", path=path, data=data, height=height, prove=prove)
