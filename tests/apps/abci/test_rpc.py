@@ -3,6 +3,7 @@
 import json
 import socket
 import threading
+from base64 import b64decode
 from contextlib import ExitStack
 from hashlib import sha256
 
@@ -12,7 +13,8 @@ from hypothesis import given, strategies as st
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
-from bftkit.apps.abci.home import host_and_port
+from bftkit import ConfigurationError
+from bftkit.apps.abci.home import Settings, host_and_port
 from bftkit.apps.abci.rpc import connections, documents
 from bftkit.apps.abci.rpc.arguments import RpcError
 from bftkit.apps.abci.rpc.methods import PARAMETERS
@@ -71,10 +73,8 @@ async def test_a_refusal_is_a_result_and_a_duplicate_is_an_error(node):
 
 
 async def test_what_is_not_supported_says_so(node):
-    calls = [("commit", {}), ("tx", {"prove": True}), ("tx_search", {"query": "tx.height=1", "prove": True})]
-    for method, params in calls:
-        assert "light clients and IBC are not supported" in (await node.reply(method, **params))["error"]["data"]
-    assert "only conditions such as" in (await node.reply("tx_search", query="a.b CONTAINS 'c'"))["error"]["data"]
+    assert "light clients and IBC are not supported" in (await node.reply("commit"))["error"]["data"]
+    assert "failed to parse query" in (await node.reply("tx_search", query="a.b=1 OR a.b=2"))["error"]["data"]
     assert "needs the WebSocket" in (await node.reply("subscribe"))["error"]["data"]
 
 
@@ -89,6 +89,7 @@ async def test_no_argument_breaks_a_method(node):
             await node.commit(b"a=1")
     for body, code in ((b"{", -32700), (b"[]", -32600), (b"1", -32600), (b"[" * 99_999, -32600), (b"\xff", -32700)):
         assert (await node._http.post(node.url, content=body)).json()["error"]["code"] == code
+    assert (await node._http.post(node.url, content=b"{")).status_code == 500
     assert (await node._http.post(node.url, content=bytes(MAX_REQUEST_BYTES + 1))).status_code == 400
 
 
@@ -104,7 +105,7 @@ async def test_a_search_combines_conditions_and_has_pages(node):
     assert await heights("set.key = 'a' AND tx.height > 1 AND tx.height<=5") == (1, [5])
     assert await heights("set.key='a'", order_by="desc", per_page="2", page="2") == (3, [1])
     assert await heights(f"tx.hash='{sha256(b'b=1').hexdigest()}'") == await heights("tx.height=3") == (1, [3])
-    assert await heights("set.key='a' AND set.key='b'") == await heights("tx.hash='x'") == (0, [])
+    assert await heights("set.key='a' AND set.key='b'") == await heights("tx.hash='00'") == (0, [])
     assert "within [1, 1] range" in (await node.reply("tx_search", query="tx.height=3", page=2))["error"]["data"]
     node.application.edits["finalize_block"] = lambda request, fields: (
         fields
@@ -122,7 +123,8 @@ async def test_every_search_has_a_deadline(node, monkeypatch):
     node.application.edits["prepare_proposal"] = lambda request, _: {"txs": list(request.txs) * 5_000}
     await node.commit(b"a=1")
     monkeypatch.setattr("bftkit.apps.abci.store.READ_TIMEOUT_S", -1)
-    for method, params in (("tx", {"hash": sha256(b"a=1").digest()}), ("tx_search", {"query": "set.key='a'"})):
+    searches = [("tx_search", {"query": query}) for query in ("set.key='a'", "set.key CONTAINS 'b'")]
+    for method, params in (("tx", {"hash": sha256(b"a=1").digest()}), *searches):
         assert "the search takes too long" in (await node.reply(method, **params))["error"]["data"]
 
 
@@ -158,11 +160,13 @@ async def test_subscriptions(node):
         wanted = "tm.event='Tx' AND set.key='b'"
         assert (await call("subscribe", wanted))["result"] == {}
         assert (await call("subscribe", wanted))["error"]["data"] == "already subscribed"
-        assert "only the events" in (await call("subscribe", "tm.event='Vote'"))["error"]["data"]
+        assert "no events of CometBFT's rounds" in (await call("subscribe", "tm.event='Vote'"))["error"]["data"]
         await node.commit(b"a=1"), await node.commit(b"b=1")
         event = json.loads(await websocket.recv())
         assert (event["id"], event["result"]["events"]["tx.height"]) == (wanted, ["3"])
-        assert (await call("unsubscribe", wanted))["result"] == {}
+        assert event["result"]["data"]["value"]["TxResult"].keys() == {"height", "tx", "result"}
+        assert "code" not in event["result"]["data"]["value"]["TxResult"]["result"]
+        assert (await call("unsubscribe", wanted.replace("=", " = ")))["result"] == {}
         await node.commit(b"b=2")
         replies = [await call("subscribe", f"tx.height={number}") for number in range(MAX_SUBSCRIPTIONS + 1)]
         assert ["result" in each for each in replies] == [True] * MAX_SUBSCRIPTIONS + [False]
@@ -278,10 +282,104 @@ async def test_results_are_not_described_on_the_event_loop(node, monkeypatch):
     assert threading.current_thread() not in threads
 
 
-@given(st.lists(st.sampled_from(["tx.height", "a.b", "=", "<", ">=", "'", "'x'", "5", " ", " AND "])).map("".join))
+async def test_a_subscription_that_takes_too_long_ends_with_an_error_under_its_identifier(node, monkeypatch):
+    monkeypatch.setattr("bftkit.apps.abci.rpc.subscriptions.MATCHING_S", -1)
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        await websocket.send(json.dumps({"id": 7, "method": "subscribe", "params": ["set.key>1"]}))
+        await websocket.recv()
+        await node.commit(b"a=1")
+        reply = json.loads(await websocket.recv())
+    assert reply["id"] == 7, "the Go client drops a reply without a number"
+    assert "takes too long" in reply["error"]["data"]
+
+
+async def test_a_block_has_cometbfts_events_in_its_order(node):
+    update = {"pub_key": {"ed25519": node.validator.public_key}, "power": 11}
+    own = {"events": [{"type": b"mint", "attributes": [{"key": b"amount", "value": b"5"}]}]}
+    node.application.edits["finalize_block"] = lambda _, fields: fields | own | {"validator_updates": [update]}
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        await websocket.send(json.dumps({"id": 1, "method": "subscribe", "params": ["tm.event EXISTS"]}))
+        await websocket.recv()
+        await node.commit(b"a=1")
+        events = [json.loads(await websocket.recv())["result"] for _ in range(5)]
+    assert [(*each["events"]["tm.event"], "mint.amount" in each["events"]) for each in events] == [
+        ("NewBlock", True),
+        ("NewBlockHeader", False),
+        ("NewBlockEvents", True),
+        ("Tx", False),
+        ("ValidatorSetUpdates", False),
+    ]
+    assert events[2]["data"]["value"]["num_txs"] == "1"
+    assert events[4]["data"]["value"]["validator_updates"][0]["voting_power"] == "11"
+
+
+async def test_the_consensus_state_has_the_next_height_and_its_leader(node):
+    height = await node.commit(b"a=1")
+    state = (await node.rpc("consensus_state"))["round_state"]
+    address = (await node.rpc("status"))["validator_info"]["address"]
+    assert state["height/round/step"] == f"{height + 2}/0/1"
+    assert state["start_time"] == (await node.rpc("header"))["header"]["time"]
+    assert (state["proposer"], state["bftkit"]["voting"]) == ({"address": address, "index": 0}, [address])
+
+
+async def test_a_large_genesis_comes_in_chunks(node, monkeypatch):
+    whole = (await node.rpc("genesis"))["genesis"]
+    monkeypatch.setattr("bftkit.apps.abci.rpc.methods.GENESIS_CHUNK_BYTES", 300)
+    assert "genesis_chunked" in (await node.reply("genesis"))["error"]["data"]
+    total = int((await node.rpc("genesis_chunked"))["total"])
+    chunks = [b64decode((await node.rpc("genesis_chunked", chunk=number))["data"]) for number in range(total)]
+    assert json.loads(b"".join(chunks)) == whole
+    assert "is invalid" in (await node.reply("genesis_chunked", chunk=total))["error"]["data"]
+
+
+@pytest.mark.parametrize(
+    ("origins", "allowed"),
+    [([], [None, None]), (["*"], ["*", "*"]), (["https://*.example.com"], ["https://app.example.com", None])],
+)
+async def test_only_listed_origins_may_read_replies(tmp_path, origins, allowed):
+    async with members(tmp_path) as [node]:
+        node.edit_config("[application]", f"[application]\ncors_origins = {json.dumps(origins)}")
+        await node.start()
+        preflight = {"access-control-request-method": "POST", "access-control-request-headers": "content-type"}
+        for origin, expected in zip(
+            ("https://app.example.com", "https://a.example.com.evil.org"), allowed, strict=True
+        ):
+            for method, headers in (("GET", {}), ("OPTIONS", preflight)):
+                response = await node._http.request(method, node.url, headers={"origin": origin, **headers})
+                assert response.headers.get("access-control-allow-origin") == expected
+                assert response.is_success or expected is None
+
+
+@pytest.mark.parametrize("origins", ["*", ["example.com"], ["https://example.com/"], ["https://*.*.com"]])
+def test_an_origin_that_no_browser_sends_is_refused(origins):
+    with pytest.raises(ConfigurationError, match="cors_origins"):
+        Settings.of({"abci": "tcp://127.0.0.1:1", "cors_origins": origins})
+
+
+_WORDS = [
+    "tx.height",
+    "a.b",
+    "=",
+    "<",
+    ">=",
+    "'",
+    "'x'",
+    "5",
+    ".",
+    " ",
+    " AND ",
+    " EXISTS",
+    " CONTAINS ",
+    "DATE 2020-01-0",
+]
+
+
+@given(st.lists(st.sampled_from(_WORDS)).map("".join))
 def test_a_query_is_parsed_or_refused(written):
     try:
         query = Query.parse(written)
     except RpcError:
         return
-    assert query.equal or query.heights is not None
+    assert query.conditions
+    query.matches({"a.b": ["5", "x"], "tx.height": ["1"]})
+    query.search("tx.height", range(9), "0.38")

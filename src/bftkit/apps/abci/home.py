@@ -1,5 +1,6 @@
 """What an ABCI node reads from its home directory, and what operators do with it while the node is stopped."""
 
+import re
 import shlex
 import shutil
 import tomllib
@@ -27,6 +28,8 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     abci_version: Version = "0.38"
     rpc: str = ""
     """The address of the RPC server, or an empty string for none."""
+    cors_origins: tuple[str, ...] = ()
+    """The sites whose pages may read the RPC's replies. Each may have one "*", which stands for any text."""
     command: str | list[str] = ""
     """The program that `bftkit up` starts. "{address}" and "{port}" in it stand for the application's."""
     halt_height: Annotated[int, msgspec.Meta(ge=0)] = 0
@@ -38,6 +41,9 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         self.arguments()
         if self.rpc:
             host_and_port(self.rpc)
+        for origin in self.cors_origins:
+            if origin.count("*") > 1 or not re.fullmatch(r"\*|[a-z][a-z0-9+.-]*://[^\s/]+", origin):
+                raise ValueError(f'cors_origins has {origin!r}, which is not "*" or like "https://app.example.com"')
 
     @classmethod
     def of(cls, table: Mapping[str, Any]) -> "Settings":

@@ -100,7 +100,7 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                         tasks.start_soon(_stop_at_unsupported, application, config)
                         if settings.rpc:
                             listener = listening.enter_context(listen(*host_and_port(settings.rpc)))
-                            tasks.start_soon(serve, methods, listener)
+                            tasks.start_soon(serve, methods, listener, settings.cors_origins)
                             _logger.info("the RPC listens on %s", settings.rpc)
                         yield validator
                         tasks.cancel_scope.cancel()

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from hashlib import sha256
+from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -16,6 +17,7 @@ import anyio
 import msgspec
 
 from bftkit import StorageError
+from bftkit.apps.abci.hashes import MerkleTree
 from bftkit.apps.abci.messages import Message, ResponseBeginBlock, ResponseEndBlock, TxResult
 from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, Parameters, State
 from bftkit.chain import Header, ValidatorSet
@@ -35,6 +37,15 @@ MAX_LOG_BYTES = 32 << 20
 READ_TIMEOUT_S = 2.0
 """The time after which a client's search is interrupted."""
 
+MAX_INDEXED_BYTES = 2_048
+"""The length at which the index cuts off keys and values. No query is long enough to equal one that was cut off."""
+
+_FEW_HEIGHTS = 1_000
+"""Number of heights up to which a search reads all their attributes, instead of all values of a key."""
+
+_BLOCK, _BLOCK_HASH = -1, b"'hash"
+"""The position of a block's own attributes, and the key of its hash, which neither an event nor a query can name."""
+
 _TABLES = """
 CREATE TABLE IF NOT EXISTS properties (name TEXT PRIMARY KEY, value);
 CREATE TABLE IF NOT EXISTS blocks (height INTEGER PRIMARY KEY, header BLOB, state BLOB, opening BLOB, closing BLOB);
@@ -43,7 +54,8 @@ CREATE TABLE IF NOT EXISTS transactions (
     height INTEGER, position INTEGER, hash BLOB, code INTEGER, data BLOB, result BLOB, PRIMARY KEY (height, position));
 CREATE INDEX IF NOT EXISTS transactions_by_hash ON transactions (hash);
 CREATE TABLE IF NOT EXISTS attributes (
-    name BLOB, height INTEGER, position INTEGER, PRIMARY KEY (name, height, position)) WITHOUT ROWID;
+    key BLOB, value BLOB, height INTEGER, position INTEGER, event INTEGER,
+    PRIMARY KEY (key, value, height, position, event)) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS attributes_by_height ON attributes (height);
 """
 """A row of `validators` applies from its height until the next row's."""
@@ -63,6 +75,15 @@ class Execution(NamedTuple):
     """The response to `EndBlock`, or the same fields of the response to `FinalizeBlock`."""
 
 
+class Proof(NamedTuple):
+    """The path from a transaction to its block's `data_hash`."""
+
+    root: bytes
+    total: int
+    leaf_hash: bytes
+    aunts: list[bytes]
+
+
 class Located(NamedTuple):
     """An executed transaction."""
 
@@ -70,11 +91,34 @@ class Located(NamedTuple):
     position: int
     data: bytes
     result: Message
+    proof: Proof | None = None
 
 
-def attribute_name(key: bytes, value: bytes) -> bytes:
-    """Return the index's entry for an attribute, such as b"transfer.sender", with a value."""
-    return sha256(len(key).to_bytes(4) + key + value).digest()
+class Search(NamedTuple):
+    """The conditions on a transaction or a block."""
+
+    heights: range
+    tests: Sequence[tuple[bytes, bytes | Callable[[bytes], bool]]]
+    """Keys such as b"transfer.sender", each with its value or with a test of its value."""
+    in_one_event: bool
+    """Whether a single event must pass all tests."""
+
+
+def _attributes(header: Header, execution: Execution) -> Iterator[tuple[bytes, bytes, int, int, int]]:
+    """Yield a block's rows of the index."""
+    height, own = header.height, [*execution.opening.events, *execution.closing.events]
+    yield _BLOCK_HASH, header.hash, height, _BLOCK, 0
+    for position, events in enumerate([own, *(result.events for result in execution.results)], _BLOCK):
+        for number, event in enumerate(events):
+            for each in event.attributes if (kind := event.type) else ():
+                if each.index and (key := each.key):
+                    yield (
+                        (kind + b"." + key)[:MAX_INDEXED_BYTES],
+                        each.value[:MAX_INDEXED_BYTES],
+                        height,
+                        position,
+                        number,
+                    )
 
 
 def _stored(response: Message) -> bytes | None:
@@ -216,13 +260,6 @@ class Database:
             (height, position, sha256(data).digest(), result.code, data, _stored_result(result))
             for position, (data, result) in enumerate(zip(transactions, results, strict=True))
         )
-        attributes = (
-            (attribute_name(event.type + b"." + attribute.key, attribute.value), height, position)
-            for position, result in enumerate(results)
-            for event in result.events
-            for attribute in event.attributes
-            if attribute.index
-        )
         with self._errors(), self._connection:
             if retain_height:
                 self._set("retained", max(self._retained(), retain_height - 1 - EVIDENCE_MAX_AGE))
@@ -238,7 +275,9 @@ class Database:
                 if self._stakes_at(at) != (stakes := _encode(validators)):
                     self._rows("REPLACE INTO validators VALUES (?, ?)", at, stakes)
             self._connection.executemany("INSERT INTO transactions VALUES (?, ?, ?, ?, ?, ?)", rows)
-            self._connection.executemany("INSERT OR IGNORE INTO attributes VALUES (?, ?, ?)", attributes)
+            self._connection.executemany(
+                "INSERT OR IGNORE INTO attributes VALUES (?, ?, ?, ?, ?)", _attributes(header, execution)
+            )
             self._set("height", height)
 
     def _retained(self) -> int:
@@ -357,21 +396,77 @@ class Database:
         return self._located(found[0][0]) if found else None
 
     def _located(self, row: int) -> Located:
-        [(*place, result)] = self._rows("SELECT height, position, data, result FROM transactions WHERE rowid = ?", row)
-        return Located._make((*place, TxResult.FromString(result)))
+        [(height, position, data, result)] = self._rows(
+            "SELECT height, position, data, result FROM transactions WHERE rowid = ?", row
+        )
+        return Located(height, position, data, TxResult.FromString(result))
 
-    def search(
-        self, heights: range, hashes: Sequence[bytes], names: Sequence[bytes], page: range, descending: bool, room: int
-    ) -> tuple[int, list[Located]]:
+    def proved(self, transactions: Iterable[Located]) -> list[Located]:
+        """Add a proof to each transaction whose block is still stored.
+
+        Raises:
+            TimeoutError: The blocks have too many transactions.
+        """
+        proved = []
+        with self._deadline():
+            for height, group in groupby(transactions, lambda each: each.height):
+                rows = self._rows("SELECT hash FROM transactions WHERE height = ? ORDER BY position", height)
+                tree = MerkleTree(digest for (digest,) in rows)
+                for each in group:
+                    index = each.position
+                    proof = Proof(tree.root, len(rows), tree.leaf_hashes[index], tree.aunts(index)) if rows else None
+                    proved.append(each._replace(proof=proof))
+        return proved
+
+    def block_height(self, block_hash: bytes) -> int | None:
+        """Find a block by its hash."""
+        height: int | None = self._value(
+            "SELECT height FROM attributes WHERE key = ? AND value = ?", _BLOCK_HASH, block_hash
+        )
+        return height
+
+    def _condition(self, search: Search, *, of_blocks: bool) -> tuple[str, list[object]]:
+        """Translate a search into a condition on the rows of `blocks` or `transactions`, with its values."""
+        bounds, tests = [search.heights.start, search.heights.stop], dict[int, Callable[[bytes], bool]]()
+        selections, values = [], list[object]()
+        place = "height" if of_blocks else "height, position"
+        for number, (key, test) in enumerate(search.tests):
+            if isinstance(test, bytes):
+                rows = "attributes WHERE key = ? AND value = ?"
+            else:
+                index = "INDEXED BY attributes_by_height" if len(search.heights) <= _FEW_HEIGHTS else ""
+                rows, tests[number] = f"attributes {index} WHERE key = ? AND holds(?, value)", test
+            selections.append(
+                f"SELECT {place}{', event' * search.in_one_event} FROM {rows} "
+                f"AND height >= ? AND height < ? AND position {'=' if of_blocks else '>'} {_BLOCK}"
+            )
+            values += key, number if number in tests else test, *bounds
+        if not selections:
+            return "height >= ? AND height < ?", [*bounds]
+        self._connection.create_function("holds", 2, lambda number, value: tests[number](value))
+        return f"({place}) IN (SELECT {place} FROM ({' INTERSECT '.join(selections)}))", values
+
+    def search_blocks(self, search: Search, page: range, descending: bool) -> tuple[int, list[int]]:
+        """Count the blocks that meet all conditions, and return the heights on one page.
+
+        Raises:
+            TimeoutError: The search takes too long.
+        """
+        where, values = self._condition(search, of_blocks=True)
+        with self._deadline():
+            total = self._value(f"SELECT count(*) FROM blocks WHERE {where}", *values)
+            selection = f"SELECT height FROM blocks WHERE {where} ORDER BY height {'DESC' * descending}"
+            rows = self._rows(f"{selection} LIMIT ? OFFSET ?", *values, len(page), page.start)
+        return total, [height for (height,) in rows]
+
+    def search(self, search: Search, page: range, descending: bool, room: int) -> tuple[int, list[Located]]:
         """Count the transactions that meet all conditions, and return one page of them.
 
         Raises:
             TimeoutError: The search takes too long.
             OverflowError: The page has more than `room` bytes.
         """
-        conditions = ["height >= ?", "height < ?", *["hash = ?"] * len(hashes)]
-        conditions += ["(height, position) IN (SELECT height, position FROM attributes WHERE name = ?)"] * len(names)
-        where, values = " AND ".join(conditions), (heights.start, heights.stop, *hashes, *names)
+        where, values = self._condition(search, of_blocks=False)
         order = "height DESC, position DESC" if descending else "height, position"
         with self._deadline():
             total = self._value(f"SELECT count(*) FROM transactions WHERE {where}", *values)

@@ -107,7 +107,7 @@ def application_options(function: F) -> F:
             "--abci",
             is_flag=True,
             help="Run an ABCI application. Its settings are abci (its address, by default the node's third port), "
-            "abci_version, rpc, command and genesis_json.",
+            "abci_version, rpc, cors_origins, command and genesis_json.",
         ),
         click.option("--embedded", is_flag=True, help="Name no application, because your own program starts the node."),
         click.option(

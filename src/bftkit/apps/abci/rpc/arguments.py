@@ -77,7 +77,7 @@ def parse_arguments(written: msgspec.Raw | dict[str, bytes], parameters: Mapping
         raise RpcError(f"expected an object, or at most {len(parameters)} arguments", INVALID_PARAMS)
     arguments = {}
     for name, kind in parameters.items():
-        if given and (value := given.get(name)) not in (None, b""):
+        if given and (value := given.get(name)) not in (None, b"", b"null"):
             try:
                 arguments[name] = _from_url(value, kind) if isinstance(written, dict) else _from_json(value, kind)
             except ValueError as error:

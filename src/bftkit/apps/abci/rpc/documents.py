@@ -86,7 +86,12 @@ def tx_results(results: Iterable[Message], version: Version) -> list[msgspec.Raw
 def located(found: Located, version: Version) -> Document:
     """Describe an executed transaction."""
     place = {"hash": hash_of(found.data), "height": str(found.height), "index": found.position}
-    return place | {"tx_result": tx_result(found.result, version), "tx": found.data}
+    described = place | {"tx_result": tx_result(found.result, version), "tx": found.data}
+    if proof := found.proof:
+        path: Document = {"total": str(proof.total), "index": str(found.position), "leaf_hash": proof.leaf_hash}
+        path |= {"aunts": proof.aunts}
+        described["proof"] = {"root_hash": upper_hex(proof.root), "data": found.data, "proof": path}
+    return described
 
 
 def query_result(response: Message) -> Document:
@@ -113,6 +118,9 @@ def validator_info(key: bytes, power: int) -> Document:
 def block_id(block_hash: bytes) -> Document:
     """Identify a block, which is sent in one part."""
     return {"hash": upper_hex(block_hash), "parts": {"total": int(bool(block_hash)), "hash": upper_hex(block_hash)}}
+
+
+NO_BLOCK: Document = {"block_id": block_id(b""), "block": None}
 
 
 def block_time(header: Header, genesis: GenesisDocument) -> str:

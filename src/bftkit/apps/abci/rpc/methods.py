@@ -1,17 +1,19 @@
 """The methods of the RPC, except for subscriptions."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import cached_property
 from ipaddress import ip_address
 
 import anyio
+import msgspec
 
 from bftkit import TransactionRejected
 from bftkit.apps.abci import messages
-from bftkit.apps.abci.application import AbciApplication, Submission
+from bftkit.apps.abci.application import AbciApplication, Submission, transactions_of
 from bftkit.apps.abci.client import Version
 from bftkit.apps.abci.evidence import offences
-from bftkit.apps.abci.genesis import GenesisDocument, parameters_json
+from bftkit.apps.abci.genesis import GenesisDocument, format_time, parameters_json
 from bftkit.apps.abci.handshake import ask_info, node_version
 from bftkit.apps.abci.messages import text
 from bftkit.apps.abci.rpc import documents
@@ -19,7 +21,7 @@ from bftkit.apps.abci.rpc.arguments import Kind, RpcError
 from bftkit.apps.abci.rpc.documents import Document, upper_hex
 from bftkit.apps.abci.rpc.query import Query
 from bftkit.apps.abci.state import State, address_of, in_order
-from bftkit.apps.abci.store import MAX_RESULT_BYTES, Database, Execution, attribute_name
+from bftkit.apps.abci.store import MAX_RESULT_BYTES, Database, Execution, Located
 from bftkit.chain import Block, Receipt, Validator
 
 TIMEOUT_S = 10.0
@@ -27,6 +29,8 @@ TIMEOUT_S = 10.0
 
 MAX_PAGE_BYTES = 16 << 20
 """The size of the transactions and results on one page of a search."""
+
+GENESIS_CHUNK_BYTES = 16 << 20
 
 MAX_TX_BYTES = 1 << 20
 """The length of the longest transaction that the mempool takes."""
@@ -40,6 +44,8 @@ PARAMETERS: dict[str, dict[str, Kind]] = {
     "status": {},
     "net_info": {},
     "genesis": {},
+    "genesis_chunked": {"chunk": "integer"},
+    "consensus_state": {},
     "validators": {"height": "integer", **_PAGES},
     "consensus_params": {"height": "integer"},
     "abci_info": {},
@@ -50,6 +56,10 @@ PARAMETERS: dict[str, dict[str, Kind]] = {
     "tx": {"hash": "bytes", "prove": "boolean"},
     "tx_search": {"query": "string", "prove": "boolean", **_PAGES, "order_by": "string"},
     "block": {"height": "integer"},
+    "block_by_hash": {"hash": "bytes"},
+    "block_search": {"query": "string", **_PAGES, "order_by": "string"},
+    "header": {"height": "integer"},
+    "header_by_hash": {"hash": "hex"},
     "block_results": {"height": "integer"},
     "blockchain": {"minHeight": "integer", "maxHeight": "integer"},
     "unconfirmed_txs": {"limit": "integer"},
@@ -57,8 +67,8 @@ PARAMETERS: dict[str, dict[str, Kind]] = {
 }
 """The parameters of each method, in order."""
 
-READ_FROM_DISK = ("tx", "tx_search", "block", "block_results", "blockchain")
-"""The methods that may read whole blocks."""
+READ_FROM_DISK = tuple(name for name in PARAMETERS if name.startswith(("tx", "block", "header", "genesis")))
+"""The methods that may read whole blocks, or as much."""
 
 SHORT_REPLIES = ("health", "status", "broadcast_tx_async", "broadcast_tx_sync", "broadcast_tx_commit")
 """The methods that are answered even while other clients do not read their replies."""
@@ -76,6 +86,22 @@ def _check_page(page: int, rows: range, total: int) -> None:
     pages = max(1, -(-total // len(rows)))
     if not 1 <= page <= pages:
         raise RpcError(f"page should be within [1, {pages}] range, given {page}")
+
+
+def _is_descending(order_by: str, default: str) -> bool:
+    if order_by not in ("", "asc", "desc"):
+        raise RpcError("expected order_by to be either `asc` or `desc` or empty")
+    return (order_by or default) == "desc"
+
+
+@contextmanager
+def _bounded_search(advice: str) -> Iterator[None]:
+    try:
+        yield
+    except TimeoutError:
+        raise RpcError(f"the search takes too long; {advice}") from None
+    except OverflowError:
+        raise RpcError(f"the page has more than {MAX_PAGE_BYTES:,} bytes; use a lower per_page") from None
 
 
 def _check_length(tx: bytes) -> None:
@@ -226,9 +252,46 @@ class Methods:
             "peers": [{"node_info": self._node_info(key), "remote_ip": hosts.get(key, "")} for key in peers],
         }
 
+    @cached_property
+    def _encoded_genesis(self) -> bytes:
+        return msgspec.json.encode(self._genesis.as_json(self.version))
+
     async def genesis(self) -> Document:
-        """Return the genesis."""
-        return {"genesis": self._genesis.as_json(self.version)}
+        """Return the genesis, if it fits into one chunk."""
+        if len(self._encoded_genesis) > GENESIS_CHUNK_BYTES:
+            raise RpcError("genesis response is large, please use the genesis_chunked API instead")
+        return {"genesis": msgspec.Raw(self._encoded_genesis)}
+
+    async def genesis_chunked(self, chunk: int = 0) -> Document:
+        """Return a part of the genesis's JSON."""
+        starts = range(0, len(self._encoded_genesis), GENESIS_CHUNK_BYTES)
+        if not 0 <= chunk < len(starts):
+            raise RpcError(f"there are {len(starts) - 1} chunks, {chunk} is invalid")  # CometBFT counts in this way
+        data = self._encoded_genesis[starts[chunk] : starts[chunk] + GENESIS_CHUNK_BYTES]
+        return {"chunk": str(chunk), "total": str(len(starts)), "data": data}
+
+    async def consensus_state(self) -> Document:
+        """Report the next height and its leader. The engines have none of CometBFT's rounds, steps and locks."""
+        state, status = self._verified_state(), self.validator.status()
+        keys = [key for key, _, _ in in_order(state.validators)]
+        proposer = {"address": "", "index": -1}
+        if status.leader in keys:
+            proposer = {"address": upper_hex(address_of(status.leader)), "index": keys.index(status.leader)}
+        return {
+            "round_state": {
+                "height/round/step": f"{state.height + 1}/0/1",
+                "start_time": format_time(status.time_ms * 10**6),
+                **dict.fromkeys(("proposal_block_hash", "locked_block_hash", "valid_block_hash"), ""),
+                "height_vote_set": [],
+                "proposer": proposer,
+                "bftkit": {
+                    "engine": str(status.engine),
+                    "waiting_for": status.waiting_for,
+                    "waiting_on": [upper_hex(address_of(key)) for key in status.waiting_on],
+                    "voting": [upper_hex(address_of(key)) for key, node in status.nodes.items() if node.is_voting],
+                },
+            }
+        }
 
     async def validators(self, height: int | None = None, page: int = 1, per_page: int = 0) -> Document:
         """List the validators of a height, by default the one after the last decided block.
@@ -350,56 +413,89 @@ class Methods:
         listed = self._application.mempool.pending()[: len(_page(1, limit))]
         return await self.num_unconfirmed_txs() | {"n_txs": str(len(listed)), "txs": listed}
 
+    async def _find(self, digest: bytes) -> list[Located]:
+        if not digest:
+            raise RpcError("transaction hash cannot be empty")
+        with _bounded_search("many blocks repeat this transaction"):
+            found = await self._store.run(Database.transaction, digest, self.height)
+        return [found] if found else []
+
+    async def _described(self, found: list[Located], prove: bool) -> list[Document]:
+        with _bounded_search("ask for fewer proofs"):
+            listed = await self._store.run(Database.proved, found) if prove else found
+        return await anyio.to_thread.run_sync(lambda: [documents.located(each, self.version) for each in listed])
+
     async def tx(self, hash: bytes = b"", prove: bool = False) -> Document:  # noqa: A002
         """Find an executed transaction."""
-        if prove:
-            raise RpcError(f"prove is not supported: {NO_LIGHT_CLIENTS}")
-        try:
-            found = await self._store.run(Database.transaction, hash, self.height)
-        except TimeoutError:
-            raise RpcError("the search takes too long, because many blocks repeat this transaction") from None
-        if found is None:
+        if not (found := await self._find(hash)):
             raise RpcError(f"tx ({upper_hex(hash[:64])}) not found")
-        return await anyio.to_thread.run_sync(documents.located, found, self.version)
+        return (await self._described(found, prove))[0]
 
     async def tx_search(
         self, query: str = "", prove: bool = False, page: int = 1, per_page: int = 0, order_by: str = ""
     ) -> Document:
-        """Find executed transactions by hash, height and indexed attributes."""
-        if prove:
-            raise RpcError(f"prove is not supported: {NO_LIGHT_CLIENTS}")
-        if order_by not in ("", "asc", "desc"):
-            raise RpcError("expected order_by to be either `asc` or `desc` or empty")
-        parsed, rows, hashes, names = Query.parse(query), _page(page, per_page), [], []
-        for key, value in parsed.equal:
-            if key == "tx.hash":
-                hashes.append(b"")
-                with suppress(ValueError):
-                    hashes[-1] = bytes.fromhex(value)
-            elif (key, value) != ("tm.event", "Tx"):
-                names.append(attribute_name(key.encode(), value.encode()))
-        wanted = range(2**62) if parsed.heights is None else parsed.heights
-        heights = range(wanted.start, min(wanted.stop, self.height + 1))
-        try:
-            arguments = heights, hashes, names, rows, order_by == "desc", MAX_PAGE_BYTES
-            total, found = await self._store.run(Database.search, *arguments)
-        except TimeoutError:
-            raise RpcError("the search takes too long; limit tx.height") from None
-        except OverflowError:
-            raise RpcError(f"the page has more than {MAX_PAGE_BYTES:,} bytes; use a lower per_page") from None
+        """Find executed transactions by height and indexed attributes, or by a hash, which overrides the rest."""
+        parsed, rows, descending = Query.parse(query), _page(page, per_page), _is_descending(order_by, "asc")
+        if hashes := [each.written for each in parsed.conditions if each.key == "tx.hash"]:
+            try:
+                total = len(found := await self._find(bytes.fromhex(hashes[0])))
+            except ValueError as error:
+                raise RpcError(f"error during searching for a hash in the query: {error}") from None
+        else:
+            search = parsed.search("tx.height", range(self.height + 1), self.version)
+            with _bounded_search("limit tx.height"):
+                total, found = await self._store.run(Database.search, search, rows, descending, MAX_PAGE_BYTES)
         _check_page(page, rows, total)
-        listed = await anyio.to_thread.run_sync(lambda: [documents.located(each, self.version) for each in found])
-        return {"txs": listed, "total_count": str(total)}
+        return {"txs": await self._described(found, prove), "total_count": str(total)}
 
     # --- Blocks ------------------------------------------------------------------------------------------------------
+
+    def _stored_heights(self) -> range:
+        return range(self.validator.status().first_block, self.height + 1)
+
+    async def _height_of(self, block_hash: bytes) -> int | None:
+        height = await self._store.run(Database.block_height, block_hash)
+        return height if height and height in self._stored_heights() else None
+
+    async def _whole_block(self, block: Block, before: State) -> Document:
+        listed = await offences(block, before, self._genesis, self._store)
+        return await anyio.to_thread.run_sync(documents.whole_block, block, before, self._genesis, listed)
 
     async def block(self, height: int | None = None) -> Document:
         """Return a block, by default the latest."""
         if height is None and not self.height:
-            return {"block_id": documents.block_id(b""), "block": None}
+            return documents.NO_BLOCK
+        return await self._whole_block(*await self._block_at(self._checked(height)))
+
+    async def block_by_hash(self, hash: bytes = b"") -> Document:  # noqa: A002
+        """Return a block. An unknown hash is not an error."""
+        return await self.block(height) if (height := await self._height_of(hash)) else documents.NO_BLOCK
+
+    async def header(self, height: int | None = None) -> Document:
+        """Return a block's header, by default the latest."""
+        if height is None and not self.height:
+            return {"header": None}
         block, before = await self._block_at(self._checked(height))
-        found = await offences(block, before, self._genesis, self._store)
-        return documents.whole_block(block, before, self._genesis, found)
+        return {"header": await anyio.to_thread.run_sync(documents.header, block, before, self._genesis)}
+
+    async def header_by_hash(self, hash: bytes = b"") -> Document:  # noqa: A002
+        """Return a block's header. An unknown hash is not an error."""
+        return await self.header(height) if (height := await self._height_of(hash)) else {"header": None}
+
+    async def block_search(self, query: str = "", page: int = 1, per_page: int = 0, order_by: str = "") -> Document:
+        """Find blocks by height and by the indexed attributes of their own events."""
+        search = Query.parse(query).search("block.height", self._stored_heights(), self.version)
+        rows, descending, blocks, room = _page(page, per_page), _is_descending(order_by, "desc"), [], MAX_PAGE_BYTES
+        with _bounded_search("limit block.height"):
+            total, heights = await self._store.run(Database.search_blocks, search, rows, descending)
+            _check_page(page, rows, total)
+            for height in heights:
+                block, before = await self._block_at(height)
+                # The work for a transaction does not shrink with its size.
+                if (room := room - len(block.payload) - 64 * len(transactions_of(block.payload) or ())) < 0:
+                    raise OverflowError
+                blocks.append(await self._whole_block(block, before))
+        return {"blocks": blocks, "total_count": str(total)}
 
     async def block_results(self, height: int | None = None) -> Document:
         """Return the results of a block, by default the latest."""
@@ -417,7 +513,7 @@ class Methods:
         if lowest > highest:
             raise RpcError(f"min height {lowest} can't be greater than max height {highest}")
         metas = [
-            documents.block_meta(*await self._block_at(height), self._genesis)
+            await anyio.to_thread.run_sync(documents.block_meta, *await self._block_at(height), self._genesis)
             for height in range(highest, lowest - 1, -1)
         ]
         return {"last_height": str(latest), "block_metas": metas}

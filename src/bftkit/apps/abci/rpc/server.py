@@ -1,7 +1,8 @@
 """The three ways to call the RPC: GET with arguments in the URL, JSON-RPC over POST, and JSON-RPC over a WebSocket."""
 
+import re
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
@@ -13,9 +14,10 @@ import msgspec
 import uvicorn
 from anyio.abc import TaskGroup
 from anyio.lowlevel import checkpoint
+from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
+from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from bftkit import BftkitError
@@ -57,7 +59,7 @@ Call = Callable[[str, msgspec.Raw, object], Awaitable[Document | None]]
 
 
 class _Request(msgspec.Struct, frozen=True):
-    method: str
+    method: str = ""
     params: msgspec.Raw = msgspec.Raw(b"null")
     """Decoded JSON can be much larger than its text, so it is not kept while a call waits."""
     id: int | Annotated[str, msgspec.Meta(max_length=MAX_ID_LENGTH)] | None = None
@@ -68,15 +70,15 @@ def _reply(identifier: object, outcome: Document | RpcError) -> bytes:
     return msgspec.json.encode({"jsonrpc": "2.0", "id": identifier, **content})
 
 
-async def _answer(body: bytes | str, call: Call) -> bytes:
-    """Answer a JSON-RPC request or a batch. Notifications are ignored, as in CometBFT."""
+async def _answer(body: bytes | str, call: Call) -> tuple[bytes, int]:
+    """Answer a JSON-RPC request or a batch, with an HTTP status. Notifications are ignored, as in CometBFT."""
     try:
         parsed = msgspec.json.decode(body, type=_Request | list[_Request])
         if isinstance(parsed, list) and not 0 < len(parsed) <= MAX_BATCH:
             raise msgspec.ValidationError(f"a batch must have 1 to {MAX_BATCH} requests")
     except (ValueError, RecursionError) as error:
         code = arguments.INVALID_REQUEST if isinstance(error, msgspec.ValidationError) else arguments.PARSE_ERROR
-        return _reply(None, RpcError(str(error), code))
+        return _reply(None, RpcError(str(error), code)), 500 if code == arguments.PARSE_ERROR else 200
     replies: list[bytes] = []
     for request in [each for each in (parsed if isinstance(parsed, list) else [parsed]) if each.id is not None]:
         try:
@@ -86,7 +88,7 @@ async def _answer(body: bytes | str, call: Call) -> bytes:
                 replies.append(_reply(request.id, result))
         except RpcError as error:
             replies.append(_reply(request.id, error))
-    return b"[%b]" % b",".join(replies) if isinstance(parsed, list) and replies else b"".join(replies)
+    return b"[%b]" % b",".join(replies) if isinstance(parsed, list) and replies else b"".join(replies), 200
 
 
 class Rpc:
@@ -156,7 +158,7 @@ class Rpc:
                 problem = f"the request has more than {MAX_REQUEST_BYTES:,} bytes"
                 return _reply(None, RpcError(problem, arguments.INVALID_REQUEST)), 400
         if not (method := request.scope["path"].strip("/")):
-            return await _answer(body, self.call) if body else msgspec.json.encode([*PARAMETERS]), 200
+            return await _answer(body, self.call) if body else (msgspec.json.encode([*PARAMETERS]), 200)
         try:
             written = b"&".join(filter(None, (request.scope["query_string"], body))).decode("latin-1")
             if written.count("%") > MAX_ESCAPES:
@@ -175,7 +177,7 @@ class _Session:
 
     def __init__(self, rpc: Rpc, websocket: WebSocket) -> None:
         self._rpc, self._websocket = rpc, websocket
-        self._subscriptions: dict[str, anyio.CancelScope] = {}
+        self._subscriptions: dict[Query, anyio.CancelScope] = {}
 
     async def run(self) -> None:
         await self._websocket.accept()
@@ -183,7 +185,7 @@ class _Session:
             while (message := await self._websocket.receive())["type"] == "websocket.receive":
                 self._rpc.clients.on_request(self._websocket.scope)
                 body = message.get("text") or message.get("bytes") or b""
-                await self._send(await _answer(body, partial(self._call, tasks)))
+                await self._send((await _answer(body, partial(self._call, tasks)))[0])
                 if len(body) < len('{"method":""}'):  # a flood of the smallest frames costs the most for each byte
                     break
             tasks.cancel_scope.cancel()
@@ -200,19 +202,20 @@ class _Session:
             return await self._rpc.call(method, given)
         written = parse_arguments(given, {"query": "string"}).get("query", "")
         if method != "subscribe":
-            if not (ended := [each for each in self._subscriptions if method == "unsubscribe_all" or each == written]):
+            named = [Query.parse(written)] if method == "unsubscribe" else self._subscriptions
+            if not (ended := [each for each in named if each in self._subscriptions]):
                 raise RpcError("subscription not found")
             for each in ended:
                 self._subscriptions.pop(each).cancel()
             return {}
         query = parse_subscription(written)
-        if written in self._subscriptions:
+        if query in self._subscriptions:
             raise RpcError("already subscribed")
         if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise RpcError(f"max_subscriptions_per_client {MAX_SUBSCRIPTIONS} reached")
-        self._subscriptions[written], first = anyio.CancelScope(), self._rpc.methods.validator.status().height + 1
+        self._subscriptions[query], first = anyio.CancelScope(), self._rpc.methods.validator.status().height + 1
         await self._send(_reply(identifier, {}))  # before the first event
-        tasks.start_soon(self._publish, self._subscriptions[written], written, query, first, identifier)
+        tasks.start_soon(self._publish, self._subscriptions[query], written, query, first, identifier)
         return None
 
     async def _publish(self, scope: anyio.CancelScope, written: str, query: Query, first: int, name: object) -> None:
@@ -228,18 +231,27 @@ class _Session:
                     while number is not None:
                         number = await send_next(height, number)
             except RpcError as error:
-                if self._subscriptions.get(written) is scope:
-                    del self._subscriptions[written]
+                if self._subscriptions.get(query) is scope:
+                    del self._subscriptions[query]
                 await self._send(_reply(name, RpcError(f"subscription was canceled: {error}")))
 
 
-async def serve(methods: Methods, listener: socket.socket) -> None:
+def _with_cors(rpc: Rpc, origins: Sequence[str]) -> ASGIApp:
+    """Let the pages of some origins read the replies. As in CometBFT, every page may open a WebSocket."""
+    if not origins:
+        return rpc
+    pattern = "(?i)" + "|".join(re.escape(origin).replace(r"\*", ".*") for origin in origins)
+    methods, headers = ("HEAD", "GET", "POST"), ("Origin", "X-Requested-With", "X-Server-Time")
+    return CORSMiddleware(rpc, ["*"] if "*" in origins else [], methods, headers, allow_origin_regex=pattern)
+
+
+async def serve(methods: Methods, listener: socket.socket, cors_origins: Sequence[str]) -> None:
     """Serve the RPC on a listening socket until cancelled."""
     rpc = Rpc(methods)
     plain = uvicorn.Config(rpc, http="h11", ws="websockets-sansio", log_config=None)
     plain.load()
     config = uvicorn.Config(
-        rpc,
+        _with_cors(rpc, cors_origins),
         interface="asgi3",
         http=rpc.clients.bounded(plain.http_protocol_class),
         h11_max_incomplete_event_size=MAX_HEAD_BYTES,
