@@ -39,6 +39,13 @@ def test_the_hash_of_validators_is_that_of_cometbft() -> None:
     assert found.hex() == "36d05306fa1faab3f2e587722461a600d750492451085c33f96e630be251d32f"
 
 
+def test_the_hash_of_a_commit_is_that_of_cometbft() -> None:
+    listed = [(b"voter", b"\x01" * 20, 1), (b"absent", b"\x03" * 20, 1)]
+    found = hashes.commit_hash(listed, {b"voter": b"\x02" * 64})
+    assert found.hex() == "3fc79dba239d1fc4950fa0caa109607ebf17c240a705a4a2cb27b346b897ec12"
+    assert hashes.commit_hash(listed, {}) == hashes.EMPTY_HASH
+
+
 def test_the_hash_of_parameters_is_that_of_cometbft() -> None:
     found = hashes.consensus_hash(22_020_096, -1)
     assert found.hex() == "048091bc7ddc283f77bfbf91d73c44da58c3df8a9cbc867405d8b7f3daada22f"

@@ -1,13 +1,16 @@
 """The hashes in a header that are functions of ABCI data. They have the same values as in CometBFT and Tendermint."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from hashlib import sha256
 
-from bftkit.apps.abci.messages import BlockParams, Message, TxResult, ValidatorUpdate
+from bftkit.apps.abci.messages import ABSENT, COMMIT, BlockParams, CommitSig, Message, TxResult, ValidatorUpdate
 
 EMPTY_HASH = sha256().digest()
 """The root of a tree without leaves."""
+
+_NO_TIME = {"seconds": -62_135_596_800}
+"""Go's zero time, which the RPC shows for a vote."""
 
 
 class MerkleTree:
@@ -39,6 +42,17 @@ def validators_hash(ordered: tuple[tuple[bytes, bytes, int], ...]) -> bytes:
     """Return the hash of a validator set, given as `state.in_order` lists it."""
     validators = (ValidatorUpdate(pub_key={"ed25519": key}, power=power) for key, _, power in ordered)
     return MerkleTree(each.SerializeToString() for each in validators).root
+
+
+def commit_hash(ordered: Iterable[tuple[bytes, bytes, int]], signatures: Mapping[bytes, bytes]) -> bytes:
+    """Return the hash of the votes for a block, given its validators in order and the signatures by public key."""
+    votes = (
+        CommitSig(block_id_flag=COMMIT, validator_address=address, timestamp=_NO_TIME, signature=signatures[key])
+        if key in signatures
+        else CommitSig(block_id_flag=ABSENT, timestamp=_NO_TIME)
+        for key, address, _ in (ordered if signatures else ())
+    )
+    return MerkleTree(each.SerializeToString() for each in votes).root
 
 
 def consensus_hash(max_bytes: int, max_gas: int) -> bytes:

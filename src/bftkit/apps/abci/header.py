@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from bftkit.apps.abci.genesis import GenesisDocument
-from bftkit.apps.abci.hashes import EMPTY_HASH, consensus_hash, data_hash, validators_hash
+from bftkit.apps.abci.hashes import EMPTY_HASH, commit_hash, consensus_hash, data_hash, validators_hash
 from bftkit.apps.abci.messages import BLOCK_VERSION, time_of
 from bftkit.apps.abci.state import State, address_of, in_order
 from bftkit.chain import Block, Header, ProposalContext
@@ -33,7 +33,7 @@ def header_fields(
         "height": block.height,
         "time": time_of(time_ns(block, genesis)),
         "last_block_id": {"hash": parent, "part_set_header": {"total": int(bool(parent)), "hash": parent}},
-        "last_commit_hash": _hash_of(votes),
+        "last_commit_hash": commit_hash(in_order(before.last_validators), dict(votes)),
         "data_hash": data_hash(transactions),
         "validators_hash": validators_hash(in_order(before.validators)),
         "next_validators_hash": validators_hash(in_order(before.next_validators)),
@@ -46,5 +46,5 @@ def header_fields(
 
 
 def _hash_of(items: Sequence[object]) -> bytes:
-    """Hash votes or evidence. They have our own format, so only the hash of none is CometBFT's."""
+    """Hash evidence. It has our own format, so only the hash of none is CometBFT's."""
     return sha256(msgspec.msgpack.encode(items)).digest() if items else EMPTY_HASH

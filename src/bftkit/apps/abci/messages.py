@@ -44,6 +44,7 @@ SCHEMA = {
     "6 last_commit_hash bytes, 7 data_hash bytes, 8 validators_hash bytes, 9 next_validators_hash bytes, "
     "10 consensus_hash bytes, 11 app_hash bytes, 12 last_results_hash bytes, 13 evidence_hash bytes, "
     "14 proposer_address bytes",
+    "CommitSig": "1 block_id_flag int32, 2 validator_address bytes, 3 timestamp Time, 4 signature bytes",
     # Results
     "EventAttribute": "1 key bytes, 2 value bytes, 3 index bool",
     "Event": "1 type bytes, 2 attributes EventAttribute[]",
@@ -153,6 +154,7 @@ Snapshot: Any = _message("Snapshot")
 Transactions: Any = _message("Transactions")
 """Also the payload of a block."""
 TxResult: Any = _message("TxResult")
+CommitSig: Any = _message("CommitSig")
 BlockParams: Any = _message("BlockParams")
 ValidatorUpdate: Any = _message("ValidatorUpdate")
 
