@@ -1,11 +1,15 @@
 """Responses that CometBFT accepts stop a chain only where they need something unsupported, and never for good."""
 
+import anyio
 import pytest
 
 from bftkit import SigningKey
 from bftkit.apps.abci import Response
 from bftkit.apps.abci.state import Parameters, State
 from bftkit.chain import ValidatorSet
+from bftkit.cli.diagnosis.abci_checks import abci_parameters
+from bftkit.ops import Home
+from bftkit.ops.doctor.node import ExaminedNode
 from tests.apps.abci.parts import members
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -68,6 +72,9 @@ async def test_vote_extensions_are_reported_until_they_are_withdrawn(tmp_path, c
         await node.start()
         [warning] = (await node.rpc("status"))["bftkit"]["warnings"]
         assert "from block 4" in warning and warning in caplog.text
+        with (home := Home(node.home.path)).claim():
+            finding = await anyio.to_thread.run_sync(next, abci_parameters(ExaminedNode(home)))
+        assert (finding.severity, finding.text) == ("WARN", warning)
         parameters = (await node.rpc("consensus_params"))["consensus_params"]
         assert parameters["abci"] == {"vote_extensions_enable_height": "4"}
         assert await node.commit(b"a=2") == 3

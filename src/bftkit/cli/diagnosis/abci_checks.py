@@ -1,6 +1,9 @@
 """The doctor's checks of a node that runs an ABCI application."""
 
+import http.client
+import json
 from collections.abc import Iterator
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 from bftkit.chain import StatusDocument
@@ -8,7 +11,7 @@ from bftkit.cli.applications.abci import abci_home, unused_cometbft_key
 from bftkit.errors import ConfigurationError
 from bftkit.ops.doctor.findings import CannotCheck, Finding
 from bftkit.ops.doctor.machine import dial
-from bftkit.ops.doctor.node import ExaminedNode, address_of, is_in_use
+from bftkit.ops.doctor.node import NO_ANSWER_S, ExaminedNode, address_of, is_in_use, socket_address
 
 if TYPE_CHECKING:
     from bftkit.apps.abci.home import Settings
@@ -48,6 +51,21 @@ def rpc_port(node: ExaminedNode) -> Iterator[Finding]:
     yield node.can_listen("rpc", address.removeprefix("tcp://"))
 
 
+def abci_parameters(node: ExaminedNode) -> Iterator[Finding]:
+    """The application has set nothing that would stop the chain at a later block."""
+    if not (address := _settings(node).rpc.removeprefix("tcp://")) or not node.is_running:
+        raise CannotCheck("the node serves no RPC")
+    try:
+        with closing(http.client.HTTPConnection(*socket_address(address), timeout=NO_ANSWER_S)) as connection:
+            connection.request("GET", "/status")
+            warnings = json.load(connection.getresponse())["result"]["bftkit"]["warnings"]
+    except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError):
+        raise CannotCheck("the RPC has given no status") from None
+    for warning in warnings:
+        yield Finding("WARN", warning, "Let the application withdraw them, or set ignore_unsupported on all nodes.")
+    yield Finding("PASS", "the application needs nothing unsupported")
+
+
 def cometbft_key(node: ExaminedNode) -> Iterator[Finding]:
     """No CometBFT key file has stayed behind after a move into a signer or a rotation."""
     try:
@@ -60,5 +78,10 @@ def cometbft_key(node: ExaminedNode) -> Iterator[Finding]:
     yield Finding("PASS", "the home has no unused CometBFT key file")
 
 
-CHECKS = {"abci-socket": abci_socket, "cometbft-key": cometbft_key, "rpc-port": rpc_port}
+CHECKS = {
+    "abci-parameters": abci_parameters,
+    "abci-socket": abci_socket,
+    "cometbft-key": cometbft_key,
+    "rpc-port": rpc_port,
+}
 """The checks by name."""
