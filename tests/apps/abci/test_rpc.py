@@ -56,7 +56,7 @@ async def test_arguments_in_a_url(node):
         assert (response.status_code, response.json()["error"]["code"]) == (status, code)
 
 
-async def test_a_form_has_no_more_escapes_than_a_url(node):
+async def test_a_form_has_few_escapes(node):
     for count, status in ((80_000, 200), (500_000, 500)):
         response = await node._http.post(f"{node.url}/abci_query", content=b'data="%b"' % (b"%41" * count))
         assert response.status_code == status

@@ -27,6 +27,10 @@ MAX_UNSENT_BYTES = 64 << 20
 MAX_RECEIVED_BYTES = 4 << 20
 """What a client may send without completing a request, which bounds a WebSocket's pings and empty fragments."""
 
+_TO_SPACES = bytes.maketrans(b"\t\r\n", b"   ")
+_TOO_BLANK = b" " * 1_024
+"""A run of white space that ends a connection. In a header, it costs h11 quadratic time: a minute for 100 KiB."""
+
 WRITE_TIMEOUT_S = 10.0
 MIN_READ_BYTES = 1 << 20
 """How long a client may take to begin its first request, and to read its replies or this many bytes of them."""
@@ -65,6 +69,8 @@ class _Client:
     """The size of its buffer when `read_by` was set."""
     received: int = 0
     """The bytes since its last request began, or its last WebSocket message."""
+    tail: bytes = b""
+    """Its last bytes, in which a run of white space may have begun."""
 
 
 def _ends(remote: Any, local: Any) -> tuple[object, ...]:
@@ -95,7 +101,9 @@ class Clients:
 
             def data_received(self, data: bytes) -> None:
                 self.__client.received += len(data)
-                if self.__client.received > MAX_RECEIVED_BYTES:
+                recent = self.__client.tail + data.translate(_TO_SPACES)
+                self.__client.tail = recent[-len(_TOO_BLANK) :]
+                if self.__client.received > MAX_RECEIVED_BYTES or _TOO_BLANK in recent:
                     self.__client.transport.abort()
                 else:
                     super().data_received(data)

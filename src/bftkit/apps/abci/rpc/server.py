@@ -32,11 +32,11 @@ from bftkit.apps.abci.rpc.subscriptions import Events, parse_subscription
 MAX_REQUEST_BYTES = 3 << 19
 """The size of a request's body, which has room for a transaction of 1 MiB in base64."""
 
-MAX_HEAD_BYTES = 256 << 10
-"""The size of a request's URL and headers."""
+MAX_HEAD_BYTES = 1 << 20
+"""The size of a request's URL and headers, as in CometBFT."""
 
-MAX_ESCAPES = MAX_HEAD_BYTES // 3
-"""Number of percent signs in a form, which are slow to decode. A URL has room for as many escapes."""
+MAX_ESCAPES = 100_000
+"""Number of percent signs in a URL or a form, which are slow to decode."""
 
 MAX_ID_LENGTH = 1_024
 """The length of a request's identifier. A subscription keeps it, and repeats it in each event."""
