@@ -5,7 +5,7 @@ from hashlib import sha256
 
 import pytest
 
-from bftkit.apps.abci.rpc.query import Query
+from bftkit.apps.abci.rpc.query import Condition, Query
 from bftkit.apps.abci.store import Database
 from tests.apps.abci.parts import members, until
 
@@ -105,6 +105,23 @@ async def test_the_operators_of_a_search(tmp_path, monkeypatch, version, few_hei
 def test_the_operators_of_a_subscription(query, matches):
     events = {"a.coins": ["none", "100stake"], "a.day": ["2020-02-01"], "a.time": ["2020-02-01T00:00:00Z"]}
     assert Query.parse(query).matches(events) == matches
+
+
+async def test_a_search_begins_with_its_rarest_value(tmp_path, monkeypatch):
+    def result(number: int) -> dict:
+        return {"events": [event(b"send", amount=b"%d" % number, sender=b"%d" % number, module=b"bank")]}
+
+    tested, holds = [], Condition.holds_in_index
+    monkeypatch.setattr(Condition, "holds_in_index", lambda own, value: tested.append(value) or holds(own, value))
+    async with members(tmp_path) as [node]:
+        node.application.edits = {
+            "prepare_proposal": lambda request, _: {"txs": list(request.txs) * 100},
+            "finalize_block": lambda request, own: own | {"tx_results": list(map(result, range(len(request.txs))))},
+        }
+        await node.start()
+        await node.commit(b"a=1")
+        found = await node.rpc("tx_search", query="send.amount>5 AND send.module='bank' AND send.sender='7'")
+    assert ([each["index"] for each in found["txs"]], tested) == ([7], [b"7"])
 
 
 async def test_blocks_are_found_by_hash_and_by_their_events_until_they_are_pruned(tmp_path, monkeypatch):

@@ -43,6 +43,9 @@ MAX_INDEXED_BYTES = 2_048
 _FEW_HEIGHTS = 1_000
 """Number of heights up to which a search reads all their attributes, instead of all values of a key."""
 
+_SAMPLE = 10_000
+"""Number of rows up to which a search counts each value, to begin with the rarest."""
+
 _BLOCK, _BLOCK_HASH = -1, b"'hash"
 """The position of a block's own attributes, and the key of its hash, which neither an event nor a query can name."""
 
@@ -56,7 +59,7 @@ CREATE INDEX IF NOT EXISTS transactions_by_hash ON transactions (hash);
 CREATE TABLE IF NOT EXISTS attributes (
     key BLOB, value BLOB, height INTEGER, position INTEGER, event INTEGER,
     PRIMARY KEY (key, value, height, position, event)) WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS attributes_by_height ON attributes (height);
+CREATE INDEX IF NOT EXISTS attributes_by_height ON attributes (height, position, key);
 """
 """A row of `validators` applies from its height until the next row's."""
 
@@ -94,12 +97,16 @@ class Located(NamedTuple):
     proof: Proof | None = None
 
 
+Test = bytes | Callable[[bytes], bool] | None
+"""A value, a function that judges one, or None for any value."""
+
+
 class Search(NamedTuple):
     """The conditions on a transaction or a block."""
 
     heights: range
-    tests: Sequence[tuple[bytes, bytes | Callable[[bytes], bool]]]
-    """Keys such as b"transfer.sender", each with its value or with a test of its value."""
+    tests: Sequence[tuple[bytes, Test]]
+    """Keys such as b"transfer.sender", each with what its value must be."""
     in_one_event: bool
     """Whether a single event must pass all tests."""
 
@@ -425,26 +432,42 @@ class Database:
         )
         return height
 
-    def _condition(self, search: Search, *, of_blocks: bool) -> tuple[str, list[object]]:
-        """Translate a search into a condition on the rows of `blocks` or `transactions`, with its values."""
-        bounds, tests = [search.heights.start, search.heights.stop], dict[int, Callable[[bytes], bool]]()
-        selections, values = [], list[object]()
-        place = "height" if of_blocks else "height, position"
-        for number, (key, test) in enumerate(search.tests):
+    def _selection(self, search: Search, *, of_blocks: bool) -> tuple[str, list[object]]:
+        """Return the statement that lists the heights and positions that a search finds, and its values."""
+        within, bounds = "height >= ? AND height < ?", list[object]((search.heights.start, search.heights.stop))
+        if not search.tests:
+            rows = f"{_BLOCK} AS position FROM blocks" if of_blocks else "position FROM transactions"
+            return f"SELECT height, {rows} WHERE {within}", bounds
+
+        def frequency(pair: tuple[bytes, Test]) -> int:
+            sample = f"SELECT 1 FROM attributes WHERE key = ? AND value = ? AND {within} LIMIT {_SAMPLE}"
+            is_value = isinstance(pair[1], bytes)
+            return self._value(f"SELECT count(*) FROM ({sample})", *pair, *bounds) if is_value else _SAMPLE + 1
+
+        tests, conditions, values = sorted(search.tests, key=frequency), [], list[object]()
+        functions = {number: test for number, (_, test) in enumerate(tests) if callable(test)}
+        self._connection.create_function("holds", 2, lambda number, value: functions[number](value))
+        for number, (key, test) in enumerate(tests):
             if isinstance(test, bytes):
-                rows = "attributes WHERE key = ? AND value = ?"
+                index, condition = "", "key = ? AND value = ?"
+                values += key, test
             else:
-                index = "INDEXED BY attributes_by_height" if len(search.heights) <= _FEW_HEIGHTS else ""
-                rows, tests[number] = f"attributes {index} WHERE key = ? AND holds(?, value)", test
-            selections.append(
-                f"SELECT {place}{', event' * search.in_one_event} FROM {rows} "
-                f"AND height >= ? AND height < ? AND position {'=' if of_blocks else '>'} {_BLOCK}"
-            )
-            values += key, number if number in tests else test, *bounds
-        if not selections:
-            return "height >= ? AND height < ?", [*bounds]
-        self._connection.create_function("holds", 2, lambda number, value: tests[number](value))
-        return f"({place}) IN (SELECT {place} FROM ({' INTERSECT '.join(selections)}))", values
+                index = "INDEXED BY attributes_by_height" if number or len(search.heights) <= _FEW_HEIGHTS else ""
+                condition = f"key = ? AND holds({number}, value)" if test else "key = ?"
+                values.append(key)
+            conditions.append(f"FROM attributes AS row{number} {index} WHERE {condition}")
+        same = "height = row0.height AND position = row0.position" + " AND event = row0.event" * search.in_one_event
+        others = "".join(f" AND EXISTS (SELECT 1 {each} AND {same})" for each in conditions[1:])
+        kind = f"position {'=' if of_blocks else '>'} {_BLOCK}"
+        return f"SELECT DISTINCT height, position {conditions[0]}{others} AND {kind} AND {within}", values + bounds
+
+    def _places(self, search: Search, page: range, descending: bool, *, of_blocks: bool) -> tuple[int, list[Any]]:
+        order = "height DESC, position DESC" if descending else "height, position"
+        with self._deadline():
+            selection, values = self._selection(search, of_blocks=of_blocks)
+            rows = self._rows(f"{selection} ORDER BY {order} LIMIT ? OFFSET ?", *values, len(page), page.start)
+            is_all = not page.start and len(rows) < len(page)
+            return len(rows) if is_all else self._value(f"SELECT count(*) FROM ({selection})", *values), rows
 
     def search_blocks(self, search: Search, page: range, descending: bool) -> tuple[int, list[int]]:
         """Count the blocks that meet all conditions, and return the heights on one page.
@@ -452,12 +475,8 @@ class Database:
         Raises:
             TimeoutError: The search takes too long.
         """
-        where, values = self._condition(search, of_blocks=True)
-        with self._deadline():
-            total = self._value(f"SELECT count(*) FROM blocks WHERE {where}", *values)
-            selection = f"SELECT height FROM blocks WHERE {where} ORDER BY height {'DESC' * descending}"
-            rows = self._rows(f"{selection} LIMIT ? OFFSET ?", *values, len(page), page.start)
-        return total, [height for (height,) in rows]
+        total, places = self._places(search, page, descending, of_blocks=True)
+        return total, [height for height, _ in places]
 
     def search(self, search: Search, page: range, descending: bool, room: int) -> tuple[int, list[Located]]:
         """Count the transactions that meet all conditions, and return one page of them.
@@ -466,12 +485,9 @@ class Database:
             TimeoutError: The search takes too long.
             OverflowError: The page has more than `room` bytes.
         """
-        where, values = self._condition(search, of_blocks=False)
-        order = "height DESC, position DESC" if descending else "height, position"
-        with self._deadline():
-            total = self._value(f"SELECT count(*) FROM transactions WHERE {where}", *values)
-            selection = f"SELECT rowid, length(data) + length(result) FROM transactions WHERE {where} ORDER BY {order}"
-            rows = self._rows(f"{selection} LIMIT ? OFFSET ?", *values, len(page), page.start)
+        total, places = self._places(search, page, descending, of_blocks=False)
+        selection = "SELECT rowid, length(data) + length(result) FROM transactions WHERE height = ? AND position = ?"
+        rows = [row for place in places for row in self._rows(selection, *place)]
         if len(rows) > 1 and sum(size for _, size in rows) > room:
             raise OverflowError
         return total, [self._located(row) for row, _ in rows]

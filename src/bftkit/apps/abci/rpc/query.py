@@ -13,7 +13,7 @@ from typing import Any, Literal, get_args
 from bftkit.apps.abci.client import Version
 from bftkit.apps.abci.messages import text
 from bftkit.apps.abci.rpc.arguments import RpcError
-from bftkit.apps.abci.store import Search
+from bftkit.apps.abci.store import Search, Test
 
 MAX_LENGTH = 512
 """The length of the longest query, as in CometBFT."""
@@ -124,14 +124,13 @@ class Query:
 
     def search(self, height_key: str, heights: range, version: Version) -> Search:
         """Translate the conditions for the index. 0.34 looks for them in one event only if the query says so."""
-        tests, in_one_event = list[tuple[bytes, bytes | Callable[[bytes], bool]]](), version == "0.38"
+        tests, in_one_event = list[tuple[bytes, Test]](), version == "0.38"
         for each in self.conditions:
             if each.key == height_key:
                 heights = each.heights(heights)
             elif each.key == "match.events" and version == "0.34":
                 in_one_event = each.written == "1"
             else:
-                tests.append(
-                    (each.key.encode(), each.written.encode() if each.operator == "=" else each.holds_in_index)
-                )
+                simple = {"=": each.written.encode(), "EXISTS": None}
+                tests.append((each.key.encode(), simple.get(each.operator, each.holds_in_index)))
         return Search(heights, tests, in_one_event)
