@@ -82,6 +82,7 @@ def test_a_reset_leaves_the_files_of_the_application(home):
         ({"consensus_params": {"block": {"max_bytes": "9" * 30}}}, "genesis.json"),
         ({"validators": [{"pub_key": {"type": "tendermint/PubKeySecp256k1", "value": ""}, "power": "1"}]}, "key types"),
         ({"genesis_time": "yesterday"}, "genesis_time must have the form"),
+        ({"genesis_time": "0001-01-01T00:00:00Z"}, "genesis_time must be the time of the launch"),
         ({"chain_id": ""}, "chain_id must have"),
         ({"initial_height": "-1"}, "initial_height"),
         ({"bftkit": {"empty": True}}, "unknown field `empty`"),

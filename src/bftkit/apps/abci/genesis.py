@@ -208,6 +208,8 @@ def _parse_time(written: str) -> int:
     if (match := _TIME.fullmatch(written)) is None:
         raise ValueError(f'genesis_time must have the form "2027-01-31T12:00:00Z", not {written!r:.80}')
     seconds = (datetime.fromisoformat(match[1] + match[3]) - _EPOCH) // timedelta(seconds=1)
+    if abs(seconds) >= 2**63 // 10**9:  # for Go's zero time, each CometBFT node would take its own clock
+        raise ValueError(f"genesis_time must be the time of the launch, not {written}")
     return seconds * 10**9 + int((match[2] or "").ljust(9, "0"))
 
 
