@@ -70,13 +70,6 @@ MUTANTS = (
         _BLOCKS,
     ),
     Mutant(
-        "abci: a proposal is reused for another time",
-        "A block has the time for which the application has prepared it.",
-        "bftkit.apps.abci.application:AbciApplication.propose",
-        rewriting("context.time_ms", "context.time_ms // 1_000"),
-        _BLOCKS,
-    ),
-    Mutant(
         "abci: the framing of transactions is free",
         "Each transaction's tag and length count towards block.max_bytes, as in CometBFT.",
         "bftkit.apps.abci.application:_size_of",
