@@ -5,8 +5,8 @@ from hashlib import sha256
 import anyio
 import pytest
 
+from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.genesis import format_time
-from bftkit.chain import ProposalContext
 from tests.apps.abci.parts import RESERVED_BYTES, example, members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -170,11 +170,19 @@ async def test_no_query_reaches_the_application_until_the_stored_blocks_have_bee
         assert methods(node) == ["info", "init_chain", *BLOCK[2:] * 2, "query"]
 
 
-async def test_a_leader_does_not_wait_in_propose_at_its_halt_height(tmp_path):
+async def test_a_leader_at_its_halt_height_makes_no_block_and_reports_no_fault(tmp_path, monkeypatch, caplog):
+    propose, heights = AbciApplication.propose, []
+
+    async def counted(application, context):
+        heights.append(context.height)
+        return await propose(application, context)
+
+    monkeypatch.setattr(AbciApplication, "propose", counted)
     async with members(tmp_path, empty_blocks=True) as [node]:
         await node.start(halt_height=2)
         await node.validator.wait_for_height(2)
-        _, certificate = await node.validator.block(2)
-        context = ProposalContext(3, 1, node.validator.public_key, certificate, (), 1 << 20, True)
-        assert await node.calls.propose(context) is None
-        assert len(node.application.calls("prepare_proposal")) == 2
+        caplog.clear()
+        await until(lambda: heights.count(3) >= 3)
+        assert {each.height for each in node.application.calls("prepare_proposal")} == {1, 2}
+        assert "propose" not in caplog.text
+        assert "validate" not in caplog.text

@@ -211,7 +211,9 @@ class AbciApplication:
 
         The validator may cancel this call at any point. The connection then still reads the response, and drops it.
         """
-        if self._must_halt() or not (context.required or context.transactions or self._is_first(context)):
+        if self._must_halt():
+            raise NotReady("the node has stopped at its halt height")
+        if not (context.required or context.transactions or self._is_first(context)):
             return None
         reaped = await self._reap(context.transactions)
         transactions = [each.data for each in reaped]

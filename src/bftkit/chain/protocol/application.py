@@ -147,6 +147,7 @@ class Application(Protocol):
 
         A coroutine is cancelled when its block is no longer needed, or after twice the leader timeout. An exception
         or an unusable payload is logged, and the method is called again, with fewer transactions if it had any.
+        `NotReady` is not logged, and only postpones the block, even a required one.
 
         Args:
             context: The rest of the block.

@@ -23,7 +23,7 @@ from bftkit.chain.protocol.messages import Proposal
 from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.swap import SwapRequests
-from bftkit.errors import ApplicationError
+from bftkit.errors import ApplicationError, NotReady
 
 if TYPE_CHECKING:
     from bftkit.chain.protocol.mempool.gossip import Gossip
@@ -262,7 +262,10 @@ class Proposer:
         if attempt is None or attempt.is_over:
             return
         attempt.is_over = True
-        if isinstance(contents := str(error) if error else self._contents(attempt, payload), str):
+        if error is not None and isinstance(error.__cause__, NotReady):
+            self._retry_at = self._ask_at = self._context.now + self._context.tick_ms
+            self._searching = None
+        elif isinstance(contents := str(error) if error else self._contents(attempt, payload), str):
             self._context.outputs.append(Report("proposal-failed", contents))
             self._fail(attempt, contents)
         elif proposals is not None and not self._is_obsolete(attempt, proposals):
