@@ -246,7 +246,7 @@ class Caller:
         name, began = self._name, anyio.current_time()
         if name in ("execute", "commit", "restore"):
             await anyio.sleep(STOP_TIMEOUT_S)
-            self._warn("slow-stop", f"cancelling {name}, which has not returned {STOP_TIMEOUT_S:g} s after the stop")
+            self._warn("slow-stop", f"cancelling {name} unless it is shielded, {STOP_TIMEOUT_S:g} s after the stop")
         self.cancel(None)
         self._thread_scope.cancel()
         await anyio.sleep(STOP_TIMEOUT_S / 10)
