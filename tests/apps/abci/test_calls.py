@@ -186,3 +186,13 @@ async def test_a_leader_at_its_halt_height_makes_no_block_and_reports_no_fault(t
         assert {each.height for each in node.application.calls("prepare_proposal")} == {1, 2}
         assert "propose" not in caplog.text
         assert "validate" not in caplog.text
+
+
+async def test_a_leader_that_holds_a_transaction_back_still_proposes(tmp_path):
+    """The other validators cannot know that the transaction fails, and would replace one leader after another."""
+    async with members(tmp_path) as [node]:
+        node.application.edits["process_proposal"] = lambda request, own: {"status": 2} if request.txs else own
+        await node.start()
+        await node.rpc("broadcast_tx_sync", tx=b"a=1")
+        await until(lambda: node.validator.status().height > 1 or len(node.application.calls("process_proposal")) > 6)
+        assert node.validator.status().height

@@ -213,7 +213,9 @@ class AbciApplication:
         """
         if self._must_halt():
             raise NotReady("the node has stopped at its halt height")
-        if not (context.required or context.transactions or self._is_first(context)):
+        is_due = context.required or context.transactions or self._is_first(context)
+        # Only a leader learns that a transaction fails. The others would replace it if it held that back in silence.
+        if not (is_due or (context.leads and self.mempool.pending())):
             return None
         reaped = await self._reap(context.transactions)
         transactions = [each.data for each in reaped]
