@@ -70,3 +70,16 @@ async def test_a_recheck_comes_first_and_keeps_the_first_gas(tmp_path):
         await until(lambda: len(node.application.state["values"]) == 3)
         assert [each.txs for each in node.application.calls("finalize_block") if each.txs] == [[each] for each in sent]
         assert [each.tx for each in node.application.calls("check_tx") if each.type][:3] == [b"b=1", b"c=1", b"c=1"]
+
+
+async def test_a_transaction_above_a_lowered_gas_limit_does_not_block_the_others(tmp_path):
+    async with members(tmp_path) as [node]:
+        lowered = {"consensus_param_updates": {"block": {"max_bytes": 99_999, "max_gas": 5}}}
+        node.application.edits = {
+            "check_tx": lambda request, _: {"gas_wanted": 10 if request.tx == b"a=1" and not request.type else 0},
+            "prepare_proposal": lambda request, own: own if request.height > 1 else {},
+            "finalize_block": lambda _, own: own | lowered,
+        }
+        await node.start()
+        assert "it wants 10 gas" in str(await node.reply("broadcast_tx_commit", tx=b"a=1"))
+        await node.commit(b"b=1")

@@ -180,8 +180,9 @@ class AbciApplication:
                 submission.checked = result
         if result.code:
             return TransactionRejected(f"CheckTx has returned the code {result.code}: {text(result.log):.500}")
-        if parameters.max_gas >= 0 and not 0 <= result.gas_wanted <= parameters.max_gas:
-            return TransactionRejected(f"it wants {result.gas_wanted} gas, but a block has {parameters.max_gas}")
+        for gas in (result.gas_wanted, transaction.gas_wanted):  # `_reap` counts the first, and would stop at it
+            if parameters.max_gas >= 0 and not 0 <= gas <= parameters.max_gas:
+                return TransactionRejected(f"it wants {gas} gas, but a block has {parameters.max_gas}")
         return None
 
     async def _reap(self, pending: Sequence[bytes]) -> list[Transaction]:
