@@ -150,3 +150,14 @@ def test_a_pool_that_does_not_evict_keeps_all_that_it_has_checked():
     assert rig.admitted == relayed[:15] + own[:48]
     assert [entry.data for entry in rig.machine.intake.pool.entries.values()] == rig.admitted
     assert rig.outcome(own[-1]).reason == "the mempool is full"
+
+
+def test_peers_without_power_cannot_fill_a_pool_that_does_not_evict():
+    rig = Rig(max_bytes=1 << 16, evicts=False)
+    for peer in range(8):
+        batch = Transactions(0, tuple(b"%d %02d" % (peer, number) for number in range(20)))
+        rig.machine.intake.on_batch(bytes([peer]) * 32, batch, has_power=False)
+    rig.settle(rig.message(1, Transactions(0, (b"one",))))
+    assert len(rig.admitted) > 40
+    rig.settle(rig.message(1, Transactions(1, (b"two",))), Submitted(b"own"))
+    assert sorted(rig.admitted[-2:]) == [b"own", b"two"]

@@ -254,12 +254,16 @@ class Intake:
         return entries
 
     def _fitting(self, entries: list[Entry]) -> list[Entry]:
-        """Refuse the transactions for which the pool, or their source's share of it, has no room."""
+        """Refuse the transactions for which the pool, or their source's share of it, has no room.
+
+        Peers without power can be many, so they leave one share free for the validators and this node's own user.
+        """
+        own, most = self._context.key, self._max_bytes // PEER_DIVISOR
         fitting, size, shares = [], self.pool.size, {key: each.size for key, each in self.pool.sources.items()}
         for entry in entries:
             share = shares.get(entry.source, 0) + entry.size
-            is_within_share = entry.source == self._context.key or share <= self._max_bytes // PEER_DIVISOR
-            if is_within_share and size + entry.size <= self._max_bytes:
+            reserved = 0 if entry.source == own or entry.payer is None else most
+            if (entry.source == own or share <= most) and size + entry.size <= self._max_bytes - reserved:
                 size, shares[entry.source] = size + entry.size, share
                 fitting.append(entry)
             else:
