@@ -31,6 +31,9 @@ _TO_SPACES = bytes.maketrans(b"\t\r\n", b"   ")
 _TOO_BLANK = b" " * 1_024
 """A run of white space that ends a connection. In a header, it costs h11 quadratic time: a minute for 100 KiB."""
 
+MAX_LINES, MAX_SEPARATORS = 4_096, 1 << 17
+"""Number of lines in an HTTP request, and of its blanks and its head's escapes. Each costs the parser time."""
+
 WRITE_TIMEOUT_S = 10.0
 MIN_READ_BYTES = 1 << 20
 """How long a client may take to begin its first request, and to read its replies or this many bytes of them."""
@@ -69,8 +72,17 @@ class _Client:
     """The size of its buffer when `read_by` was set."""
     received: int = 0
     """The bytes since its last request began, or its last WebSocket message."""
+    lines: int = 0
+    separators: int = 0
+    """The line ends among those bytes, and the blanks and escapes."""
     tail: bytes = b""
     """Its last bytes, in which a run of white space may have begun."""
+
+    def is_costly(self, data: bytes, *, is_head: bool) -> bool:
+        """Count a part of an HTTP request, and return whether parsing the request would stall the event loop."""
+        self.lines += data.count(b"\n")
+        self.separators += data.count(b" ") + data.count(b"\t") + (data.count(b"%") if is_head else 0)
+        return self.lines > MAX_LINES or self.separators > MAX_SEPARATORS
 
 
 def _ends(remote: Any, local: Any) -> tuple[object, ...]:
@@ -84,7 +96,7 @@ class Clients:
         self._clients: dict[tuple[object, ...], _Client] = {}
         self._waiting = self._buffered = 0
 
-    def bounded(self, protocol: Any) -> Any:
+    def bounded(self, protocol: Any, *, is_http: bool = False) -> Any:
         """Return a subclass of an asyncio protocol, whose connections count towards the bounds."""
         clients = self._clients
 
@@ -103,7 +115,9 @@ class Clients:
                 self.__client.received += len(data)
                 recent = self.__client.tail + data.translate(_TO_SPACES)
                 self.__client.tail = recent[-len(_TOO_BLANK) :]
-                if self.__client.received > MAX_RECEIVED_BYTES or _TOO_BLANK in recent:
+                is_head = is_http and (self.cycle is None or self.cycle.response_complete or not self.cycle.more_body)
+                is_costly = is_http and self.__client.is_costly(data, is_head=is_head)
+                if self.__client.received > MAX_RECEIVED_BYTES or _TOO_BLANK in recent or is_costly:
                     self.__client.transport.abort()
                 else:
                     super().data_received(data)
@@ -119,7 +133,8 @@ class Clients:
         """Note that a request has begun, or a WebSocket has delivered a message. A WebSocket may stay idle."""
         if client := self._clients.get(_ends(scope["client"], scope["server"])):
             timeout = REQUEST_TIMEOUT_S if scope["type"] == "http" else math.inf
-            client.received, client.next_request_by = 0, time.monotonic() + timeout
+            client.received = client.lines = client.separators = 0
+            client.next_request_by = time.monotonic() + timeout
 
     async def room(self) -> None:
         """Wait until another reply may be built."""

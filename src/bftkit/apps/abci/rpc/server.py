@@ -253,7 +253,7 @@ async def serve(methods: Methods, listener: socket.socket, cors_origins: Sequenc
     config = uvicorn.Config(
         _with_cors(rpc, cors_origins),
         interface="asgi3",
-        http=rpc.clients.bounded(plain.http_protocol_class),
+        http=rpc.clients.bounded(plain.http_protocol_class, is_http=True),
         h11_max_incomplete_event_size=MAX_HEAD_BYTES,
         ws=rpc.clients.bounded(plain.ws_protocol_class),
         ws_max_size=MAX_REQUEST_BYTES,
