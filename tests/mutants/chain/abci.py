@@ -1,5 +1,6 @@
 """The rules that keep an ABCI node running and its key from equivocating, broken on purpose."""
 
+import io
 import logging
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,7 +12,12 @@ import pytest
 
 from bftkit import StorageError
 from bftkit.apps.abci.store import Database
-from tests.apps.abci import test_client as client, test_faults as faults, test_generated as generated
+from tests.apps.abci import (
+    test_client as client,
+    test_faults as faults,
+    test_generated as generated,
+    test_stopping as stopping,
+)
 from tests.mutants.runner import Mutant, fails, rewriting
 
 
@@ -40,6 +46,17 @@ def _commits_long_results() -> None:
             assert not errors, errors  # the test itself sees only that its call gets no reply
 
 
+class _Log(io.StringIO):
+    text = property(io.StringIO.getvalue)
+
+
+def _commits_a_block_that_has_begun() -> None:
+    test, log = stopping.test_a_block_that_has_begun_is_committed_however_slow_it_is, _Log()
+    with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(logging.getLogger("bftkit"), "handlers", [logging.StreamHandler(log)])
+        anyio.run(test, Path(directory), monkeypatch, log, "0.38", "finalize_block", False)
+
+
 def _awaits_a_long_response() -> None:
     try:
         client.test_the_longest_message_of_protobuf_is_awaited(b"\xff\xff\xff\xff\x07", "0.38")
@@ -61,6 +78,13 @@ MUTANTS = (
         "bftkit.apps.abci.genesis:GenesisDocument.digest",
         lambda original: lambda self: bytes(32),
         fails(_refuses_another_genesis),
+    ),
+    Mutant(
+        "abci: a stop ends a block before Commit",
+        "A stop never separates FinalizeBlock from Commit, because the application would execute the block twice.",
+        "bftkit.apps.abci.application:AbciApplication.finalize",
+        rewriting("shield=True", "shield=False"),
+        fails(_commits_a_block_that_has_begun),
     ),
     Mutant(
         "abci: too many transactions stop the proposer",
