@@ -1,9 +1,12 @@
 """Searches and proofs. The results for 0.38 were observed on CometBFT 0.38.17."""
 
+import json
 from base64 import b64decode
 from hashlib import sha256
 
+import anyio
 import pytest
+from websockets.asyncio.client import connect
 
 from bftkit.apps.abci.rpc.query import Condition, Query
 from bftkit.apps.abci.store import Database
@@ -158,3 +161,21 @@ async def test_blocks_are_found_by_hash_and_by_their_events_until_they_are_prune
     store = Database(node.home.data_dir)
     assert store.block_height(bytes.fromhex(name)) is None
     store.close()
+
+
+async def test_a_call_does_not_wait_for_the_queries_of_subscribers(tmp_path, monkeypatch):
+    is_matching = anyio.Event()
+
+    async def find(*_):
+        is_matching.set()
+        await anyio.sleep_forever()
+
+    monkeypatch.setattr("bftkit.apps.abci.rpc.subscriptions.Events.find", find)
+    async with members(tmp_path) as [node]:
+        await node.start()
+        async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+            await websocket.send(json.dumps({"id": 1, "method": "subscribe", "params": {"query": "tx.height>0"}}))
+            await websocket.recv()
+            await node.commit(b"a=1")
+            await is_matching.wait()
+            await node.rpc("tx", hash=sha256(b"a=1").digest())

@@ -98,8 +98,8 @@ class Rpc:
         self.methods: Methods = methods
         self.clients: Clients = Clients()
         self._events = Events(methods)
-        self._reading = anyio.Lock()
-        """Lets one client at a time hold blocks in memory."""
+        self._reading, self._matching = anyio.Lock(), anyio.Lock()
+        """One call and one subscriber at a time may hold blocks in memory. Calls never queue behind subscribers."""
         self._in_progress = {"http": 0, "websocket": 0}
         """A call outlives its connection, so the limit on connections does not bound the calls."""
 
@@ -130,19 +130,21 @@ class Rpc:
             reason = f"{method} needs the WebSocket at /websocket" if method in _SUBSCRIPTION_METHODS else reason
             raise RpcError(reason, arguments.METHOD_NOT_FOUND)
         function = partial(getattr(self.methods, method), **parse_arguments(given, PARAMETERS[method]))
-        result: Document = await self._build(
-            function, reads=method in READ_FROM_DISK, waits=method not in SHORT_REPLIES
-        )
+        lock = self._reading if method in READ_FROM_DISK else None
+        result: Document = await self._build(function, lock, waits=method not in SHORT_REPLIES)
         return result
 
     async def events(self, query: Query, height: int, first: int) -> list[tuple[int, Document]]:
         """Wait for a block, and return its next matching events from a number on, or raise RpcError."""
-        await self._build(partial(self.methods.validator.wait_for_height, height), reads=False)
-        found: list[tuple[int, Document]] = await self._build(partial(self._events.find, query, height, first))
+        await self._build(partial(self.methods.validator.wait_for_height, height), None)
+        find = partial(self._events.find, query, height, first)
+        found: list[tuple[int, Document]] = await self._build(find, self._matching)
         return found
 
-    async def _build(self, function: Callable[[], Awaitable[Any]], *, reads: bool = True, waits: bool = True) -> Any:
-        async with self._reading if reads else nullcontext():
+    async def _build(
+        self, function: Callable[[], Awaitable[Any]], lock: anyio.Lock | None, *, waits: bool = True
+    ) -> Any:
+        async with lock or nullcontext():
             if waits:
                 await self.clients.room()
             try:
