@@ -161,6 +161,9 @@ async def test_subscriptions(node):
         assert (await call("subscribe", wanted))["result"] == {}
         assert (await call("subscribe", wanted))["error"]["data"] == "already subscribed"
         assert "no events of CometBFT's rounds" in (await call("subscribe", "tm.event='Vote'"))["error"]["data"]
+        repeated = await call("subscribe", "tm.event='Vote'")
+        assert repeated["error"]["data"] == "already subscribed", "any other error makes the Go client try again"
+        assert (await call("unsubscribe", "tm.event='Vote'"))["result"] == {}
         await node.commit(b"a=1"), await node.commit(b"b=1")
         event = json.loads(await websocket.recv())
         assert (event["id"], event["result"]["events"]["tx.height"]) == (wanted, ["3"])

@@ -27,7 +27,7 @@ from bftkit.apps.abci.rpc.connections import BACKLOG, MAX_CONNECTIONS, Clients, 
 from bftkit.apps.abci.rpc.documents import Document
 from bftkit.apps.abci.rpc.methods import NO_LIGHT_CLIENTS, PARAMETERS, READ_FROM_DISK, SHORT_REPLIES, Methods
 from bftkit.apps.abci.rpc.query import Query
-from bftkit.apps.abci.rpc.subscriptions import Events, parse_subscription
+from bftkit.apps.abci.rpc.subscriptions import Events, check_events
 
 MAX_REQUEST_BYTES = 3 << 19
 """The size of a request's body, which has room for a transaction of 1 MiB in base64."""
@@ -210,12 +210,15 @@ class _Session:
             for each in ended:
                 self._subscriptions.pop(each).cancel()
             return {}
-        query = parse_subscription(written)
+        query = Query.parse(written)
         if query in self._subscriptions:
             raise RpcError("already subscribed")
         if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise RpcError(f"max_subscriptions_per_client {MAX_SUBSCRIPTIONS} reached")
         self._subscriptions[query], first = anyio.CancelScope(), self._rpc.methods.validator.status().height + 1
+        # A refused query stays registered. The Go client repeats all its queries after every error but "already
+        # subscribed", and delivers no event for a second each time.
+        check_events(query)
         await self._send(_reply(identifier, {}))  # before the first event
         tasks.start_soon(self._publish, self._subscriptions[query], written, query, first, identifier)
         return None

@@ -34,12 +34,10 @@ CACHED_HEIGHTS = 2
 """Number of blocks whose events all subscribers share."""
 
 
-def parse_subscription(written: str) -> Query:
-    """Parse a query, and refuse one for events that never happen here."""
-    query = Query.parse(written)
+def check_events(query: Query) -> None:
+    """Raise RpcError if a query asks for events that never happen here."""
     if any(key == "tm.event" and value in ROUND_EVENTS for key, value in query.equal):
         raise RpcError("this chain has no events of CometBFT's rounds and votes; subscribe to NewBlock")
-    return query
 
 
 class _BlockEvents:
