@@ -83,3 +83,32 @@ async def test_a_transaction_above_a_lowered_gas_limit_does_not_block_the_others
         await node.start()
         assert "it wants 10 gas" in str(await node.reply("broadcast_tx_commit", tx=b"a=1"))
         await node.commit(b"b=1")
+
+
+async def test_the_rpcs_check_tx_bypasses_the_pool(tmp_path):
+    async with members(tmp_path) as [node]:
+        await node.start()
+        assert [(await node.rpc("check_tx", tx=each))["code"] for each in (b"a=1", b"a=1", b"bad")] == [0, 0, 1]
+        assert [each.type for each in node.application.calls("check_tx")] == [0] * 3
+        await node.commit(b"b=1")
+        assert [each.txs for each in node.application.calls("finalize_block") if each.txs] == [[b"b=1"]]
+
+
+async def test_the_rpcs_check_tx_waits_for_the_commit_of_a_block(tmp_path):
+    async with members(tmp_path) as [node], anyio.create_task_group() as tasks:
+        await node.start()
+        plugin, released = node.calls.finalize.__self__, anyio.Event()
+
+        async def finalize(_, fields):
+            await released.wait()
+            return fields
+
+        node.application.edits["finalize_block"] = finalize
+        await node.rpc("broadcast_tx_sync", tx=b"a=1")
+        await until(lambda: node.application.calls("finalize_block"))
+        tasks.start_soon(partial(node.rpc, "check_tx", tx=b"b=1"))
+        await until(lambda: plugin._executing.statistics().tasks_waiting or node.application.calls("check_tx")[1:])
+        released.set()
+        await until(lambda: node.application.calls("check_tx")[1:])
+        seen = [each.WhichOneof("value") for each in node.application.requests]
+        assert [each for each in seen if each in ("check_tx", "commit")][:3] == ["check_tx", "commit", "check_tx"]

@@ -71,7 +71,7 @@ class AbciApplication:
     ABCI may only execute a final block, and its app hash and validators lag by a block, as those of the adapter do. The
     depth is 1, so a block is built and judged only after its parent's `Commit`, and no ancestor is pending.
 
-    The validator makes one call at a time, so `CheckTx` never overlaps with `Commit`.
+    The validator makes one call at a time, and `probe` waits for a block, so `CheckTx` never overlaps with `Commit`.
     """
 
     def __init__(
@@ -108,6 +108,9 @@ class AbciApplication:
         self.is_blocked: anyio.Event = anyio.Event()
         """Set once a block is due that needs something unsupported."""
         self._warnings: list[str] = []
+        self._executing = anyio.Lock(fast_acquire=True)
+        self._probing = anyio.Lock()
+        """Lets a block wait for at most one call of `probe`."""
 
     @property
     def _state(self) -> State:
@@ -167,6 +170,11 @@ class AbciApplication:
             self._verdict(each, next(responses)) if is_sent else too_long
             for each, is_sent in zip(transactions, fits, strict=True)
         ]
+
+    async def probe(self, transaction: bytes) -> Message:
+        """Return the response to `CheckTx` for a transaction that does not enter the pool."""
+        async with self._probing, self._executing:
+            return await self.connections.mempool.call("check_tx", tx=transaction)
 
     def _verdict(self, transaction: Transaction, response: Message) -> TransactionRejected | None:
         parameters = self._state.parameters
@@ -269,11 +277,12 @@ class AbciApplication:
     async def finalize(self, block: Block, _: Certificate) -> Executed:
         """Execute a block, store its results, and then let the application commit it."""
         await self._stop_at_halt_height()
-        await self.connections.mempool.wait_until_idle()  # the validator may have cancelled a slow `CheckTx`
-        # The application may have changed its state, and outlive this node. So a stop waits for as long as it takes.
-        with anyio.CancelScope(shield=True):
-            executed = await self._execute(block)
-        return executed  # noqa: RET504 - mypy assumes that the scope may swallow an exception
+        async with self._executing:
+            await self.connections.mempool.wait_until_idle()  # a slow `CheckTx` may have been cancelled
+            # The application may have changed its state, and outlive this node. So a stop waits without a limit.
+            with anyio.CancelScope(shield=True):
+                executed = await self._execute(block)
+        return executed
 
     async def _execute(self, block: Block) -> Executed:
         before, transactions = self._state, _split(block.payload)

@@ -53,6 +53,7 @@ PARAMETERS: dict[str, dict[str, Kind]] = {
     "broadcast_tx_async": {"tx": "bytes"},
     "broadcast_tx_sync": {"tx": "bytes"},
     "broadcast_tx_commit": {"tx": "bytes"},
+    "check_tx": {"tx": "bytes"},
     "tx": {"hash": "bytes", "prove": "boolean"},
     "tx_search": {"query": "string", "prove": "boolean", **_PAGES, "order_by": "string"},
     "block": {"height": "integer"},
@@ -401,6 +402,14 @@ class Methods:
                 "hash": documents.hash_of(tx),
                 "height": str(height),
             }
+
+    async def check_tx(self, tx: bytes = b"") -> Document:
+        """Call `CheckTx`, without adding the transaction to the mempool."""
+        _check_length(tx)
+        self._check_queries()
+        with anyio.move_on_after(TIMEOUT_S):
+            return documents.tx_result(await self._application.probe(tx), self.version)
+        raise RpcError("timed out waiting for the application")
 
     async def num_unconfirmed_txs(self) -> Document:
         """Report the size of the mempool."""
