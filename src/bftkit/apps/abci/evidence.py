@@ -33,18 +33,17 @@ async def offences(
     block: Block | ProposalContext, before: State, genesis: GenesisDocument, store: Database
 ) -> list[Offence]:
     """Return what a block's evidence proves, given the state after its parent."""
-    found, parameters, now_ns = [], before.parameters, time_ns(block, genesis)
+    found, parameters = [], before.parameters
     for each in block.evidence:
-        then_ns, validators = now_ns, before.validators
+        then_ns, validators, has_expired = time_ns(block, genesis), before.validators, False
         if each.height <= before.height:
             # Every node has the same headers for this range: all from the chain's initial height on.
             if not (history := await store.run(Database.history, each.height, each.height)):
                 continue
             then_ns, validators = time_ns(history[0][0], genesis), history[0][1]
-        has_expired = (
-            before.height + 1 - each.height > parameters.max_age_num_blocks
-            and now_ns - then_ns > parameters.max_age_duration_ns
-        )
+            if before.height - each.height > parameters.max_age_num_blocks:  # CometBFT measures at the parent
+                [(parent, _)] = await store.run(Database.history, before.height, before.height)
+                has_expired = time_ns(parent, genesis) - then_ns > parameters.max_age_duration_ns
         if each.validator in validators and not has_expired:
             found.append(Offence(each, then_ns, validators))
     return found
