@@ -386,3 +386,17 @@ def test_a_query_is_parsed_or_refused(written):
     assert query.conditions
     query.matches({"a.b": ["5", "x"], "tx.height": ["1"]})
     query.search("tx.height", range(9), "0.38")
+
+
+async def test_an_update_with_a_secp256k1_key_is_not_shown_as_an_empty_ed25519_key(node):
+    keys = {"secp256k1": bytes(33)}, {"ed25519": node.validator.public_key}
+    updates = {"validator_updates": [{"pub_key": key, "power": 11} for key in keys]}
+    node.application.edits["finalize_block"] = lambda _, fields: fields | updates
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        await websocket.send(json.dumps({"id": 1, "method": "subscribe", "params": ["tm.event='ValidatorSetUpdates'"]}))
+        await websocket.recv()
+        await node.rpc("broadcast_tx_sync", tx=b"a=1")
+        [listed] = json.loads(await websocket.recv())["result"]["data"]["value"]["validator_updates"]
+    assert b64decode(listed["pub_key"]["value"]) == node.validator.public_key
+    shown = (await node.rpc("block_results", height=1))["validator_updates"][0]["pub_key"]["Sum"]
+    assert shown == {"type": "tendermint.crypto.PublicKey_Secp256K1", "value": {"secp256k1": "A" * 44}}

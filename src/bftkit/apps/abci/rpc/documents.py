@@ -195,17 +195,14 @@ def block_meta(block: Block, before: State, genesis: GenesisDocument) -> Documen
     }
 
 
+def _typed(key: Message) -> Document:
+    kind = "ed25519" if key.ed25519 else "secp256k1"
+    return {"Sum": {"type": f"tendermint.crypto.PublicKey_{kind.title()}", "value": {kind: getattr(key, kind)}}}
+
+
 def updates(closing: Message, version: Version) -> Document:
     """Describe a block's updates of the validators and the parameters."""
-    validators = [
-        {
-            "pub_key": {
-                "Sum": {"type": "tendermint.crypto.PublicKey_Ed25519", "value": {"ed25519": each.pub_key.ed25519}}
-            },
-            "power": str(each.power),
-        }
-        for each in closing.validator_updates
-    ]
+    validators = [{"pub_key": _typed(each.pub_key), "power": str(each.power)} for each in closing.validator_updates]
     changed = closing.consensus_param_updates
     groups = parameters_json(Parameters().updated(changed), version)
     parameters = {name: group for name, group in groups.items() if changed.HasField(name)}

@@ -60,7 +60,7 @@ class _BlockEvents:
         for index, (data, result) in enumerate(zip(execution.transactions, execution.results, strict=True)):
             keys = {"tx.hash": [documents.hash_of(data)], "tx.height": [height]}
             add("Tx", result.events, partial(_tx_event, after.height, index, execution, version), **keys)
-        if updates := execution.closing.validator_updates:
+        if updates := [each for each in execution.closing.validator_updates if each.pub_key.ed25519]:
             add("ValidatorSetUpdates", (), partial(_validators_event, updates))
         self._encoded: Callable[[int], bytes] = cache(lambda number: msgspec.json.encode(values[number]()))
         self._numbers: dict[tuple[str, str], list[int]] = {}
