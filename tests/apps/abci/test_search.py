@@ -179,3 +179,11 @@ async def test_a_call_does_not_wait_for_the_queries_of_subscribers(tmp_path, mon
             await node.commit(b"a=1")
             await is_matching.wait()
             await node.rpc("tx", hash=sha256(b"a=1").digest())
+
+
+@pytest.mark.parametrize(
+    ("query", "value", "versions"),
+    [("a.b=5", "stake5", ["0.34"]), ("a.b=5", "5.9", ["0.34"]), ("a.b>5", "5.9", ["0.38"]), ("a.b=5.0", "5.9", [])],
+)
+def test_the_versions_read_a_number_differently_in_a_subscription(query, value, versions):
+    assert [each for each in ("0.34", "0.38") if Query.parse(query).matches({"a.b": [value]}, each)] == versions

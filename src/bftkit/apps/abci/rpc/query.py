@@ -62,8 +62,10 @@ class Condition:
     """The operand as the query has it, without quotes."""
     operand: Any
 
-    def holds(self, value: str) -> bool:
-        """Test a value for a subscription."""
+    def holds(self, value: str, version: Version = "0.38") -> bool:
+        """Test a value for a subscription. 0.34 takes its first number, and truncates that for a whole operand."""
+        if (self.kind, version) == ("number", "0.34") and (match := re.search(_NUMBER, value)):
+            value = match[0] if "." in self.written else match[0].partition(".")[0]
         converted = _converted(value, self.kind)
         return converted is not None and _OPERATORS[self.operator](converted, self.operand)
 
@@ -114,10 +116,10 @@ class Query:
         """The keys that must have a certain text, each with that text."""
         return [(each.key, each.written) for each in self.conditions if (each.operator, each.kind) == ("=", "text")]
 
-    def matches(self, events: Mapping[str, Sequence[str]]) -> bool:
+    def matches(self, events: Mapping[str, Sequence[str]], version: Version = "0.38") -> bool:
         """Return whether the flattened events of a block or a transaction meet all conditions."""
         return all(
-            any(map(each.holds, events.get(each.key, ())))
+            any(each.holds(value, version) for value in events.get(each.key, ()))
             or (each.operator == "EXISTS" and any(key.rpartition(".")[0] == each.key for key in events))
             for each in self.conditions
         )

@@ -45,6 +45,7 @@ class _BlockEvents:
 
     def __init__(self, block: Document, after: State, execution: Execution, version: Version) -> None:
         own, height = (*execution.opening.events, *execution.closing.events), str(after.height)
+        self._version: Version = version
         self._keys: list[dict[str, list[str]]] = []
         values: list[Callable[[], Document]] = []
 
@@ -80,7 +81,7 @@ class _BlockEvents:
                 if found:
                     break
                 raise RpcError("the query takes too long; add a condition such as key='value'")
-            if query.matches(keys := self._keys[number := candidates[place]]):
+            if query.matches(keys := self._keys[number := candidates[place]], self._version):
                 if (room := room - len(value := self._encoded(number))) < 0 and found:
                     break
                 data = {"type": f"tendermint/event/{keys['tm.event'][0]}", "value": msgspec.Raw(value)}
