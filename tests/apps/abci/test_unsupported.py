@@ -1,4 +1,4 @@
-"""Responses that CometBFT accepts stop a chain only where they need something unsupported, and never for good."""
+"""Responses that CometBFT accepts stop a chain only where they need something unsupported, and never permanently."""
 
 import anyio
 import pytest
