@@ -66,6 +66,7 @@ def test_each_trouble_has_one_check_and_a_peer_only_causes_a_warning(healthy, co
     ("changes", "expected"),
     [
         ({"troubles": (TroubleDocument(TroubleCode.CANNOT_SIGN, ""),)}, {"signer": "FAIL"}),
+        ({"troubles": (TroubleDocument(TroubleCode.SPLIT_RESULTS, ""),)}, {"progress": "FAIL"}),
         ({"troubles": (TroubleDocument(TroubleCode.NO_ENGINE, ""),)}, {"votes": "FAIL"}),
         ({"troubles": (TroubleDocument(TroubleCode.NO_QUORUM, ""),), "crash_margin": -1}, {"margin": "FAIL"}),
         ({"crash_margin": -1}, {"margin": "WARN"}),

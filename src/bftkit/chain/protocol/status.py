@@ -128,6 +128,9 @@ def status_of(machine: Machine) -> ValidatorStatus:
         text = "the chain is halted, or this node is cut off" if margin else "the chain is one crash from a halt"
         share = f"{voting_power:,} of the power {sum(powers.values()):,}"
         troubles.append(Trouble(code, f"{text}: validators with {share} can vote"))
+    if machine.votes.next.is_split:
+        text = f"the chain is halted: the validators have different results for block {machine.state.height + 1}"
+        troubles.append(Trouble(TroubleCode.SPLIT_RESULTS, text, prevents_readiness=True))
     return ValidatorStatus(
         is_ready=not any(each.prevents_readiness for each in troubles),
         troubles=tuple(troubles),

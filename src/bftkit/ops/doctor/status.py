@@ -17,7 +17,8 @@ ADVICE: Mapping[str, Mapping[TroubleCode, str]] = {
     },
     "lag": {_T.BEHIND: "Watch its height rise. If it does not, read its log; if peers have pruned, use state sync."},
     "progress": {
-        _T.STALLED: "Run `bftkit doctor` at the nodes that it is waiting on.",
+        _T.SPLIT_RESULTS: "Stop all nodes, repair their applications, and run `bftkit genesis restart` at each.",
+        _T.STALLED: "Do what it is waiting for, or run `bftkit doctor` at the nodes that it names.",
         _T.BACKED_OFF: "Repair the leaders that fail, or raise leader_timeout_ms on all validators.",
     },
     "links": {
@@ -45,14 +46,13 @@ ADVICE: Mapping[str, Mapping[TroubleCode, str]] = {
 
 
 def _troubles(node: ExaminedNode, check: str) -> Iterator[Finding]:
-    """Yield a check's troubles. Only a fault of this node that does not depend on timing is a failure."""
+    """Yield a check's troubles. Only a fault of this node or the chain that does not depend on timing is a failure."""
     status = node.status
     for each in status.troubles:
         if advice := ADVICE[check].get(each.code):
             is_own = each.peer in (None, status.key)
-            yield Finding(
-                "FAIL" if is_own and each.code in (_T.CANNOT_SIGN, _T.NO_ENGINE) else "WARN", each.text, advice
-            )
+            is_fault = each.code in (_T.CANNOT_SIGN, _T.NO_ENGINE, _T.SPLIT_RESULTS)
+            yield Finding("FAIL" if is_own and is_fault else "WARN", each.text, advice)
 
 
 def of_troubles(check: str, passing: str) -> Check:

@@ -200,6 +200,7 @@ def test_split_votes_are_reported_and_not_cast_again():
     lone.cast(lone.result(block, app_hash=b"other"), 2)
     lone.wait(2 * TIMEOUT)
     assert "split-votes" in lone.codes and "genesis restart" in status_of(lone.machine).waiting_for
+    assert "split-results" in [each.code for each in status_of(lone.machine).troubles if each.prevents_readiness]
     assert (lone.sent(Vote), lone.height) == ([lone.vote(0, block)], 0)
 
 

@@ -49,6 +49,8 @@ class TroubleCode(StrEnum):
     """Validators are missing, so one more crash can halt the chain."""
     NO_QUORUM = "no-quorum"
     """The validators that are heard, keep up and can vote are too few for a certificate."""
+    SPLIT_RESULTS = "split-results"
+    """The validators' results for the next block differ so much that none can get a certificate."""
     STALLED = "stalled"
     """This node has work, but has not committed a block for ten seconds."""
 
