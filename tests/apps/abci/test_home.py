@@ -149,3 +149,12 @@ def test_a_directory_without_a_node_is_left_alone(tmp_path, capsys, verb):
     assert run(["abci", verb, str(tmp_path)]) == 2
     assert "there is no node.toml" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
+
+
+def test_init_and_the_doctor_expect_the_first_start_to_write_the_genesis(tmp_path, capsys):
+    assert adopted(tmp_path) == 0
+    assert "next: set seeds" in capsys.readouterr().out
+    run(["doctor", str(tmp_path), "--json"])
+    results = json.loads(capsys.readouterr().out)["results"]
+    assert [each["severity"] for each in results if each["check"] == "config"] == ["SKIP"]
+    assert not [each for each in results if "missing" in each["text"]]

@@ -42,7 +42,7 @@ def doctor(path: Path, as_json: bool) -> int:
 
     homes = homes_at(path)
     with redirect_stdout(sys.stderr):  # the application's module may print
-        results = examine(homes, _checks_of, {"config-check": _config_check})
+        results = examine(homes, _checks_of, {"config-check": _config_check}, _writes_genesis)
     failures, warnings = (sum(each.severity == severity for each in results) for severity in ("FAIL", "WARN"))
     summary = f"{len({each.check for each in results})} checks; failures: {failures}, warnings: {warnings}"
     names = names_of(homes)
@@ -59,6 +59,12 @@ def _checks_of(home: "Home") -> "Mapping[str, Check]":
         for key in _KIND_CHECKS.keys() & home.application().keys():
             checks |= import_module(f"{__package__}.{_KIND_CHECKS[key]}").CHECKS
     return checks
+
+
+def _writes_genesis(home: "Home") -> bool:
+    from bftkit.cli.applications import has_kind, kind_of
+
+    return has_kind(home) and kind_of(home).writes_genesis(home)
 
 
 def _config_check(nodes: "Sequence[ExaminedNode]") -> "Iterator[Finding]":

@@ -54,9 +54,13 @@ def init(directory: Path, name: str | None, address: str, listen: str | None, as
     default = home.path.name.removeprefix(".")  # a home such as ~/.cometbft
     if name is None and not NAME.fullmatch(default):
         raise click.UsageError("Give --name, because a node's name has only lowercase letters, digits and hyphens.")
-    identity = create_home(home, kind_for(application), application, name or default, address, listen)
+    kind = kind_for(application)
+    step = f"send {directory / 'public.toml'} to the other organizations"
+    if kind.writes_genesis(home):  # the home has come with its chain, so there is none to found
+        step = f"set seeds with `bftkit config set`, start the application, and run `bftkit node run {directory}`"
+    identity = create_home(home, kind, application, name or default, address, listen)
     nodes, lines = described([home])
-    lines += [f"public key: {identity.key}", f"next: send {directory / 'public.toml'} to the other organizations"]
+    lines += [f"public key: {identity.key}", f"next: {step}"]
     emit(nodes[0] | {"key": identity.key, "public_file": home.public_file}, "\n".join(lines), as_json=as_json)
 
 

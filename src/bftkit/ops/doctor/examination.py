@@ -82,7 +82,10 @@ class CheckResult(msgspec.Struct, frozen=True):
 
 
 def examine(
-    homes: Sequence[Home], checks_of: Callable[[Home], Mapping[str, Check]], last: Mapping[str, NetworkCheck]
+    homes: Sequence[Home],
+    checks_of: Callable[[Home], Mapping[str, Check]],
+    last: Mapping[str, NetworkCheck],
+    writes_genesis: Callable[[Home], bool] = lambda _: False,
 ) -> list[CheckResult]:
     """Examine a node, or the nodes of a local network.
 
@@ -90,11 +93,12 @@ def examine(
         homes: The nodes.
         checks_of: Returns the further checks of a node's kind of application.
         last: Checks that run only if no other has failed, because they would repeat its finding.
+        writes_genesis: Returns whether the first start of a home's node writes its genesis.
 
     Returns:
         For each node and check, its warnings and failures, or else one other result.
     """
-    nodes, results = [*map(ExaminedNode, homes)], list[CheckResult]()
+    nodes, results = [ExaminedNode(home, writes_genesis) for home in homes], list[CheckResult]()
     # All at once and first, so that the statuses are of the same moment, and show nothing of the test of the disk.
     wait([_in_thread(partial(getattr, node, "answer")) for node in nodes], CHECK_S)
     responsive = []

@@ -16,7 +16,7 @@ from bftkit.plugins import load_engine
 def config(node: ExaminedNode) -> Iterator[Finding]:
     """The settings and the genesis are valid."""
     try:
-        genesis = node.home.config().genesis
+        genesis = node.read_config().genesis
     except ConfigurationError as error:
         yield Finding("FAIL", str(error), "Correct the file. Get a damaged genesis.toml again from another node.")
     else:

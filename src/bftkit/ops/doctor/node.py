@@ -59,17 +59,25 @@ class ExaminedNode:
 
     Args:
         home: Its directory.
+        writes_genesis: Returns whether the first start of a home's node writes its genesis.
     """
 
-    def __init__(self, home: Home) -> None:
+    def __init__(self, home: Home, writes_genesis: Callable[[Home], bool] = lambda _: False) -> None:
+        self._writes_genesis = writes_genesis
         self.home: Home = home
         """The node's directory."""
+
+    def read_config(self) -> ValidatorConfig:
+        """Read the node's files, or raise ConfigurationError. A genesis that is still to come skips the check."""
+        if not self.home.genesis_file.exists() and self._writes_genesis(self.home):
+            raise CannotCheck(f"the first start writes {self.home.genesis_file.name}")
+        return self.home.config()
 
     @cached_property
     def config(self) -> ValidatorConfig:
         """The settings in the node's files."""
         try:
-            return self.home.config()
+            return self.read_config()
         except ConfigurationError:
             raise CannotCheck("the configuration is invalid") from None
 
