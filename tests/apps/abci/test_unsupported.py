@@ -58,6 +58,9 @@ async def test_vote_extensions_stop_the_chain_at_their_height_until_the_operator
             await node.start()
         await nodes[0].validator.wait_for_height(8)
         assert "this node goes on without them" in caplog.text
+        with (home := Home(nodes[0].home.path)).claim():
+            finding = await anyio.to_thread.run_sync(next, abci_parameters(ExaminedNode(home)))
+        assert "goes on without them" in finding.text and "ignore_unsupported" not in finding.text + finding.advice
 
 
 async def test_vote_extensions_are_reported_until_they_are_withdrawn(tmp_path, caplog):
@@ -71,7 +74,7 @@ async def test_vote_extensions_are_reported_until_they_are_withdrawn(tmp_path, c
         caplog.clear()
         await node.start()
         [warning] = (await node.rpc("status"))["bftkit"]["warnings"]
-        assert "from block 4" in warning and warning in caplog.text
+        assert "from block 4" in warning and "ignore_unsupported" in warning and warning in caplog.text
         with (home := Home(node.home.path)).claim():
             finding = await anyio.to_thread.run_sync(next, abci_parameters(ExaminedNode(home)))
         assert (finding.severity, finding.text) == ("WARN", warning)

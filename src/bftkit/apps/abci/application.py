@@ -129,12 +129,18 @@ class AbciApplication:
         self._log_warnings()
         return self.known.executed()
 
+    def warnings(self) -> list[str]:
+        """Describe what the application has set and this node does not support, and what the node will do."""
+        outcome = "stops before the first block that needs them, unless ignore_unsupported is set in [application]"
+        if self.ignores_unsupported:
+            outcome = "goes on without them"
+        return [f"{each}; this node {outcome}" for each in self.known.warnings()] if self.known else []
+
     def _log_warnings(self) -> None:
-        if (warnings := self._state.warnings()) != self._warnings:
+        if (warnings := self.warnings()) != self._warnings:
             self._warnings = warnings
-            outcome = "goes on without" if self.ignores_unsupported else "stops before the first block that needs"
             for each in warnings:
-                _logger.warning("%s; this node %s them", each, outcome)
+                _logger.warning("%s", each)
 
     def obstacle(self) -> str | None:
         """Return why this node must not take part in the next block, or None."""

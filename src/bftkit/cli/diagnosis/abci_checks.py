@@ -53,16 +53,18 @@ def rpc_port(node: ExaminedNode) -> Iterator[Finding]:
 
 def abci_parameters(node: ExaminedNode) -> Iterator[Finding]:
     """The application has set nothing that would stop the chain at a later block."""
-    if not (address := _settings(node).rpc.removeprefix("tcp://")) or not node.is_running:
-        raise CannotCheck("the node serves no RPC")
+    settings = _settings(node)
+    if not (address := settings.rpc.removeprefix("tcp://")) or not node.is_running:
+        raise CannotCheck("the node is not running" if address else "the node serves no RPC")
     try:
         with closing(http.client.HTTPConnection(*socket_address(address), timeout=NO_ANSWER_S)) as connection:
             connection.request("GET", "/status")
             warnings = json.load(connection.getresponse())["result"]["bftkit"]["warnings"]
     except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError):
         raise CannotCheck("the RPC has given no status") from None
+    remedy = "check that it works without them" if settings.ignore_unsupported else "change the setting on all nodes"
     for warning in warnings:
-        yield Finding("WARN", warning, "Let the application withdraw them, or set ignore_unsupported on all nodes.")
+        yield Finding("WARN", warning, f"Let the application withdraw them, or {remedy}.")
     yield Finding("PASS", "the application needs nothing unsupported")
 
 

@@ -238,7 +238,7 @@ class Methods:
                 "engine": str(status.engine),
                 "swap_requests": requests,
                 "waiting_for": status.waiting_for,
-                "warnings": self._application.known.warnings() if self._application.known else [],
+                "warnings": self._application.warnings(),
             },
         }
 
