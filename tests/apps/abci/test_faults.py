@@ -239,6 +239,7 @@ async def test_a_node_that_has_diverged_from_the_others_stops_and_is_rolled_back
             await anyio.sleep(0.05)
         height = await others[0].commit(b"a=2")
         assert (await odd.failure()).startswith("StateDiverged")
+        assert f"repeat block {height}: remove the cause, run `bftkit abci rollback`" in odd.error.__notes__[0]
         assert odd.home.roll_back().height == height - 1
         file.write_bytes(saved[height - 1])
         odd.restart_application()

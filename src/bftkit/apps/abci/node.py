@@ -8,7 +8,7 @@ from typing import BinaryIO
 
 import anyio
 
-from bftkit import ApplicationError, ConfigurationError, NotReady, load_engine
+from bftkit import ApplicationError, ConfigurationError, NotReady, StateDiverged, load_engine
 from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.client import connected
 from bftkit.apps.abci.handshake import RESET_HINT, ask_info, shake_hands
@@ -91,7 +91,7 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
             calls.validator = validator = Validator(config, key, DeferredExecution(calls), mempool=application.mempool)
             started = replace(document, chain_id=chain.chain_id, validators=chain.validator_set)
             methods = Methods(application, validator, reader, started, settings.rpc)
-            async with validator:
+            async with _naming_the_repair(application), validator:
                 try:
                     async with anyio.create_task_group() as tasks:
                         _check_halt_height(halt_height, application, config.state_sync)
@@ -106,6 +106,20 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                         tasks.cancel_scope.cancel()
                 finally:
                     application.is_stopping.set()
+
+
+@asynccontextmanager
+async def _naming_the_repair(application: AbciApplication) -> AsyncIterator[None]:
+    """Add the remedy to a divergence from the chain. The handshake and a replay name their own."""
+    try:
+        yield
+    except StateDiverged as error:
+        if application.known and (height := application.known.height) >= application.stored_height:
+            error.add_note(
+                f"a block certifies its parent's results, so if the application is at fault, repeat block {height}: "
+                f"remove the cause, run `bftkit abci rollback`, and roll the application back to height {height - 1}"
+            )
+        raise
 
 
 def _staged_height(config: ValidatorConfig) -> int | None:
