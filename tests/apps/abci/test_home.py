@@ -158,3 +158,9 @@ def test_init_and_the_doctor_expect_the_first_start_to_write_the_genesis(tmp_pat
     results = json.loads(capsys.readouterr().out)["results"]
     assert [each["severity"] for each in results if each["check"] == "config"] == ["SKIP"]
     assert not [each for each in results if "missing" in each["text"]]
+
+
+def test_a_setting_of_the_application_is_suggested_with_its_table(home, capsys):
+    assert run(["config", "set", str(home.path), "ignore_unsupported=true"]) == 2
+    assert "application.ignore_unsupported" in capsys.readouterr().err
+    assert run(["config", "set", str(home.path), "application.ignore_unsupported=true"]) == 0

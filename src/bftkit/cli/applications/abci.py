@@ -38,6 +38,14 @@ def unused_cometbft_key(home: Home) -> Path | None:
     return file if file.exists() and not is_used else None
 
 
+def setting_names(home: Home) -> tuple[str, ...]:
+    """Return the keys that an ABCI node's table `[application]` may have."""
+    abci_home(home)
+    from bftkit.apps.abci.home import Settings
+
+    return Settings.__struct_encode_fields__
+
+
 class AbciKind(Kind):
     """Connects to the application at the address `abci`, and serves CometBFT's RPC."""
 

@@ -109,6 +109,11 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
         raise click.UsageError("Give KEY=VALUE or --unset.")
 
     def changes(home: "Home") -> dict[str, Any]:
+        if isinstance(own := home.settings().get("application"), dict) and "abci" in own:
+            from bftkit.cli.applications.abci import setting_names
+
+            if misplaced := [name for name in values if name in setting_names(home)]:
+                raise ConfigurationError(f"nothing was changed: did you mean application.{misplaced[0]}?")
         settings = _merged(home.settings(), values)
         for name in unset:
             *tables, last = name.split(".")
