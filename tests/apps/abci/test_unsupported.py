@@ -1,15 +1,20 @@
 """Responses that CometBFT accepts stop a chain only where they need something unsupported, and never permanently."""
 
+from contextlib import asynccontextmanager
+
 import anyio
 import pytest
 
 from bftkit import SigningKey
 from bftkit.apps.abci import Response
+from bftkit.apps.abci.node import open_node
 from bftkit.apps.abci.state import Parameters, State
 from bftkit.chain import ValidatorSet
 from bftkit.cli.diagnosis.abci_checks import abci_parameters
-from bftkit.ops import Home
+from bftkit.ops import Home, operate
 from bftkit.ops.doctor.node import ExaminedNode
+from bftkit.ops.doctor.status import live
+from tests.apps.abci import parts
 from tests.apps.abci.parts import members
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -61,6 +66,21 @@ async def test_vote_extensions_stop_the_chain_at_their_height_until_the_operator
         with (home := Home(nodes[0].home.path)).claim():
             finding = await anyio.to_thread.run_sync(next, abci_parameters(ExaminedNode(home)))
         assert "goes on without them" in finding.text and "ignore_unsupported" not in finding.text + finding.advice
+
+
+async def test_the_doctor_fails_after_a_stop_at_vote_extensions(tmp_path, monkeypatch):
+    @asynccontextmanager
+    async def operated(home, *arguments):
+        async with open_node(home, *arguments) as validator, operate(validator, Home(home.path)):
+            yield validator
+
+    monkeypatch.setattr(parts, "open_node", operated)
+    async with members(tmp_path) as [node]:
+        answer(node, {1: extensions(2)})
+        await node.start()
+        await node.rpc("broadcast_tx_sync", tx=b"a=1")
+        assert "vote extensions are not supported" in await node.failure()
+        assert next(live(ExaminedNode(Home(node.home.path)))).severity == "FAIL"
 
 
 async def test_vote_extensions_are_reported_until_they_are_withdrawn(tmp_path, caplog):

@@ -97,7 +97,7 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                         _check_halt_height(halt_height, application, config.state_sync)
                         tasks.start_soon(exporter.run)
                         tasks.start_soon(_prune, store)
-                        tasks.start_soon(_stop_at_unsupported, application, config)
+                        tasks.start_soon(_stop_at_unsupported, application, validator)
                         if settings.rpc:
                             listener = listening.enter_context(listen(*host_and_port(settings.rpc)))
                             tasks.start_soon(serve, methods, listener, settings.cors_origins)
@@ -151,10 +151,12 @@ async def _prune(store: Database) -> None:
         await anyio.sleep(PRUNING_PAUSE_S if await store.run(Database.prune) else PRUNING_POLL_S)
 
 
-async def _stop_at_unsupported(application: AbciApplication, config: ValidatorConfig) -> None:
+async def _stop_at_unsupported(application: AbciApplication, validator: Validator) -> None:
     """Fail when the next block needs something unsupported, after the peers have had time to get the last one."""
     await application.is_blocked.wait()
-    await anyio.sleep(LINGER_TIMEOUTS * config.leader_timeout_ms / 1_000)
+    await anyio.sleep(LINGER_TIMEOUTS * validator.config.leader_timeout_ms / 1_000)
+    # The error only cancels the program's block, so the audit log would otherwise record a regular stop.
+    validator.record("validator-failed", "stopping after ApplicationError", error="ApplicationError")
     raise ApplicationError(
         f"{application.obstacle()}; to go on without them, set ignore_unsupported = true in [application] on all nodes"
     )
