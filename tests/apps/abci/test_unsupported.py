@@ -15,7 +15,7 @@ from bftkit.ops import Home, operate
 from bftkit.ops.doctor.node import ExaminedNode
 from bftkit.ops.doctor.status import live
 from tests.apps.abci import parts
-from tests.apps.abci.parts import members
+from tests.apps.abci.parts import members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -81,6 +81,20 @@ async def test_the_doctor_fails_after_a_stop_at_vote_extensions(tmp_path, monkey
         await node.rpc("broadcast_tx_sync", tx=b"a=1")
         assert "vote extensions are not supported" in await node.failure()
         assert next(live(ExaminedNode(Home(node.home.path)))).severity == "FAIL"
+
+
+async def test_the_call_that_waits_at_the_halt_height_is_not_logged_as_slow(tmp_path, caplog):
+    async with members(tmp_path, 4, empty_blocks=True) as (halting, *others):
+        await halting.start(halt_height=2)
+        for node in others:
+            await node.start()
+        await halting.validator.wait_for_height(2)
+        caplog.clear()
+        before = (faults := halting.validator._reporter.faults)["slow-call"]
+        await until(lambda: faults["slow-call"] > before)
+        assert "_stop_at_halt_height" not in caplog.text
+        name = halting.home.key().public_key.hex()[:8]
+        assert not [each for each in caplog.messages if each.startswith(name) and "not returned" in each]
 
 
 async def test_vote_extensions_are_reported_until_they_are_withdrawn(tmp_path, caplog):

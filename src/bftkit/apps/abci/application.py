@@ -104,6 +104,8 @@ class AbciApplication:
         self._retain_height = 0
         self.is_stopping: anyio.Event = anyio.Event()
         """Ends the call that waits at the halt height. The validator's stop would otherwise wait for it."""
+        self.is_holding: bool = False
+        """Whether a call has begun to wait for the stop, without reaching the application."""
         self.ignores_unsupported: bool = False
         self.is_blocked: anyio.Event = anyio.Event()
         """Set once a block is due that needs something unsupported."""
@@ -159,6 +161,7 @@ class AbciApplication:
     async def _stop_at_halt_height(self) -> None:
         """Never return after the halt height or at an obstacle, so that no later block is accepted or executed."""
         if self._must_halt():
+            self.is_holding = True
             await self.is_stopping.wait()
             raise NotReady("the node has stopped at its halt height")
 

@@ -65,7 +65,7 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
         locked(home.data_dir),
         closing(Database(home.data_dir)) as store,
         closing(Reader(home.data_dir, store)) as reader,
-        ExitStack() as listening,
+        ExitStack() as stack,
         _first_error(),
     ):
         if chain is None:
@@ -91,6 +91,7 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
             calls.validator = validator = Validator(config, key, DeferredExecution(calls), mempool=application.mempool)
             started = replace(document, chain_id=chain.chain_id, validators=chain.validator_set)
             methods = Methods(application, validator, reader, started, settings.rpc)
+            stack.enter_context(_without_false_alarms(application, key))
             async with _naming_the_repair(application), validator:
                 try:
                     async with anyio.create_task_group() as tasks:
@@ -99,13 +100,29 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                         tasks.start_soon(_prune, store)
                         tasks.start_soon(_stop_at_unsupported, application, validator)
                         if settings.rpc:
-                            listener = listening.enter_context(listen(*host_and_port(settings.rpc)))
+                            listener = stack.enter_context(listen(*host_and_port(settings.rpc)))
                             tasks.start_soon(serve, methods, listener, settings.cors_origins)
                             _logger.info("the RPC listens on %s", settings.rpc)
                         yield validator
                         tasks.cancel_scope.cancel()
                 finally:
                     application.is_stopping.set()
+
+
+@contextmanager
+def _without_false_alarms(application: AbciApplication, key: PrivateKey) -> Iterator[None]:
+    """Keep the validator from logging the call that waits for this node's stop as one that hangs."""
+
+    def is_wanted(record: logging.LogRecord) -> bool:
+        if not application.is_holding or vars(record).get("event") not in ("slow-call", "stack"):
+            return True
+        return not key.public_key.hex().startswith(vars(record)["node"])
+
+    (logger := logging.getLogger("bftkit.chain")).addFilter(is_wanted)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_wanted)
 
 
 @asynccontextmanager
