@@ -4,14 +4,15 @@ Each message follows its length as a varint, which is signed in 0.34. Responses 
 the application may hold them back until it gets a `Flush`.
 """
 
+import asyncio  # noqa: TID251 - the node runs only on asyncio, and a stream of anyio needs a task for each direction
 import logging
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from functools import partial
+from typing import Any, Literal, NamedTuple
 
 import anyio
-from anyio.abc import ByteStream, TaskGroup
 from google.protobuf.message import DecodeError
 
 from bftkit import ApplicationError
@@ -47,7 +48,8 @@ def frame(message: Message, version: Version) -> bytes:
     while length >= 0x80:
         prefix.append(length & 0x7F | 0x80)
         length >>= 7
-    return bytes((*prefix, length)) + data
+    prefix.append(length)
+    return bytes(prefix) + data
 
 
 def take_frame(buffer: bytearray, version: Version) -> bytes | None:
@@ -78,7 +80,6 @@ def take_frame(buffer: bytearray, version: Version) -> bytes | None:
 class _Exchange:
     """Requests that were sent together, and their responses so far."""
 
-    data: bytes
     kinds: list[str]
     responses: list[Message] = field(default_factory=list)
     done: anyio.Event = field(default_factory=anyio.Event)
@@ -89,38 +90,45 @@ class _Exchange:
         return self.kinds[len(self.responses)]
 
 
-class Connection:
+class Connection(asyncio.Protocol):
     """One connection to the application, with one exchange at a time.
 
-    A lost connection or a malformed response is raised from the task group, and so stops the node. A caller may be
-    cancelled at any time, because only the connection's own tasks use the socket. Only `close` ends those tasks, so
-    that a node that is cancelled can finish its block.
+    A caller may be cancelled at any time, because the event loop sends its requests and reads the responses.
     """
 
-    def __init__(self, stream: ByteStream, version: Version, tasks: TaskGroup, siblings: "list[Connection]") -> None:
-        self._stream, self._version, self._siblings = stream, version, siblings
+    def __init__(self, version: Version, siblings: "list[Connection]") -> None:
+        self._version, self._siblings = version, siblings
+        self._transport: Any = None
+        self._buffer = bytearray()
         self._exchange: _Exchange | None = None
-        self._has_work = anyio.Event()
         self._has_answered = False
         self._scope = anyio.CancelScope(shield=True)
-        self._error: BaseException | None = None
-        tasks.start_soon(self._run)
+        self._error: ApplicationError | None = None
+        self._has_failed = anyio.Event()
 
-    async def _run(self) -> None:
-        try:
-            with self._scope:
-                async with anyio.create_task_group() as tasks:
-                    for task in (self._write, self._read, self._watch):
-                        tasks.start_soon(task)
-        except ExceptionGroup as group:
-            self._error = group.exceptions[0]
+    async def watch(self) -> None:
+        """Report an application that is silent, and raise the error of a lost connection or a malformed response.
+
+        Only `close` ends this call otherwise, so that a node that is cancelled can finish its block.
+        """
+        with self._scope:
+            pause = REPORT_INTERVAL_S / 2
+            while self._error is None:
+                # An exchange has no timeout, because a migration may take hours. The node does not vote meanwhile.
+                with anyio.move_on_after(pause) as waiting:
+                    await self._has_failed.wait()
+                waited = anyio.current_time() - self._exchange.since if self._exchange else 0
+                if is_silent := waiting.cancelled_caught and waited >= REPORT_INTERVAL_S:
+                    _logger.warning("%s", self._failure(f"has been silent for {waited:.0f} s"))
+                pause = REPORT_INTERVAL_S if is_silent else REPORT_INTERVAL_S / 2
             if self._exchange is not None:
                 self._exchange.done.set()
-            raise self._error from None
+            raise self._error
 
     def close(self) -> None:
-        """End the connection's tasks."""
+        """End `watch`, and close the socket."""
         self._scope.cancel()
+        self._transport.abort()
 
     async def wait_until_idle(self) -> None:
         """Wait until the application has answered all requests, including those of a caller that was cancelled."""
@@ -134,8 +142,9 @@ class Connection:
         await self.wait_until_idle()
         sent = (*requests, _FLUSH)
         data = b"".join([frame(request, self._version) for request in sent])
-        self._exchange = exchange = _Exchange(data, [request.WhichOneof("value") for request in sent])
-        self._has_work.set()
+        self._exchange = exchange = _Exchange([request.WhichOneof("value") for request in sent])
+        if not self._transport.is_closing():  # otherwise `connection_lost` follows
+            self._transport.write(data)
         await exchange.done.wait()
         if len(exchange.responses) < len(sent):
             raise ApplicationError(str(self._error))
@@ -150,27 +159,29 @@ class Connection:
         [response] = await self.exchange([Request(**{kind: fields})])
         return body_of(response, kind)
 
-    async def _write(self) -> None:
-        while True:
-            await self._has_work.wait()
-            self._has_work = anyio.Event()
-            if self._exchange is not None:
-                try:
-                    await self._stream.send(self._exchange.data)
-                except anyio.BrokenResourceError:
-                    raise self._failure("has closed the connection") from None
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keep the transport."""
+        self._transport = transport
 
-    async def _read(self) -> None:
-        buffer = bytearray()
-        while True:
-            try:
-                buffer += await self._stream.receive()
-                while (data := take_frame(buffer, self._version)) is not None:
-                    self._accept(Response.FromString(data))
-            except (anyio.EndOfStream, anyio.BrokenResourceError):
-                raise self._failure("has closed the connection") from None
-            except (ValueError, DecodeError) as error:
-                raise self._failure(f"has sent a malformed message ({error})") from None
+    def data_received(self, data: bytes) -> None:
+        """Take the responses that are complete."""
+        self._buffer += data
+        try:
+            while self._buffer and (message := take_frame(self._buffer, self._version)) is not None:
+                self._accept(Response.FromString(message))
+        except (ValueError, DecodeError) as error:
+            self._fail(self._failure(f"has sent a malformed message ({error})"))
+        except ApplicationError as error:
+            self._fail(error)
+
+    def connection_lost(self, _: Exception | None) -> None:
+        """Fail, because an application never closes a connection."""
+        self._fail(self._failure("has closed the connection"))
+
+    def _fail(self, error: ApplicationError) -> None:
+        self._error = self._error or error
+        self._transport.abort()
+        self._has_failed.set()
 
     def _accept(self, response: Message) -> None:
         exchange, kind = self._exchange, response.WhichOneof("value")
@@ -181,14 +192,6 @@ class Connection:
         if len(exchange.responses) == len(exchange.kinds):
             self._exchange = None
             exchange.done.set()
-
-    async def _watch(self) -> None:
-        # There is no timeout, because a migration may take hours. The node does not vote in the meantime.
-        while True:
-            await anyio.sleep(REPORT_INTERVAL_S / 2)
-            if self._exchange and (waited := anyio.current_time() - self._exchange.since) >= REPORT_INTERVAL_S:
-                _logger.warning("%s", self._failure(f"has been silent for {waited:.0f} s"))
-                await anyio.sleep(REPORT_INTERVAL_S / 2)
 
     def _failure(self, what: str) -> ApplicationError:
         """Describe a failure. An idle connection may be the first to notice that another call has ended the program."""
@@ -226,39 +229,39 @@ class Connections(NamedTuple):
 @asynccontextmanager
 async def connected(address: str | tuple[str, int], version: Version) -> AsyncIterator[Connections]:
     """Connect to the application, and cancel the block if a connection fails."""
-    streams: list[ByteStream] = []
+    opened: list[Connection] = []
     try:
         for _ in Connections._fields:
-            streams.append(await _connect(address))
-        async with anyio.create_task_group() as tasks:
-            opened: list[Connection] = []
-            opened += (Connection(stream, version, tasks, opened) for stream in streams)
+            opened.append(await _connect(address, partial(Connection, version, opened)))
+    except BaseException:
+        for connection in opened:
+            connection.close()
+        raise
+    async with anyio.create_task_group() as tasks:
+        with ExitStack() as stack:
+            for connection in opened:
+                stack.callback(connection.close)
+                tasks.start_soon(connection.watch)
             try:
                 yield Connections(*opened)
             finally:
-                try:
-                    # Closing earlier could cut a request in two, or reset the connection under a response.
-                    with anyio.move_on_after(DRAIN_S, shield=True), suppress(ApplicationError):
-                        for connection in opened:
-                            await connection.wait_until_idle()
-                finally:
+                # Closing earlier could cut a request in two, or reset the connection under a response.
+                with anyio.move_on_after(DRAIN_S, shield=True), suppress(ApplicationError):
                     for connection in opened:
-                        connection.close()
-    finally:
-        with anyio.CancelScope(shield=True):
-            for stream in streams:
-                await anyio.aclose_forcefully(stream)
+                        await connection.wait_until_idle()
 
 
-async def _connect(address: str | tuple[str, int]) -> ByteStream:
+async def _connect(address: str | tuple[str, int], create: Callable[[], Connection]) -> Connection:
     """Connect to a Unix socket or a TCP port. Wait for as long as nothing listens there."""
-    next_report = 0.0
+    loop, next_report = asyncio.get_running_loop(), 0.0
     while True:
         try:
-            return await (anyio.connect_unix(address) if isinstance(address, str) else anyio.connect_tcp(*address))
+            if isinstance(address, str):
+                return (await loop.create_unix_connection(create, address))[1]
+            return (await loop.create_connection(create, *address))[1]
         except OSError as error:
             if (now := anyio.current_time()) >= next_report:
                 next_report = now + REPORT_INTERVAL_S
                 shown = address if isinstance(address, str) else f"{address[0]}:{address[1]}"
-                _logger.warning("waiting for the application at %s: %s", shown, error.__cause__ or error)
+                _logger.warning("waiting for the application at %s: %s", shown, error)
         await anyio.sleep(RETRY_S)
