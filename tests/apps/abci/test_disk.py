@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from bftkit.apps.abci.store import Database
 from tests.apps.abci.parts import members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -27,6 +28,27 @@ async def test_pruned_results_free_their_space_on_an_idle_chain_and_after_a_rest
         assert used() > 5_000_000
         await node.start()
         await until(lambda: used() < 1_500_000)
+
+
+async def test_a_block_is_stored_with_few_statements(tmp_path, monkeypatch):
+    append, counts = Database.append, {}
+
+    def counted(self, state, header, execution, retain_height):
+        statements = []
+        self._connection.set_trace_callback(statements.append)
+        append(self, state, header, execution, retain_height)
+        self._connection.set_trace_callback(None)
+        counts[len(execution.transactions)] = len(statements)
+
+    monkeypatch.setattr(Database, "append", counted)
+    listed = [b"a=%d" % number for number in range(151)]
+    async with members(tmp_path) as [node]:
+        node.application.edits["prepare_proposal"] = lambda request, _: {"txs": listed if request.txs else []}
+        await node.start()
+        height = await node.commit(listed[0])
+        assert len((await node.rpc("block_results", height=height))["txs_results"]) == len(listed)
+    assert counts[0] == 6  # with BEGIN and COMMIT
+    assert counts[len(listed)] < 30
 
 
 async def test_a_node_with_another_key_continues_from_a_copy(tmp_path):

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from hashlib import sha256
-from itertools import groupby
+from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -46,6 +46,9 @@ _FEW_HEIGHTS = 1_000
 _SAMPLE = 10_000
 """Number of rows up to which a search counts each value, to begin with the rarest."""
 
+_BATCHES = 64, 16, 4, 2, 1
+"""The numbers of rows that one statement may insert. They are few, because each needs its own prepared statement."""
+
 _BLOCK, _BLOCK_HASH = -1, b"'hash"
 """The position of a block's own attributes, and the key of its hash, which neither an event nor a query can name."""
 
@@ -62,6 +65,13 @@ CREATE TABLE IF NOT EXISTS attributes (
 CREATE INDEX IF NOT EXISTS attributes_by_height ON attributes (height, position, key);
 """
 """A row of `validators` applies from its height until the next row's."""
+
+_BEFORE_APPEND = """SELECT
+    (SELECT min(height) FROM blocks) < (SELECT value FROM properties WHERE name = 'retained'),
+    (SELECT max(height) FROM blocks) >= ?1,
+    (SELECT iif(height <= ?1, stakes, NULL) FROM validators ORDER BY height DESC LIMIT 1)
+"""
+"""Whether a height is pruned, whether one was rolled back, and the validators unless they change after a height."""
 
 _T = TypeVar("_T")
 _encode = msgspec.msgpack.encode
@@ -126,6 +136,12 @@ def _attributes(header: Header, execution: Execution) -> Iterator[tuple[bytes, b
                         position,
                         number,
                     )
+
+
+def _stored_state(state: State) -> bytes:
+    """Encode a state without its validators, which have their own table."""
+    rest = state.results_height, state.app_version, state.named, state.lacks_validators
+    return _encode((state.app_hash, state.results_hash, state.parameters, *rest))
 
 
 def _stored(response: Message) -> bytes | None:
@@ -227,13 +243,20 @@ class Database:
     def _set(self, name: str, value: object) -> None:
         self._rows("REPLACE INTO properties VALUES (?, ?)", name, value)
 
+    def _insert(self, command: str, rows: Iterator[tuple[object, ...]]) -> None:
+        """Insert several rows at a time. `executemany` would hand over the interpreter's lock for each row."""
+        while batch := list(islice(rows, _BATCHES[0])):
+            marks = f"({','.join('?' * len(batch[0]))})"
+            for size in _BATCHES:
+                while len(batch) >= size:
+                    self._rows(f"{command} VALUES {','.join([marks] * size)}", *chain.from_iterable(batch[:size]))
+                    del batch[:size]
+
     def _put_state(self, state: State) -> None:
-        rest = state.results_height, state.app_version, state.named, state.lacks_validators
-        data = _encode((state.app_hash, state.results_hash, state.parameters, *rest))
         self._rows(
             "INSERT INTO blocks (height, state) VALUES (?1, ?2) ON CONFLICT DO UPDATE SET state = ?2",
             state.height,
-            data,
+            _stored_state(state),
         )
 
     def _delete(self, comparison: str, height: int) -> None:
@@ -270,21 +293,22 @@ class Database:
         with self._errors(), self._connection:
             if retain_height:
                 self._set("retained", max(self._retained(), retain_height - 1 - EVIDENCE_MAX_AGE))
-            if self._delete_oldest():
+            [(has_pruned, has_later, newest_set)] = self._rows(_BEFORE_APPEND, height)
+            if has_pruned and self._delete_oldest():
                 self._delete_oldest()
-            self._delete(">=", height)
-            self._rows("DELETE FROM validators WHERE height >= ?", height + 2)
-            responses = _stored(opening), _stored(closing_response)
-            self._rows("INSERT INTO blocks VALUES (?, ?, NULL, ?, ?)", height, _encode(header), *responses)
-            self._put_state(state)
-            # The first two differ from the stored sets only in the first block after a restart of the chain.
-            for at, validators in enumerate((state.last_validators, state.validators, state.next_validators), height):
-                if self._stakes_at(at) != (stakes := _encode(validators)):
-                    self._rows("REPLACE INTO validators VALUES (?, ?)", at, stakes)
-            self._connection.executemany("INSERT INTO transactions VALUES (?, ?, ?, ?, ?, ?)", rows)
-            self._connection.executemany(
-                "INSERT OR IGNORE INTO attributes VALUES (?, ?, ?, ?, ?)", _attributes(header, execution)
-            )
+            if has_later:
+                self._delete(">=", height)
+            stored = _encode(header), _stored_state(state), _stored(opening), _stored(closing_response)
+            self._rows("INSERT INTO blocks VALUES (?, ?, ?, ?, ?)", height, *stored)
+            sets = [_encode(each) for each in (state.last_validators, state.validators, state.next_validators)]
+            if sets != [newest_set] * 3:
+                self._rows("DELETE FROM validators WHERE height >= ?", height + 2)
+                # The first two differ from the stored sets only in the first block after a restart of the chain.
+                for at, stakes in enumerate(sets, height):
+                    if self._stakes_at(at) != stakes:
+                        self._rows("REPLACE INTO validators VALUES (?, ?)", at, stakes)
+            self._insert("INSERT OR ROLLBACK INTO transactions", rows)  # which needs no journal for each statement
+            self._insert("INSERT OR IGNORE INTO attributes", _attributes(header, execution))
             self._set("height", height)
 
     def _retained(self) -> int:
