@@ -61,7 +61,9 @@ def _split(payload: bytes) -> list[bytes]:
 
 def _size_of(transactions: Sequence[bytes]) -> int:
     """Return the size of transactions in a payload. As in CometBFT, each one's tag and length count too."""
-    size: int = Transactions(txs=transactions).ByteSize()
+    size = 0
+    for length in map(len, transactions):
+        size += 1 + (length.bit_length() + 6) // 7 + length if length else 2
     return size
 
 
@@ -170,13 +172,13 @@ class AbciApplication:
     async def _check(self, transactions: list[Transaction]) -> list[TransactionRejected | None]:
         # CheckTx may change the application's state, so a transaction that cannot fit does not get that far.
         limit = self._state.max_transaction_bytes
-        fits = [self._fits([each.data]) for each in transactions]
+        fits = [_size_of([each.data]) <= limit for each in transactions]
         fitting = compress(transactions, fits)
         requests = [Request(check_tx={"tx": each.data, "type": int(each.gas_wanted is not None)}) for each in fitting]
         responses = iter(await self.connections.mempool.exchange(requests))
-        too_long = TransactionRejected(f"with its framing, it is longer than a block's {limit:,} bytes")
+        too_long = f"with its framing, it is longer than a block's {limit:,} bytes"
         return [
-            self._verdict(each, next(responses)) if is_sent else too_long
+            self._verdict(each, next(responses)) if is_sent else TransactionRejected(too_long)
             for each, is_sent in zip(transactions, fits, strict=True)
         ]
 
