@@ -52,8 +52,8 @@ async def test_net_info_has_the_ip_address_of_each_peer(tmp_path):
     assert list(map(_ip_in, ["[::1]:1", "[::1%<b>]:1", "<b>:1", ""])) == ["::1", "::1", "", ""]
 
 
-@pytest.mark.parametrize("blank", [b" \t", b"\r\n "])
-async def test_a_long_run_of_white_space_does_not_reach_the_parser(tmp_path, blank):
+async def test_a_long_run_of_white_space_does_not_reach_the_parser(tmp_path):
+    blank = b" \t"
     async with members(tmp_path) as [node]:
         await node.start()
         async with await anyio.connect_tcp(*host_and_port(node.home.settings().rpc)) as stream:

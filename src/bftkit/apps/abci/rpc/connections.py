@@ -29,7 +29,7 @@ MAX_RECEIVED_BYTES = 4 << 20
 
 _TO_SPACES = bytes.maketrans(b"\t\r\n", b"   ")
 _TOO_BLANK = b" " * 1_024
-"""A run of white space that ends a connection. In a header, it costs h11 quadratic time: a minute for 100 KiB."""
+"""A run of white space that ends a connection. No client needs one, and a parser may take quadratic time for it."""
 
 MAX_LINES, MAX_SEPARATORS = 4_096, 1 << 17
 """Number of lines in an HTTP request, and of its blanks and its head's escapes. Each costs the parser time."""

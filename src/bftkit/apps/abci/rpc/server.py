@@ -15,8 +15,6 @@ import uvicorn
 from anyio.abc import TaskGroup
 from anyio.lowlevel import checkpoint
 from starlette.middleware.cors import CORSMiddleware
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
@@ -25,15 +23,13 @@ from bftkit.apps.abci.rpc import arguments
 from bftkit.apps.abci.rpc.arguments import RpcError, parse_arguments
 from bftkit.apps.abci.rpc.connections import BACKLOG, MAX_CONNECTIONS, Clients, EmbeddedServer
 from bftkit.apps.abci.rpc.documents import Document
+from bftkit.apps.abci.rpc.http_protocol import adapted
 from bftkit.apps.abci.rpc.methods import NO_LIGHT_CLIENTS, PARAMETERS, READ_FROM_DISK, SHORT_REPLIES, Methods
 from bftkit.apps.abci.rpc.query import Query
 from bftkit.apps.abci.rpc.subscriptions import Events, check_events
 
 MAX_REQUEST_BYTES = 3 << 19
 """The size of a request's body, which has room for a transaction of 1 MiB in base64."""
-
-MAX_HEAD_BYTES = 1 << 20
-"""The size of a request's URL and headers, as in CometBFT."""
 
 MAX_ESCAPES = 100_000
 """Number of percent signs in a URL or a form, which are slow to decode."""
@@ -91,6 +87,16 @@ async def _answer(body: bytes | str, call: Call) -> tuple[bytes, int]:
     return b"[%b]" % b",".join(replies) if isinstance(parsed, list) and replies else b"".join(replies), 200
 
 
+async def _body(receive: Receive) -> bytes | None:
+    """Read a request's body until it is complete or too long, or return None if the client has left."""
+    body = b""
+    while (message := await receive())["type"] == "http.request":
+        body += bytes(message["body"])
+        if not message["more_body"] or len(body) > MAX_REQUEST_BYTES:
+            return body
+    return None
+
+
 class Rpc:
     """The ASGI application."""
 
@@ -110,12 +116,10 @@ class Rpc:
         self._in_progress[kind] += 1
         try:
             if kind == "http" and self._in_progress[kind] > MAX_CONNECTIONS:
-                await Response(status_code=503)(scope, receive, send)
+                await self._send(send, b"", 503)
             elif kind == "http":
-                with suppress(ClientDisconnect):
-                    body, status = await self._respond(Request(scope, receive))
-                    with self.clients.sending(body):
-                        await Response(body, status, media_type="application/json")(scope, receive, send)
+                if (body := await _body(receive)) is not None:
+                    await self._send(send, *await self._respond(scope, body))
             elif scope["path"] != "/websocket" or self._in_progress[kind] > MAX_WEBSOCKETS:
                 await WebSocket(scope, receive, send).close()
             else:
@@ -152,17 +156,20 @@ class Rpc:
             except BftkitError as error:
                 raise RpcError(str(error)) from None
 
-    async def _respond(self, request: Request) -> tuple[bytes, int]:
-        body = b""
-        async for part in request.stream():
-            body += part
-            if len(body) > MAX_REQUEST_BYTES:
-                problem = f"the request has more than {MAX_REQUEST_BYTES:,} bytes"
-                return _reply(None, RpcError(problem, arguments.INVALID_REQUEST)), 400
-        if not (method := request.scope["path"].strip("/")):
+    async def _send(self, send: Send, body: bytes, status: int) -> None:
+        headers = [(b"content-length", b"%d" % len(body)), (b"content-type", b"application/json")]
+        with self.clients.sending(body):
+            await send({"type": "http.response.start", "status": status, "headers": headers})
+            await send({"type": "http.response.body", "body": body})
+
+    async def _respond(self, scope: Scope, body: bytes) -> tuple[bytes, int]:
+        if len(body) > MAX_REQUEST_BYTES:
+            problem = f"the request has more than {MAX_REQUEST_BYTES:,} bytes"
+            return _reply(None, RpcError(problem, arguments.INVALID_REQUEST)), 400
+        if not (method := scope["path"].strip("/")):
             return await _answer(body, self.call) if body else (msgspec.json.encode([*PARAMETERS]), 200)
         try:
-            written = b"&".join(filter(None, (request.scope["query_string"], body))).decode("latin-1")
+            written = b"&".join(filter(None, (scope["query_string"], body))).decode("latin-1")
             if written.count("%") > MAX_ESCAPES:
                 raise ValueError(f"the arguments have more than {MAX_ESCAPES:,} escapes; use JSON-RPC")
             pairs = parse_qsl(written, encoding="latin-1", max_num_fields=32)
@@ -253,13 +260,12 @@ def _with_cors(rpc: Rpc, origins: Sequence[str]) -> ASGIApp:
 async def serve(methods: Methods, listener: socket.socket, cors_origins: Sequence[str]) -> None:
     """Serve the RPC on a listening socket until cancelled."""
     rpc = Rpc(methods)
-    plain = uvicorn.Config(rpc, http="h11", ws="websockets-sansio", log_config=None)
+    plain = uvicorn.Config(rpc, http="httptools", ws="websockets-sansio", log_config=None)
     plain.load()
     config = uvicorn.Config(
         _with_cors(rpc, cors_origins),
         interface="asgi3",
-        http=rpc.clients.bounded(plain.http_protocol_class, is_http=True),
-        h11_max_incomplete_event_size=MAX_HEAD_BYTES,
+        http=rpc.clients.bounded(adapted(plain.http_protocol_class), is_http=True),
         ws=rpc.clients.bounded(plain.ws_protocol_class),
         ws_max_size=MAX_REQUEST_BYTES,
         ws_per_message_deflate=False,

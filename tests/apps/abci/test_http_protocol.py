@@ -1,0 +1,105 @@
+"""The RPC's HTTP: what clients rely on, and the bounds on a connection."""
+
+import re
+from contextlib import suppress
+
+import anyio
+import pytest
+
+from bftkit.apps.abci.home import host_and_port
+from bftkit.apps.abci.rpc.http_protocol import MAX_HEAD_BYTES, MAX_PIPELINED
+from tests.apps.abci.parts import members, until
+
+pytestmark = [pytest.mark.anyio, pytest.mark.network]
+
+CALL = b'{"id":7,"method":"health"}'
+POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n" % len(CALL)
+GET = b"GET /health HTTP/1.1\r\nHost: a\r\n"
+LAST = GET + b"Connection: close\r\n\r\n"
+UPGRADE = b"Connection: Upgrade\r\nUpgrade: %b\r\n\r\n"
+
+
+@pytest.fixture
+async def node(tmp_path):
+    async with members(tmp_path) as [node]:
+        await node.start()
+        yield node
+
+
+async def connect(node):
+    return await anyio.connect_tcp(*host_and_port(node.home.settings().rpc))
+
+
+async def replies(node, data: bytes) -> bytes:
+    received = b""
+    async with await connect(node) as stream:
+        with suppress(anyio.BrokenResourceError):
+            await stream.send(data)
+            async for part in stream:
+                received += part
+    return received
+
+
+def statuses(received: bytes) -> list[int]:
+    return list(map(int, re.findall(rb"HTTP/1.1 (\d+)", received)))
+
+
+async def test_a_reply_is_one_write(node, monkeypatch):
+    written = []
+    monkeypatch.setattr(
+        "socket.socket.send", lambda self, data: (written.append(data), self.sendall(data), len(data))[2]
+    )
+    await replies(node, LAST)
+    assert [each.endswith(b"{}}") for each in written if each.startswith(b"HTTP/1.1 200")] == [True]
+
+
+async def test_a_client_may_wait_before_it_sends_a_body(node):
+    async with await connect(node) as stream:
+        await stream.send(POST + b"Expect: 100-continue\r\n\r\n")
+        assert statuses(await stream.receive()) == [100]
+        await stream.send(CALL)
+        assert b'"id":7' in await stream.receive()
+
+
+async def test_a_request_keeps_its_body_if_its_upgrade_is_ignored(node):
+    received = await replies(node, POST + UPGRADE % b"h2c" + CALL + LAST)
+    assert (statuses(received), b'"id":7' in received) == ([200, 200], True)
+
+
+async def test_pipelined_requests_are_answered_in_order(node):
+    received = await replies(node, GET.replace(b"GET", b"HEAD") + b"\r\n" + GET.replace(b"th", b"") + b"\r\n" + LAST)
+    assert (statuses(received), received.count(b"jsonrpc")) == ([200, 404, 200], 2)
+
+
+REFUSED = {
+    "pipeline": (GET + b"\r\n") * (MAX_PIPELINED + 1) + LAST,
+    "head": GET + b"a: " + b"a" * 2 * MAX_HEAD_BYTES + b"\r\nConnection: close\r\n\r\n",
+    "folded header": GET + b"a: a" + b"\r\n a" * 100 + b"\r\nConnection: close\r\n\r\n",
+    "WebSocket behind a request": GET + b"\r\n" + GET.replace(b"health", b"websocket") + UPGRADE % b"websocket",
+    "tunnel": b"CONNECT a:1 HTTP/1.1\r\n\r\n",
+}
+
+
+@pytest.mark.parametrize("kind", REFUSED)
+async def test_a_request_beyond_the_bounds_ends_its_connection(node, kind, caplog):
+    assert statuses(await replies(node, REFUSED[kind])) in ([400], [])
+    assert await node.rpc("health") == {}
+    assert "Exception" not in caplog.text
+
+
+async def test_a_connection_is_not_read_while_a_request_waits_in_its_pipeline(node):
+    asked, answer = anyio.Event(), anyio.Event()
+
+    async def query(_, fields):
+        asked.set()
+        await answer.wait()
+        return fields
+
+    node.application.edits["query"] = query
+    async with await connect(node) as stream:
+        await stream.send(GET.replace(b"health", b"abci_query") + b"\r\n" + GET + b"\r\n")
+        await until(asked.is_set)
+        await stream.send(b"\0")  # the parser would end the connection
+        await node.rpc("health")
+        answer.set()
+        assert statuses(await stream.receive())[0] == 200
