@@ -26,12 +26,12 @@ Call = tuple[int, int]
 
 ORDERING, SPREADING, OTHER = range(3)
 
-_CALL = Layout("!II")
+CALL = Layout("!II")
 
 
 def calls_in(block: Block, call_bytes: int) -> list[Call]:
     """Return the calls in a block's payload."""
-    return [_CALL.unpack_from(block.payload, at) for at in range(0, len(block.payload), call_bytes)]
+    return [CALL.unpack_from(block.payload, at) for at in range(0, len(block.payload), call_bytes)]
 
 
 class TallyChain:
@@ -80,7 +80,7 @@ class TallyChain:
         next_of = self._next_sequences(context.pending)
         due = (call for call in self._pool.items() if call[1] == next_of(call[0]))
         calls = islice(due, context.max_payload_bytes // self._size)
-        return b"".join(_CALL.pack(*call).ljust(self._size, b"\0") for call in calls) or None
+        return b"".join(CALL.pack(*call).ljust(self._size, b"\0") for call in calls) or None
 
     def validate(self, block: Block, pending: Sequence[Block]) -> bool:
         """Accept a block that has at most the next call of each stream."""

@@ -12,7 +12,7 @@ from bftkit.bench.experiment.faults import TimedFault, check_faults
 from bftkit.bench.experiment.network import TIMEOUT_DELAYS, Topology, fitting_options
 from bftkit.bench.load.window import ENVELOPE, Batching, batching_of
 from bftkit.bench.load.workload import OwnClass, Ycsb
-from bftkit.bench.results import title_of
+from bftkit.bench.results import SIGNED, title_of
 from bftkit.chain import Genesis, ValidatorConfig
 from bftkit.chain.protocol.block import MAX_INTERVAL_MS
 from bftkit.chain.protocol.consensus.engines import check_usable
@@ -36,6 +36,8 @@ CALLS_PER_NODE = 200
 """The default cap on an open loop's calls to a class. Further calls would only wait inside the Python client."""
 CLASS_BLOCK_BYTES = 1 << 18
 """The smallest block size for a class, which has room for the longest command that the default limits allow."""
+SHORTEST_TRANSACTION = 104
+"""A signed call has its two numbers, a key and a signature."""
 LIMITS = ("block_interval_ms", "depth", "term_ms", "majority", "leader_timeout_ms")
 """The settings of the genesis and the configuration that `RunPlan.limits` may have.
 
@@ -84,6 +86,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum number of payloads in one call."""
     workload: Ycsb | OwnClass | None = None
     """The calls for a replicated class, or None for opaque payloads. Each call then counts as one payload."""
+    signed: bool = False
+    """Whether each payload is a signed transaction, which goes to one validator's mempool. `envelope` must be 1."""
     network: Topology | None = None
     """The network to emulate, or None for direct loopback connections."""
     faults: tuple[TimedFault, ...] = ()
@@ -117,6 +121,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
                 f"one call has {size:,} bytes, but a block has room for {room:,}; raise --block-size, or lower "
                 "--envelope or --payload"
             )
+        most = min(room // 2, 1 << 20)  # the mempool's limit
+        if self.signed and not SHORTEST_TRANSACTION <= size <= most:
+            raise ConfigurationError(f"a signed transaction needs a --payload of {SHORTEST_TRANSACTION} to {most:,}")
 
     def _check_runtime(self) -> None:
         if self.validators > MAX_REAL_MEMBERS or self.delay_ms > LONGEST_LINK_MS:
@@ -214,8 +221,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     def settings(self) -> dict[str, Any]:
         """Return the settings as fields of a `Run`."""
         of_class = {"workload": str(self.workload), "payload_bytes": None, "envelope": None} if self.workload else {}
-        return {name: getattr(self, name) for name in self.__struct_fields__} | {
-            **of_class,
+        return {name: getattr(self, name) for name in self.__struct_fields__ if name != "signed"} | {
+            **({"workload": SIGNED, "envelope": None} if self.signed else of_class),
             "network": self.network and str(self.network),
             "outstanding": self.outstanding and self.batching.most_calls * self.batching.payloads_per_call,
             "topology": self.network,

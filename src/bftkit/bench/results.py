@@ -19,6 +19,8 @@ Mode = Literal["real", "simulated", "running"]
 """Whether a run has its own processes, uses virtual time, or loads a chain that was already running."""
 FAILED_SWAP = "failed swap"
 """The `RunEvent.kind` of a hot swap that did not complete."""
+SIGNED = "signed"
+"""The `Run.workload` of individually signed transactions."""
 MAX_REASONS = 100
 """Bounds the distinct messages in `Outcomes`, which may contain the arguments of calls."""
 
@@ -163,7 +165,7 @@ class Run(CheckedResult, frozen=True, kw_only=True):
     """The protocol that the engine runs with its options, such as "Stable-leader Jolteon"."""
     validators: int
     workload: str | None = None
-    """A description that identifies the replicated class and its calls, or None for opaque payloads."""
+    """A description that identifies the replicated class and its calls, `SIGNED`, or None for opaque payloads."""
     payload_bytes: int | None
     outstanding: int | None
     rate: float | None = None

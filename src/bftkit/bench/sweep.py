@@ -133,12 +133,21 @@ class Sweep(Generic[P]):
         repeats: The number of runs for each.
         fields: The fields of the result other than its runs. A saved run is reused only in the same `environment`.
         file: Where to keep the runs. By default, a file in the current directory keeps them until all have succeeded.
+        is_short: Whether the runs are so few and short that they need no default file.
 
     Raises:
         ConfigurationError: The file has other contents, or its directory cannot be written.
     """
 
-    def __init__(self, plans: Sequence[P], repeats: int, fields: Mapping[str, Any], file: Path | None = None) -> None:
+    def __init__(
+        self,
+        plans: Sequence[P],
+        repeats: int,
+        fields: Mapping[str, Any],
+        file: Path | None = None,
+        *,
+        is_short: bool = False,
+    ) -> None:
         self._plans, self._fields, environment = plans, fields, fields["environment"]
         own = {name: environment.get(name) for name in ("cpu_costs", "sync_ms", "seed", "isolation")}
         context = comparable_fields(environment), own, version_of("bftkit")
@@ -147,7 +156,7 @@ class Sweep(Generic[P]):
         }
         self._is_kept, self._file = file is not None, file or Path(f"bftkit-bench-{_digest(*self._tasks)[:8]}.json")
         self._saved, self._failures = self._read(), list[LeftOut]()
-        self._saves = self._is_kept or len(self._tasks) > 1
+        self._saves = self._is_kept or (len(self._tasks) > 1 and not is_short)
         if self._saves and not os.access(self._file.absolute().parent, os.W_OK):
             raise ConfigurationError(f"cannot write {self._file.absolute()}; choose another file with --save")
 

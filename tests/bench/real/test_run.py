@@ -48,6 +48,15 @@ def test_a_chain_is_checked_after_a_swap_and_after_all_members_were_killed(measu
     assert found["committed"] > 0
 
 
+def test_signed_transactions_are_counted_once_despite_a_swap_and_a_killed_mempool(capsys, tmp_path):
+    options = "--workload signed --callers 20 --validators 2 --workers 1 --limit depth=4 --seconds 1"
+    faults = "--fault=engine:raft@0", "--fault=kill:n0@0.5"
+    assert run(["bench", "run", "--json", f"--dir={tmp_path}", *options.split(), *faults]) == FINE
+    (found,) = json.loads(capsys.readouterr().out)["runs"]
+    assert (found["workload"], found["equal_state"], found["unknown"]) == ("signed", True, 0)
+    assert found["committed"] >= 20
+
+
 def test_a_member_that_ends_by_itself_fails_the_run(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(testnet, "KEY_FILE", "elsewhere.key")
     assert run(["bench", "run", "--validators", "1", f"--dir={tmp_path}"]) != FINE

@@ -45,7 +45,7 @@ def test_a_saved_result_gives_the_same_files_without_measuring(plans, capsys):
         Path(directory).mkdir()
         return ["--json", "--plots", directory, "--html", f"{directory}/page.html", "--csv", f"{directory}/runs.csv"]
 
-    assert run(["bench", "run", *into("first")]) == FINE
+    assert run(["bench", "run", "--engine=pbft", *into("first")]) == FINE
     Path("saved.json").write_text(saved := capsys.readouterr().out, "utf-8")
     assert run(["bench", "report", "saved.json", *into("again")]) == FINE
     assert (capsys.readouterr().out, len(plans)) == (saved, 1)

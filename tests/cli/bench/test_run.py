@@ -6,7 +6,7 @@ import pytest
 
 from bftkit.bench.load.window import ENVELOPE
 from bftkit.bench.real import run as bench
-from bftkit.cli.main import FINE, USAGE, run
+from bftkit.cli.main import FINE, UNSAFE, USAGE, run
 from tests.bench.report.measured import made_up
 
 pytestmark = pytest.mark.usefixtures("in_empty_directory")
@@ -61,6 +61,23 @@ def test_impossible_group_sizes_are_reported_as_left_out(measured, capsys):
     ]
 
 
+def test_without_options_the_engines_are_compared_in_a_few_lines(measured, monkeypatch, capsys):
+    monkeypatch.setattr("bftkit.bench.sweep.replace_file", None)  # the directory may be read-only
+    monkeypatch.setitem(MEASURED, "other_cpu_share", 0.5)
+    assert run(["bench", "run"]) == FINE
+    assert measured == [("raft", 4), ("pbft", 4), ("hotstuff", 4)]
+    shown, progress = (each.splitlines() for each in capsys.readouterr())
+    assert shown[1].split() == ["raft", "crashes", "1,000", "1.0", "-", "5.0"]
+    assert shown[4].startswith("warning: busy machine")
+    assert (len(shown) <= 12, len(progress)) == (True, 3)
+
+
+def test_the_short_comparison_does_not_hide_a_lost_payload(measured, monkeypatch, capsys):
+    monkeypatch.setitem(MEASURED, "lost", 1)
+    assert run(["bench", "run"]) == UNSAFE
+    assert capsys.readouterr().out.startswith("NOT SAFE")
+
+
 def test_all_engines_and_loads_share_one_table(measured, capsys):
     assert run(["bench", "run", "--engine", "raft,pbft,hotstuff", "--outstanding", "1,6400"]) == FINE
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
@@ -90,11 +107,11 @@ def test_an_experiment_file_cannot_import_a_class(measured, tmp_path, capsys):
 
 
 def test_repeats_are_shown_as_intervals(measured, capsys):
-    assert run(["bench", "run", "--repeat", "3"]) == FINE
+    assert run(["bench", "run", "--engine", "pbft", "--repeat", "3"]) == FINE
     shown = capsys.readouterr().out
     assert "3 repeats; it contains the true median with 75% confidence" in " ".join(shown.split())
     assert "1,000 to" in shown
-    assert run(["bench", "run", "--repeat", "3", "--json"]) == FINE
+    assert run(["bench", "run", "--engine", "pbft", "--repeat", "3", "--json"]) == FINE
     (entry,) = json.loads(capsys.readouterr().out)["runs"]
     assert entry["spread"]["figures"]["latency_ms.p99"] == {"median": 2, "low": 2, "high": 2, "values": [2, 2, 2]}
     assert entry["spread"]["confidence"] == 0.75
@@ -117,6 +134,9 @@ def test_a_report_is_written_beside_the_table(measured, tmp_path, capsys):
         (["--html", "no/such/directory/report.html"], "no/such/directory does not exist"),
         (["--callers", "1,0"], "not in the range"),
         (["--workload", "ycsb-g"], "is not one of"),
+        (["--workload", "signed,ycsb-a"], "cannot be combined"),
+        (["--workload", "signed", "--envelope", "5"], "does not apply to --workload signed"),
+        (["--workload", "signed", "--payload", "103"], "needs a --payload of 104 to"),
         (["--records", "5"], "--records needs --workload"),
         (["--workload", "ycsb-a", "--queries", "5"], "--queries needs --application"),
         (["--workload", "ycsb-a", "--envelope", "5"], "does not apply to a replicated class"),
@@ -158,7 +178,7 @@ def test_how_many_payloads_a_call_has_is_the_callers_choice(monkeypatch, capsys)
         return made_up(**{**MEASURED, **{name: plan.settings()[name] for name in PLANNED}})
 
     monkeypatch.setattr(bench, "run_once", run_once)
-    assert run(["bench", "run"]) == FINE
+    assert run(["bench", "run", "--engine", "pbft"]) == FINE
     assert run(["bench", "run", "--envelope", "1000"]) == FINE
     assert [plan.envelope for plan in plans] == [ENVELOPE, 1000]
     assert run(["bench", "run", "--envelope", "0"]) == USAGE

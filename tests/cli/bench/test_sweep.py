@@ -199,7 +199,7 @@ def test_a_failed_run_is_reported_and_is_the_only_one_to_be_repeated(plans, caps
     assert "left out: pbft, 10 payloads/s offered: no port is free" in capsys.readouterr().out
     assert (run(SWEEP[:-2]), [plan.rate for plan in plans]) == (FINE, [20, 10])
     plans.fails_at = 2
-    assert run(["bench", "run"]) == CHECK_FAILED
+    assert run(["bench", "run", "--engine", "pbft"]) == CHECK_FAILED
 
 
 @pytest.mark.full

@@ -15,6 +15,7 @@ from typing import Any
 from bftkit.bench.application import Call
 from bftkit.bench.load.generator import Load
 from bftkit.bench.real.messages import FROM_MEMBER, HOST, Orders, Replies, Status, Submit, framed, take_messages
+from bftkit.bench.real.signed import transaction_of
 from bftkit.bench.real.testnet import Testnet
 
 RETRY_S = 0.05
@@ -68,9 +69,12 @@ class Client:
 
     def submit(self, call: Call) -> None:
         """Send a call to the connected members."""
-        data = framed(Submit(call, self._padding))
+        data = self._framed(call)
         for member in self.statuses:
             self._lines[member].unsent += data
+
+    def _framed(self, call: Call) -> bytes:
+        return framed(Submit(call, self._padding))
 
     def send_orders(self) -> None:
         """Send each connected member its orders."""
@@ -115,7 +119,7 @@ class Client:
 
     def _resend(self) -> bytes:
         """Return the calls in flight, for a member that has restarted."""
-        return b"".join(framed(Submit(call, self._padding)) for call in self._load.in_flight)
+        return b"".join(map(self._framed, self._load.in_flight))
 
     def _check_processes(self) -> None:
         self.after(RETRY_S, self._check_processes)
@@ -129,6 +133,12 @@ class Client:
             (HOST, self._testnet.client_ports[member])
         )  # if the member is down, the first read fails
         self._selector.register(line.socket, selectors.EVENT_READ, line)
+
+    def _hang_up(self, member: int) -> None:
+        self._selector.unregister(connection := self._lines.pop(member).socket)
+        connection.close()
+        self.statuses.pop(member, None)
+        self.after(RETRY_S, self._dial, member)
 
     def _write(self, line: _Line) -> None:
         if not line.unsent:
@@ -150,10 +160,7 @@ class Client:
         except OSError:
             data = b""
         if not data:
-            self._selector.unregister(line.socket)
-            self._lines.pop(member).socket.close()
-            self.statuses.pop(member, None)
-            self.after(RETRY_S, self._dial, member)
+            self._hang_up(member)
         line.received += data
         for message in take_messages(line.received, FROM_MEMBER):
             if isinstance(message, Replies):
@@ -162,3 +169,21 @@ class Client:
                 if member not in self.statuses:  # behind a relay, only an answer shows that the member is up
                     line.unsent += framed(self.orders[member]) + self._resend()
                 self.statuses[member] = message
+
+
+class SigningClient(Client):
+    """Signs each call, and sends it to one validator. If a connection breaks, another validator gets the calls."""
+
+    def submit(self, call: Call) -> None:
+        """Send a call to the member of its stream."""
+        if members := [*self.statuses]:
+            self._lines[members[call[0] % len(members)]].unsent += self._framed(call)
+
+    def _framed(self, call: Call) -> bytes:
+        return framed(Submit(call, transaction_of(call, len(self._padding))))
+
+    def _hang_up(self, member: int) -> None:
+        lost = [*self._load.in_flight] if member in self.statuses else []
+        super()._hang_up(member)
+        for call in lost:
+            self.submit(call)

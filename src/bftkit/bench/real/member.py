@@ -21,6 +21,7 @@ from anyio.streams.memory import MemoryObjectSendStream
 
 from bftkit.bench.application import Call, TallyChain, equivocated, purpose_of
 from bftkit.bench.real import messages
+from bftkit.bench.real.signed import SignedChain
 from bftkit.bench.real.testnet import CONFIG_FILE, KEY_FILE, MemberSettings
 from bftkit.chain import Application, Storage, Transport, Validator, read_config, read_private_key
 from bftkit.chain.protocol.context import Context
@@ -105,7 +106,10 @@ class _Member:
         self._tally = TallyChain(settings.call_bytes, self._reply)
         """It stays empty beside a class."""
         self._parts: Sequence[AbstractAsyncContextManager[object]]
-        if settings.http_port is None:
+        self._signed = SignedChain(self._tally, settings.call_bytes) if settings.signed else None
+        if self._signed:
+            self._parts = [validator := Validator(config, key, self._signed, mempool=self._signed.mempool)]
+        elif settings.http_port is None:
             self._parts = [validator := Validator(config, key, cast(Application, _OnTheLoop(self._tally)))]
         else:
             from bftkit.bench.real.node import node_of
@@ -146,14 +150,19 @@ class _Member:
         while True:
             received += await socket.receive(1 << 20)
             for message in messages.take_messages(received, messages.TO_MEMBER):
-                if isinstance(message, messages.Submit):
+                if isinstance(message, messages.Orders):
+                    self._obey(message)
+                elif self._signed:
+                    await self._signed.add(message.call, message.data)
+                else:
                     self._tally.add(*message.call)
-                    continue
-                validator.orders, engine = message, message.engine
-                if engine not in (None, validator.config.engine_choice):
-                    options = json.loads(engine.options)
-                    validator.config = replace(validator.config, engine=engine.name, engine_options=options)
-            validator.wake()
+                    validator.wake()
+
+    def _obey(self, orders: messages.Orders) -> None:
+        validator, engine = self._validator, orders.engine
+        validator.orders = orders
+        if engine is not None and engine != validator.config.engine_choice:
+            validator.config = replace(validator.config, engine=engine.name, engine_options=json.loads(engine.options))
 
     async def _send_statuses(self, outbox: _Outbox) -> None:
         validator = self._validator

@@ -13,10 +13,10 @@ STATUS_INTERVAL_S = 0.1
 
 
 class Submit(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A call, which is padded to its length."""
+    """A call, with its signed transaction or with padding of that length."""
 
     call: Call
-    padding: bytes
+    data: bytes
 
 
 class Orders(msgspec.Struct, array_like=True, tag=True):

@@ -19,7 +19,7 @@ from bftkit.bench.load.workload import Ycsb
 from bftkit.bench.percentiles import percentiles
 from bftkit.bench.plan import RunPlan
 from bftkit.bench.real.callers import Callers
-from bftkit.bench.real.client import Client
+from bftkit.bench.real.client import Client, SigningClient
 from bftkit.bench.real.messages import STATUS_INTERVAL_S, Status
 from bftkit.bench.real.relay import Relay
 from bftkit.bench.real.testnet import Testnet, temporary_testnet
@@ -42,16 +42,18 @@ def run_once(plan: RunPlan, log: Callable[[str], None], directory: Path | None =
         NotReady: The validators do not start, or one of them or the relay fails.
     """
     raise_open_file_limit(OPEN_FILES * (1 + plan.validators * bool(plan.workload)) + 4 * plan.validators**2)
+    kind = SigningClient if plan.signed else Client
     with (
         temporary_testnet("bench", plan.validators, directory) as testnet,
         closing(Relay(plan.network or even_network())) as relay,
-        closing(Callers(testnet, plan.workload) if plan.workload else Client(testnet, plan.call_bytes)) as client,
+        closing(Callers(testnet, plan.workload) if plan.workload else kind(testnet, plan.call_bytes)) as client,
         ThreadPoolExecutor(1, "sampler") as sampler,
     ):
         needs_relay = plan.network is not None or any(each.kind in ("partition", "slow") for each in plan.faults)
         config = plan.validator_config(testnet.keys)
         settings = {"leader_timeout_ms": config.leader_timeout_ms, "workers": config.workers}
-        testnet.write(config.genesis, settings, {"call_bytes": plan.call_bytes}, relay.listen if needs_relay else None)
+        application = {"call_bytes": plan.call_bytes, "signed": plan.signed}
+        testnet.write(config.genesis, settings, application, relay.listen if needs_relay else None)
         with relay.running() as relaying:
             run = (ClassRun if plan.workload else RealRun)(plan, testnet, client, relay, sampler, log)
             _watch(relaying, client)

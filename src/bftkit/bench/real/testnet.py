@@ -36,6 +36,7 @@ class MemberSettings(msgspec.Struct, frozen=True):
     port: int
     """Where the member accepts the load generator."""
     call_bytes: int
+    signed: bool = False
     http_port: int | None = None
     """Where the member serves the class in `WORKLOAD_FILE`, if it runs one."""
 

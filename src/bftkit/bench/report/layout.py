@@ -26,7 +26,7 @@ from bftkit.bench.report.figures import (
 )
 from bftkit.bench.report.settings import Alert, common_settings, describe_settings, labels_of, settings_of, warnings_of
 from bftkit.bench.report.statistics import meaning_of
-from bftkit.bench.results import Caveat, Run, RunEvent, Runs, Sample
+from bftkit.bench.results import SIGNED, Caveat, Run, RunEvent, Runs, Sample
 
 
 class ReportTable(NamedTuple):
@@ -155,6 +155,8 @@ def notes_of(result: Runs) -> Iterator[str]:
 def _load_note(run: Run) -> str:
     if run.mode == "running":
         return "a payload is one call of the class; the figures include the Python client and the way to the nodes"
+    if run.workload == SIGNED:
+        return "each call is a signed transaction, which one validator gossips and every validator verifies"
     if run.workload:
         return (
             "a payload is one call of the class; the figures include the Python client, HTTP without TLS, the nodes' "

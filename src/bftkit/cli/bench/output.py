@@ -49,11 +49,11 @@ class Output:
     plots: Path | None
     csv: Path | None
 
-    def write(self, result: "Runs") -> int:
-        """Print a result, write the requested files, and return the exit code."""
+    def write(self, result: "Runs", layout: "Callable[[Runs], list[Block]] | None" = None) -> int:
+        """Print a result, by default in full, write the requested files, and return the exit code."""
         from bftkit.bench.report.layout import csv_of, layout_of
 
-        emit(msgspec.to_builtins(result), as_text(layout_of(result)), as_json=self.as_json)
+        emit(msgspec.to_builtins(result), as_text((layout or layout_of)(result)), as_json=self.as_json)
         if self.csv is not None:
             self.csv.write_text(csv_of(result), encoding="utf-8")
         if self.html is not None or self.plots is not None:

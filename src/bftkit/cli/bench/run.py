@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import rich_click as click
+from click import get_current_context
+from click.core import ParameterSource
 
 from bftkit.cli.bench.experiment import ExperimentCommand, axes_of, experiment_options, own_validators, plans_from
 from bftkit.cli.bench.options import directory_option, listed
@@ -21,6 +23,10 @@ from bftkit.extras import missing_extra
 if TYPE_CHECKING:
     from bftkit.bench.load.workload import OwnClass, Ycsb
 
+OVERVIEW = {"engine": ["raft", "pbft", "hotstuff"], "seconds": 3.0}
+"""What the command measures unless an option describes a run. Most of its minute is left for slow starts."""
+SIGNED_CALLERS = 500
+
 
 @click.command("run", cls=ExperimentCommand)
 @experiment_options
@@ -33,8 +39,9 @@ if TYPE_CHECKING:
 @click.option(
     "--workload",
     metavar="NAMES",
-    callback=listed(click.Choice([f"ycsb-{letter}" for letter in "abcdef"])),
-    help="Load a replicated table over HTTP with YCSB's core workloads: ycsb-a to ycsb-f.",
+    callback=listed(click.Choice(["signed", *(f"ycsb-{letter}" for letter in "abcdef")])),
+    help=f"`signed` has {SIGNED_CALLERS} callers send signed transactions through the mempool and the workers. "
+    "YCSB's core workloads, ycsb-a to ycsb-f, load a replicated table over HTTP.",
 )
 @click.option(
     "--records",
@@ -73,30 +80,40 @@ def run(
 ) -> int:
     """Measure throughput, latency and cost on real processes, for each combination of the comma-separated values.
 
+    Without options, compare Raft, PBFT and HotStuff for 3 seconds each.
+
     EXPERIMENT is a TOML file of options, or a name as for `bench simulate`. Each call carries opaque payloads, and the
     results count payloads. After each run, the chain is checked for lost and duplicated payloads.
 
-    With --workload or --application, the validators run a replicated class, and the Python client calls it over HTTP.
+    With YCSB or --application, the validators run a replicated class, and the Python client calls it over HTTP.
     A payload is then one call, and there are 64 --callers by default.
 
     With --home or --url, no validator is started: the calls of --command or --commands go to a running chain of a
     class, and change its state.
     """
     from bftkit.bench.plan import RunPlan
+    from bftkit.bench.report.overview import overview_of
     from bftkit.bench.sweep import Measurement, Sweep, axis, environment_of_workers, notes_on
 
     if given["home"] or given["urls"]:
         with ends_on_signals():
             return output.write(measure_chain(given, repeat))
     refuse_options(ACCESS, "needs --home or --url")
-    if (workloads := _workloads(given)) and not (given["callers"] or given["outstanding"] or given["rate"]):
-        given["outstanding"] = [CALLERS]
+    source = get_current_context().get_parameter_source
+    if is_overview := all(source(name) is not ParameterSource.COMMANDLINE for name in [*given, "scheduler"]):
+        given |= OVERVIEW
+    is_signed = _is_signed(given)
+    workloads = [] if is_signed else _workloads(given)
+    if (is_signed or workloads) and not (given["callers"] or given["outstanding"] or given["rate"]):
+        given["outstanding"] = [SIGNED_CALLERS if is_signed else CALLERS]
     axes = [*axes_of(given), axis("workers", given["workers"]), axis("workload", workloads)]
+    axes += [[{"signed": True, "envelope": 1}]] * is_signed
     plans, left_out = plans_from(RunPlan, axes, save, output)
     measurement = Measurement(directory=directory)
     with own_validators(), ends_on_signals(), cluster_at(scheduler) as workers:
         machine = environment_of_workers(measurement, workers) if workers else measurement.environment()
-        work = partial(measurement.on_worker, machine) if workers else partial(measurement.here, print_progress)
+        each_second = (lambda line: None) if is_overview else print_progress
+        work = partial(measurement.on_worker, machine) if workers else partial(measurement.here, each_second)
         fields = {
             "mode": "real",
             "left_out": left_out,
@@ -104,10 +121,22 @@ def run(
             "environment": machine,
             "command": repeating_command(),
         }
-        result = (sweep := Sweep(plans, repeat, fields, save)).run(work, workers, print_progress)
-    code = output.write(result)
+        sweep = Sweep(plans, repeat, fields, save, is_short=is_overview and repeat == 1)
+        result = sweep.run(work, workers, print_progress)
+    code = output.write(result, overview_of if is_overview else None)
     sweep.clean_up()
     return code
+
+
+def _is_signed(given: Mapping[str, Any]) -> bool:
+    """Return whether the load has signed transactions, and refuse the options that then do not apply."""
+    if "signed" not in given["workload"]:
+        return False
+    if len(given["workload"]) > 1:
+        raise click.UsageError("--workload signed cannot be combined with other workloads")
+    others = "--envelope", "--records", "--distribution", "--application", "--queries", "--genesis-argument"
+    refuse_options([*others, "--command", "--commands"], "does not apply to --workload signed")
+    return True
 
 
 def _workloads(given: Mapping[str, Any]) -> "list[Ycsb | OwnClass]":
