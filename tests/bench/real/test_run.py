@@ -31,7 +31,7 @@ def measure(capsys, tmp_path):
 
 def status(height, work):
     counters = Counters([work, 0, 0, 100 * work, 0, 0], signatures=2 * work, calls=3 * height)
-    return Status(height=height, app_hash=b"", engine="", leader=None, power=1, peers=1, counters=counters, counts=None)
+    return Status(height=height, app_hash=b"", engine="", leader=None, peers=1, counters=counters, counts=None)
 
 
 def test_the_work_of_each_member_counts_for_its_own_blocks():

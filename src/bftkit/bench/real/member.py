@@ -6,6 +6,7 @@ The directory holds an ordinary configuration and key. The code for equivocation
 import json
 import logging
 import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
@@ -59,6 +60,21 @@ class _Watched(Validator):
         watched = cast(Self, validator)
         watched.orders, watched.counters = messages.Orders(), messages.Counters([0] * 6)
         return watched
+
+    def report(self, counts: Counter[int]) -> messages.Status:
+        """Return what the load generator needs. `status` would diagnose the whole node, ten times a second."""
+        machine = cast(Machine, self._machine)
+        height, executed = machine.execution.height, machine.execution.state
+        self.counters.calls = counts.total()
+        return messages.Status(
+            height=height,
+            app_hash=executed.app_hash if executed.height == height else b"",
+            engine=machine.state.engine.name,
+            leader=machine.ordering.leader if machine.ordering else None,
+            peers=len(machine.peers.heard()),
+            counters=self.counters,
+            counts=dict(counts) if self.orders.reports_counts else None,
+        )
 
     def _counted(self, name: str, function: Callable[..., Any]) -> Any:
         def call(*arguments: Any) -> Any:
@@ -165,21 +181,8 @@ class _Member:
             validator.config = replace(validator.config, engine=engine.name, engine_options=json.loads(engine.options))
 
     async def _send_statuses(self, outbox: _Outbox) -> None:
-        validator = self._validator
         while True:
-            status, counts = validator.status(), self._tally.counts
-            validator.counters.calls = counts.total()
-            report = messages.Status(
-                height=status.height,
-                app_hash=status.app_hash,
-                engine=status.engine.name,
-                leader=status.leader,
-                power=status.power,
-                peers=len(status.peers),
-                counters=validator.counters,
-                counts=dict(counts) if validator.orders.reports_counts else None,
-            )
-            outbox.send_nowait(messages.framed(report))
+            outbox.send_nowait(messages.framed(self._validator.report(self._tally.counts)))
             await anyio.sleep(messages.STATUS_INTERVAL_S)
 
 

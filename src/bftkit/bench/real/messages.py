@@ -52,7 +52,6 @@ class Status(msgspec.Struct, frozen=True, array_like=True, tag=True, kw_only=Tru
     engine: str
     leader: bytes | None
     """The public key of the engine's leader."""
-    power: int
     peers: int
     counters: Counters
     counts: dict[int, int] | None
