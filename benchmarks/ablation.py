@@ -1,19 +1,20 @@
 """Measure what a feature costs or saves, by changing one at a time: `python -m benchmarks.ablation [NAME ...]`.
 
 Callers write to a replicated `Dict` on four validators, over HTTP. The baseline has a depth of 1 and no workers. Each
-variant runs between two baseline runs and is compared with their mean, which cancels a slow drift of the machine.
+round runs all variants between two baseline runs, and compares them with their mean, which cancels a slow drift.
 The table has the medians of those ratios. *Noise* is the largest ratio between two consecutive baseline runs.
 """
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from itertools import pairwise
 from statistics import fmean, median
 from typing import NamedTuple
 
 from benchmarks import variants
-from benchmarks.networks import caveats, measured, network, parser_for, path_of, print_table, puts, rounded
-from bftkit.bench.environment import version_of
+from benchmarks.networks import caveats, freeze, markdown, measured, network, puts, rounded, thawed
+from benchmarks.publishing import origin, report, series_parser
 from bftkit.bench.results import Run
 from bftkit.ops import Home
 
@@ -49,37 +50,37 @@ FIGURES: dict[str, Callable[[Run], float]] = {
 
 
 def rows_of(names: list[str], runs: list[Run]) -> list[list[str]]:
-    """Return the table for runs that begin and end with the baseline, and have it between any two variants."""
-    baselines, figures = runs[::2], FIGURES.values()
+    """Return the table for rounds of the named variants, with a baseline run before and after each round."""
+    step, figures = len(names) + 1, FIGURES.values()
+    baselines = runs[::step]
     rows = [[f"baseline{caveats(*baselines)}", *(rounded(median(map(each, baselines))) for each in figures)]]
-    for name in dict.fromkeys(names):
-        places = [2 * at + 1 for at, each in enumerate(names) if each == name]
-        ratios = (median(of(runs[at]) / fmean([of(runs[at - 1]), of(runs[at + 1])]) for at in places) for of in figures)
-        label = CHANGES[name].description + caveats(*(runs[at] for at in places))
-        rows.append([label, *(f"{ratio:.2f} times" for ratio in ratios)])
+    for at, name in enumerate(names, 1):
+        rounds = [*zip(runs[at::step], pairwise(baselines), strict=True)]
+        ratios = (median(of(run) / fmean(map(of, around)) for run, around in rounds) for of in figures)
+        rows.append([CHANGES[name].description + caveats(*runs[at::step]), *(f"{each:.2f} times" for each in ratios)])
     noise = (max(max(pair) / min(pair) for pair in pairwise(map(each, baselines))) for each in figures)
     return [*rows, ["noise", *(f"{ratio:.2f} times" for ratio in noise)]]
 
 
-def measure(change: Change, engine: str, callers: int, seconds: int) -> Run:
-    with network(f"--engine={engine}", *change.options, prepare=change.prepare) as nodes:
-        return puts(path_of(nodes), seconds, callers=callers)
-
-
 def main() -> None:
-    parser = parser_for(__doc__, seconds=5)
+    parser = series_parser(__doc__, seconds=2)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"by default all: {', '.join(CHANGES)}")
     parser.add_argument("--engine", default="pbft")
     parser.add_argument("--callers", type=int, default=60)
-    parser.add_argument("--repeat", type=int, default=5)
     options = parser.parse_args()
     if unknown := set(options.names) - CHANGES.keys():
         parser.error(f"unknown change {min(unknown)}")
-    names = (options.names or [*CHANGES]) * options.repeat
-    order = [BASELINE, *(each for name in names for each in (CHANGES[name], BASELINE))]
-    runs = [measure(each, options.engine, options.callers, options.seconds) for each in order]
-    title = f"bftkit {version_of('bftkit')}, {options.engine}, {options.callers} callers"
-    print_table([title, *FIGURES], rows_of(names, runs))
+    names, runs = options.names or [*CHANGES], []
+    with ExitStack() as stack:
+        networks = [
+            freeze(stack.enter_context(network(f"--engine={options.engine}", *each.options, prepare=each.prepare)))
+            for each in (BASELINE, *map(CHANGES.__getitem__, names))
+        ]
+        for nodes in [*networks * options.repeat, networks[0]]:
+            with thawed(nodes) as path:
+                runs.append(puts(path, options.seconds, callers=options.callers))
+    table = markdown([f"{options.engine}, {options.callers} callers", *FIGURES], rows_of(names, runs))
+    report("ablation", table, origin(options.repeat), publish=options.publish)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Compare writes of 128 bytes to a replicated `Dict` and to etcd: `python -m benchmarks.comparison`.
 
-Each run starts a new cluster on this machine, and the runs alternate. The table has the medians. CPU time is that of
+The clusters run on this machine, and their measurements alternate. The table has the medians. CPU time is that of
 all members, without the client. The script needs `etcd`, `etcdctl` and `h2load` (on Debian: etcd-server, etcd-client
 and nghttp2-client).
 
@@ -12,9 +12,9 @@ sign calls and votes, and keep a Merkle tree of the state. Under Raft, both have
 import json
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,19 +22,21 @@ from benchmarks.networks import (
     VALUE,
     caveats,
     disk_directory,
+    freeze,
+    markdown,
     measured,
     network,
-    parser_for,
-    path_of,
-    print_table,
     puts,
     rounded,
+    thawed,
 )
-from bftkit.bench.environment import OtherLoad, version_of
+from benchmarks.publishing import origin, report, series_parser
+from bftkit.bench.environment import OtherLoad
 from bftkit.bench.percentiles import Histogram, percentiles
 from bftkit.bench.plan import WARM_UP_S
 from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import Run
+from bftkit.ops import LocalNetwork
 from bftkit.platform import cpu_seconds
 from tests.ops.networks import eventually
 from tests.ports import choose_ports
@@ -74,29 +76,29 @@ def etcd_cluster(directory: Path) -> Iterator[tuple[str, list[int]]]:
         yield eventually(lambda: next(filter(_leads, clients), "")), pids
 
 
-def measure_etcd(callers: int, seconds: int) -> Run:
+def measure_etcd(directory: Path, url: str, pids: list[int], callers: int, seconds: int) -> Run:
     """Write to etcd's leader in a closed loop. Only new revisions count, because gRPC reports errors with 200 too."""
-    with disk_directory() as directory, etcd_cluster(directory) as (url, pids):
-        (directory / "body").write_bytes(len(PUT).to_bytes(5) + PUT)  # gRPC prefixes a zero flag and the length
+    (directory / "body").write_bytes(len(PUT).to_bytes(5) + PUT)  # gRPC prefixes a zero flag and the length
 
-        def load(duration: int, log: str) -> None:
-            command = (
-                f"h2load -D {duration} -c {callers} -m 1 -d body --log-file {log} "
-                f"-H content-type:application/grpc -H te:trailers {url}/etcdserverpb.KV/Put"  # codespell:ignore te
-            )
-            subprocess.run(command.split(), cwd=directory, stdout=subprocess.DEVNULL, check=True)
+    def load(duration: int, log: str) -> None:
+        command = (
+            f"h2load -D {duration} -c {callers} -m 1 -d body --log-file {log} "
+            f"-H content-type:application/grpc -H te:trailers {url}/etcdserverpb.KV/Put"  # codespell:ignore te
+        )
+        (directory / log).unlink(missing_ok=True)  # h2load appends
+        subprocess.run(command.split(), cwd=directory, stdout=subprocess.DEVNULL, check=True)
 
-        def counters() -> tuple[int, float]:
-            return _status(url)["header"]["revision"], sum(measured(cpu_seconds(pid)) for pid in pids)
+    def counters() -> tuple[int, float]:
+        return _status(url)["header"]["revision"], sum(measured(cpu_seconds(pid)) for pid in pids)
 
-        load(round(WARM_UP_S), "warm-up")
-        before, others = counters(), OtherLoad()
-        load(seconds, "log")
-        share, (writes, cpu_s) = others.share(), (late - early for early, late in zip(before, counters(), strict=True))
-        latencies = Histogram()
-        for _, code, microseconds in map(str.split, (directory / "log").read_text(encoding="ascii").splitlines()):
-            if code == "200":
-                latencies.record(int(microseconds))
+    load(round(WARM_UP_S), "warm-up")
+    before, others = counters(), OtherLoad()
+    load(seconds, "log")
+    share, (writes, cpu_s) = others.share(), (late - early for early, late in zip(before, counters(), strict=True))
+    latencies = Histogram()
+    for _, code, microseconds in map(str.split, (directory / "log").read_text(encoding="ascii").splitlines()):
+        if code == "200":
+            latencies.record(int(microseconds))
     return Run(
         mode="running",
         engine="etcd",
@@ -115,36 +117,37 @@ def measure_etcd(callers: int, seconds: int) -> Run:
     )
 
 
-def measure(system: str, callers: int, seconds: int) -> Run:
-    """Measure etcd, or bftkit with the engine of that name."""
-    if system == "etcd":
-        return measure_etcd(callers, seconds)
-    options, validators = (["--majority-engine=raft"], MEMBERS) if system == "raft" else ([], 4)
-    with network(f"--engine={system}", *options, validators=validators) as nodes:
-        return puts(path_of(nodes), seconds, callers=callers, keys="")
+def measure_bftkit(nodes: LocalNetwork, callers: int, seconds: int) -> Run:
+    """Write to a frozen network in a closed loop."""
+    with thawed(nodes) as path:
+        return puts(path, seconds, callers=callers, keys="")
 
 
 def main() -> None:
-    parser = parser_for(__doc__, seconds=5)
-    parser.add_argument("--repeat", type=int, default=5)
+    parser = series_parser(__doc__, seconds=2)
     parser.add_argument("--callers", type=int, nargs="+", default=[1, 60])
     parser.add_argument("--engines", nargs="+", default=["raft", "pbft"])
     options = parser.parse_args()
     if missing := [name for name in ("etcd", "etcdctl", "h2load") if not shutil.which(name)]:
         parser.error(f"these programs are missing: {', '.join(missing)}")
-    loads = [(system, callers) for callers in options.callers for system in ("etcd", *options.engines)]
-    rounds = [{load: measure(*load, options.seconds) for load in loads} for _ in range(options.repeat)]
-    runs, rows = {load: median_run([each[load] for each in rounds]) for load in loads}, []
+    with ExitStack() as stack:
+        directory = stack.enter_context(disk_directory())
+        systems = {"etcd": partial(measure_etcd, directory, *stack.enter_context(etcd_cluster(directory)))}
+        for engine in options.engines:
+            words, size = (["--majority-engine=raft"], MEMBERS) if engine == "raft" else ([], 4)
+            nodes = stack.enter_context(network(f"--engine={engine}", *words, validators=size))
+            systems[engine] = partial(measure_bftkit, freeze(nodes))
+        loads = [(system, callers) for callers in options.callers for system in systems]
+        rounds = [[systems[name](callers, options.seconds) for name, callers in loads] for _ in range(options.repeat)]
+    runs, rows = dict(zip(loads, map(median_run, zip(*rounds, strict=True)), strict=True)), []
     for (system, callers), run in runs.items():
         cpu_ms = measured(run.cpu_s_per_1000_tx)
         ratio = cpu_ms / measured(runs["etcd", callers].cpu_s_per_1000_tx)
-        client_ms = run.generator_cpu_share and 1000 * run.generator_cpu_share / run.throughput_tx_s
-        figures = callers, run.throughput_tx_s, run.latency_ms.p50, cpu_ms, ratio, client_ms
+        figures = callers, run.throughput_tx_s, run.latency_ms.p50, cpu_ms, ratio
         rows.append([f"{system}, {run.validators} members{caveats(run)}", *map(rounded, figures)])
-    head = ["", "callers", "writes per second", "median ms", "CPU ms per write", "times etcd's", "client's CPU ms"]
-    print_table(head, rows)
+    head = ["writes of 128 bytes", "callers", "per second", "median ms", "members' CPU ms for each", "times etcd's"]
     etcd = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
-    print(f"\nbftkit {version_of('bftkit')}, etcd {etcd}, medians of {options.repeat} runs, {time.strftime('%F')}")
+    report("etcd", markdown(head, rows), origin(options.repeat, f"etcd {etcd}"), publish=options.publish)
 
 
 if __name__ == "__main__":

@@ -4,6 +4,8 @@ The data is in the system's temporary directory. Set TMPDIR to measure another d
 """
 
 import argparse
+import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -16,6 +18,7 @@ import msgspec
 
 from bftkit.bench.environment import syncs_to_disk
 from bftkit.bench.results import Run, Runs
+from bftkit.cli.signals import ends_on_signals
 from bftkit.ops import Home, LocalNetwork
 from tests.ops.networks import new_testnet
 
@@ -47,7 +50,7 @@ def network(
     *options: str, validators: int = 4, full_nodes: int = 0, prepare: Callable[[list[Home]], object] = len
 ) -> Iterator[LocalNetwork]:
     """Run a network with further options of `testnet new`, and without workers. `prepare` may edit its homes."""
-    with disk_directory() as directory:
+    with ends_on_signals(), disk_directory() as directory:  # a frozen node would outlive this process
         words = f"--class={DICT}", f"--set=python_path={ROOT}", *options
         prepare(homes := new_testnet(directory / "net", *words, validators=validators, full_nodes=full_nodes))
         nodes = LocalNetwork(homes)
@@ -58,6 +61,22 @@ def network(
             yield nodes
         finally:
             nodes.kill()
+
+
+def freeze(nodes: LocalNetwork, number: int = signal.SIGSTOP) -> LocalNetwork:
+    """Stop a network's processes with their workers, so that they take no CPU time from another network."""
+    for home in nodes.homes:
+        os.killpg(measured(home.pid()), number)
+    return nodes
+
+
+@contextmanager
+def thawed(nodes: LocalNetwork) -> Iterator[Path]:
+    """Let a frozen network run for a while, which is quicker than starting one. Yield its directory."""
+    if late := freeze(nodes, signal.SIGCONT).wait_until_ready():
+        raise SystemExit(f"{late[0].name} has not become ready again")
+    yield path_of(nodes)
+    freeze(nodes)
 
 
 def bench(*words: str) -> Runs:
@@ -95,7 +114,6 @@ def caveats(*runs: Run) -> str:
     return f" ({', '.join(found)})" if found else ""
 
 
-def print_table(head: list[str], rows: list[list[str]]) -> None:
-    """Print a table in Markdown."""
-    for row in (head, ["---", *["--:"] * (len(head) - 1)], *rows):
-        print(f"| {' | '.join(row)} |")
+def markdown(head: list[str], rows: list[list[str]]) -> str:
+    """Return a table in Markdown."""
+    return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---", *["--:"] * (len(head) - 1)], *rows))

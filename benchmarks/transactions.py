@@ -3,19 +3,18 @@
 python -m benchmarks.transactions admit WORKERS COUNT     one validator admits transfers, and makes no blocks
 python -m benchmarks.transactions threads THREADS COUNT   only the signatures, in threads beside a busy event loop
 python -m benchmarks.transactions light WORKERS COUNT     one validator commits one transfer at a time
-python -m benchmarks.transactions transfers RATE SECONDS  four processes get transfers at a fixed total rate
-python -m benchmarks.transactions valid 0 SECONDS         a fifth one floods them with valid transfers
-python -m benchmarks.transactions invalid 0 SECONDS       or with invalid ones
+python -m benchmarks.transactions valid SECONDS           a fifth process floods four validators with valid transfers
+python -m benchmarks.transactions invalid SECONDS         or with invalid ones
+
+`bftkit bench run --workload signed` measures a whole chain under an ordinary load.
 """
 
 import json
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager
 from itertools import count
@@ -94,26 +93,6 @@ async def light(workers: int, total: int) -> dict:
         return {"ms": round(ms, 2), "cpu_ms": round(cpu_ms, 2), "processes": 1 + len(psutil.Process().children())}
 
 
-async def offer(bank: Bank, transfers: list[bytes], rate: float) -> list[float]:
-    """Submit at fixed times, and return each transfer's delay from its intended time to its block."""
-    began, receipts, delays = time.monotonic(), deque(), list[float]()  # type: ignore[var-annotated]
-
-    async def collect() -> None:
-        while len(delays) < len(transfers):
-            while not receipts:
-                await anyio.sleep(0.01)
-            await receipts.popleft().finalized()
-            delays.append(time.monotonic() - began - len(delays) / rate)
-
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(collect)
-        for number, each in enumerate(transfers):
-            if (early := began + number / rate - time.monotonic()) > 0:
-                await anyio.sleep(max(early, 0.01))
-            receipts.append(await bank.mempool.submit(each))
-    return delays
-
-
 async def pay_well(bank: Bank, validator: Validator, seconds: int) -> dict:
     key, end, waits, sizes = SigningKey.generate(), time.monotonic() + seconds, [], []
     first = validator.status().height
@@ -128,22 +107,16 @@ async def pay_well(bank: Bank, validator: Validator, seconds: int) -> dict:
     return {"blocks_per_s": rate, "paid": len(waits), "most_blocks": max(waits), "mib": quarters, "final": bank.total}
 
 
-async def serve(mode: str, rate: int, seconds: int, node: int, directory: str, seeds: list[str]) -> None:
-    bank, transfers = Bank() if rate else Bank(most=100), signed(rate * seconds // len(KEYS))
-    config = ValidatorConfig(GENESIS, directory, listen="127.0.0.1:0", seeds=seeds, public=mode != "transfers")
+async def serve(seconds: int, node: int, directory: str, seeds: list[str]) -> None:
+    bank = Bank(most=100)
+    config = ValidatorConfig(GENESIS, directory, listen="127.0.0.1:0", seeds=seeds, public=True)
     async with Validator(config, KEYS[node], bank, mempool=bank.mempool) as validator:
         print(json.dumps(validator.address), flush=True)
         while len(validator.status().peers) < len(KEYS) - 1:
             await anyio.sleep(0.05)
         print("null", flush=True)
         await anyio.to_thread.run_sync(sys.stdin.readline)
-        if mode == "transfers":
-            began, delays = time.monotonic(), await offer(bank, transfers, rate / len(KEYS))
-            while bank.total < len(transfers) * len(KEYS):
-                await validator.wait_for_height(validator.status().height + 1)
-            figures = {"delays": delays, "s": time.monotonic() - began, "verified": verifications["here"] / bank.total}
-        else:
-            figures = await pay_well(bank, validator, seconds) if node == 1 else {}
+        figures = await pay_well(bank, validator, seconds) if node == 1 else {}
         print(json.dumps(figures), flush=True)
         await anyio.to_thread.run_sync(sys.stdin.readline)
 
@@ -159,11 +132,11 @@ async def flood(mode: str, seeds: list[str]) -> None:
             await checkpoint()
 
 
-def network(mode: str, rate: int, seconds: int) -> dict:
+def network(mode: str, seconds: int) -> dict:
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
 
         def start(*more):
-            command = [sys.executable, "-m", "benchmarks.transactions", *map(str, (mode, rate, seconds, *more))]
+            command = [sys.executable, "-m", "benchmarks.transactions", *map(str, (mode, seconds, *more))]
             process = stack.enter_context(subprocess.Popen(command, stdin=-1, stdout=-1, text=True))
             stack.callback(process.kill)
             return process
@@ -174,34 +147,24 @@ def network(mode: str, rate: int, seconds: int) -> dict:
             addresses.append(json.loads(nodes[-1].stdout.readline()))
         for each in nodes:
             each.stdout.readline()
-        if mode != "transfers":
-            start("flood", *addresses)
+        start("flood", *addresses)
         for each in nodes:
             print(file=each.stdin, flush=True)
-        reports = [json.loads(each.stdout.readline()) for each in nodes]
-    if mode != "transfers":
-        return reports[1]
-    delays = sorted(delay for report in reports for delay in report["delays"])
-    return {
-        "final_per_s": round(len(delays) / max(report["s"] for report in reports)),
-        "median_s": round(statistics.median(delays), 3),
-        "p99_s": round(delays[len(delays) * 99 // 100], 3),
-        "verified_per_transfer": [round(report["verified"], 4) for report in reports],
-    }
+        return [json.loads(each.stdout.readline()) for each in nodes][1]
 
 
-def main(mode: str, first: str, second: str, *more: str) -> None:
+def main(mode: str, first: str, *more: str) -> None:
     def run(function, *arguments):
         return anyio.run(function, *arguments, backend_options={"use_uvloop": True})
 
     if more[:1] == ("flood",):
         run(flood, mode, list(more[1:]))
-    elif more:
-        run(serve, mode, int(first), int(second), int(more[0]), more[1], list(more[2:]))
     elif single := {"admit": admit, "threads": threads, "light": light}.get(mode):
-        print(json.dumps(run(single, int(first), int(second))))
+        print(json.dumps(run(single, int(first), int(more[0]))))
+    elif more:
+        run(serve, int(first), int(more[0]), more[1], list(more[2:]))
     else:
-        print(json.dumps(network(mode, int(first), int(second))))
+        print(json.dumps(network(mode, int(first))))
 
 
 if __name__ == "__main__":

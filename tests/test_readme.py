@@ -11,7 +11,6 @@ from tests.docs.pages import ROOT, Page, blocks_of, text_of
 from tests.ports import base_port
 
 _, EXAMPLE = blocks_of(text_of("README.md"), "python")
-SHORTER = {"--seconds 3": "--seconds 1 --outstanding 400"}
 
 
 @pytest.mark.fast
@@ -23,7 +22,6 @@ def test_the_readme_runs(page: Page) -> None:
         "pip install uv && uv run bftkit demo": "bftkit demo",
         "uv run nox": f"nox --list --noxfile {shlex.quote(str(ROOT / 'noxfile.py'))}",
         "26650": base_port(),
-        **SHORTER,
     }
     printed = page.run()
     for result in ("verdict ok", "* fast -> Run the fast tests"):

@@ -1,14 +1,15 @@
 """Smoke tests for the maintainers' benchmark scripts, and checks of the tables that they generate."""
 
 import json
+import re
 import subprocess
 import sys
 
 import anyio
 import pytest
 
-from benchmarks import ablation, engines, event_readers, large_state, networks, storage
-from bftkit.bench.results import Runs
+from benchmarks import ablation, engines, event_readers, large_state, networks, publishing, real, storage
+from bftkit.bench.results import RunEvent, Runs
 from bftkit.cli.main import FINE
 from tests.bench.report.measured import made_up
 from tests.cli.bench.test_run import MEASURED
@@ -35,9 +36,29 @@ def test_the_table_of_real_processes_keeps_its_warnings():
     assert "in flight (busy_machine) | 1,230 | 20 | 30 |" in table
 
 
-def test_the_ablation_compares_a_variant_with_its_neighbours():
-    rows = ablation.rows_of(["fsync", "tls"], [*map(run_with, [100, 300, 200, 150, 100])])
-    assert [row[1] for row in rows] == ["100", "2.00 times", "1.00 times", "2.00 times"]
+def test_the_ablation_compares_a_variant_with_the_baselines_around_its_round():
+    rows = ablation.rows_of(["fsync", "tls"], [*map(run_with, [100, 300, 150, 200, 400, 200, 200])])
+    assert [row[1] for row in rows] == ["200", "2.00 times", "1.00 times", "2.00 times"]
+
+
+def test_each_of_the_six_swaps_has_its_own_pause():
+    rows = real.swap_rows(run_with(1, events=[RunEvent(at, "swap", commit_gap_ms=10 + at) for at in range(6)]))
+    assert (len(rows), rows[0], rows[-1]) == (6, ["hotstuff to pbft", "14", "14"], ["raft to pbft", "10", "10"])
+
+
+@pytest.mark.parametrize("name", [*real.TABLES, "ablation", "etcd"])
+def test_each_result_is_published_with_its_version(name):
+    assert (places := publishing.places_of(name))
+    assert all(re.search(r"bftkit \d", each[0]) for each in places.values())
+
+
+def test_a_result_replaces_only_the_text_between_its_markers(tmp_path, monkeypatch):
+    text = "<!-- benchmarks: a -->\n{}<!-- end -->\n<!-- benchmarks: b -->\nkept\n<!-- end -->\n"
+    (page := tmp_path / "README.md").write_text(text.format("old\n"), "utf-8")
+    monkeypatch.setattr(publishing, "ROOT", tmp_path)
+    publishing.report("a", "new", publish=True)
+    publishing.report("b", "new", publish=False)
+    assert page.read_text("utf-8") == text.format("\nnew\n\n")
 
 
 def output_of(words):
@@ -79,7 +100,7 @@ class TestWithProcesses:
         command = [sys.executable, "-m", "benchmarks.slow_query", "--runs", "1", "--seconds", "0.5"]
         assert json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)["rows"] > 0
 
-    @pytest.mark.parametrize("words", ["admit 0 99", "threads 2 99", "light 0 3", "transfers 40 1", "valid 0 1"])
+    @pytest.mark.parametrize("words", ["admit 0 99", "threads 2 99", "light 0 3", "valid 1"])
     def test_transactions(self, words):
         command = [sys.executable, "-m", "benchmarks.transactions", *words.split()]
         assert json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)
@@ -91,6 +112,10 @@ class TestWithProcesses:
 
     def test_ablation(self):
         assert "| no syncs" in output_of("ablation fsync --repeat 1 --seconds 3 --callers 8")
+
+    @pytest.mark.parametrize(("name", "row"), [("swaps", "| raft to pbft |"), ("signed", "| hotstuff")])
+    def test_real(self, name, row):
+        assert row in output_of(f"real {name} --repeat 1")
 
     def test_loop_pauses(self):
         assert len(json.loads(output_of("loop_pauses --seconds 1 --callers 4"))["nodes"]) == 4

@@ -1,0 +1,71 @@
+"""Make the tables that come from `bftkit bench run`: `python -m benchmarks.real [overview] [signed] [swaps]`."""
+
+from collections import defaultdict
+from collections.abc import Callable
+from itertools import pairwise
+from statistics import median
+
+from benchmarks.networks import bench, caveats, markdown, measured, rounded
+from benchmarks.publishing import origin, report, series_parser
+from bftkit.bench.report.overview import overview_table
+from bftkit.bench.report.summary import median_run
+from bftkit.bench.results import Run
+from bftkit.cli.bench.output import as_text
+
+TOUR = ("raft", "pbft", "hotstuff", "raft", "hotstuff", "pbft", "raft")
+"""A sequence of engines that has each of the six swaps once."""
+SWAP_CALLERS = 60
+
+
+def overview(repeat: int, seconds: int) -> list[str]:
+    """Return the README's table. The command without options has its own length."""
+    runs = bench("run", f"--repeat={repeat}").runs
+    shown = f"```console\n$ bftkit bench run\n{as_text([overview_table(runs)])}\n```"
+    return [shown, origin(repeat) + (f" The runs have warnings{found}." if (found := caveats(*runs)) else "")]
+
+
+def signed(repeat: int, seconds: int) -> list[str]:
+    """Return the table for each engine with a worker, and for PBFT without one."""
+    words = "run", "--workload=signed", f"--seconds={seconds}"
+    loads = ("--engine=raft,pbft,hotstuff", "--workers=1"), ("--engine=pbft", "--workers=0")
+    rounds = [[run for load in loads for run in bench(*words, *load).runs] for _ in range(repeat)]
+    rows = []
+    for run in map(median_run, zip(*rounds, strict=True)):
+        client_ms = 1000 * measured(run.generator_cpu_share) / run.throughput_tx_s
+        figures = run.workers, run.throughput_tx_s, run.latency_ms.p50, run.cpu_s_per_1000_tx, client_ms
+        rows.append([run.engine + caveats(run), *map(rounded, figures)])
+    head = [f"{rounds[0][0].outstanding} callers", "workers", "transactions per second", "median ms"]
+    return [markdown([*head, "validators' CPU ms for each", "client's"], rows), origin(repeat)]
+
+
+def swap_rows(run: Run) -> list[list[str]]:
+    """Return the median and the longest pause of each swap, over the repeats of the `TOUR`."""
+    pauses = defaultdict[tuple[str, str], list[float]](list)
+    for events in run.all_events:
+        for swap, event in zip(pairwise(TOUR), events, strict=True):
+            pauses[swap].append(measured(event.commit_gap_ms))
+    return [[" to ".join(swap), rounded(median(each)), rounded(max(each))] for swap, each in sorted(pauses.items())]
+
+
+def swaps(repeat: int, seconds: int) -> list[str]:
+    """Return the table of the pauses. A swap takes far less than the second between two of them."""
+    faults = [f"--fault=engine:{engine}@{at + 0.5}" for at, engine in enumerate(TOUR[1:])]
+    load = f"--engine={TOUR[0]}", f"--callers={SWAP_CALLERS}", f"--seconds={len(faults) + 0.5}"
+    (run,) = bench("run", *load, *faults, f"--repeat={repeat}").runs
+    head = [f"four validators, {SWAP_CALLERS} callers{caveats(run)}", "median pause, ms", "longest"]
+    return [markdown(head, swap_rows(run)), f"The median call took {rounded(run.latency_ms.p50)} ms. {origin(repeat)}"]
+
+
+TABLES: dict[str, Callable[[int, int], list[str]]] = {"overview": overview, "signed": signed, "swaps": swaps}
+
+
+def main() -> None:
+    parser = series_parser(__doc__, seconds=3)
+    parser.add_argument("names", nargs="+", choices=TABLES)
+    options = parser.parse_args()
+    for name in options.names:
+        report(name, *TABLES[name](options.repeat, options.seconds), publish=options.publish)
+
+
+if __name__ == "__main__":
+    main()
