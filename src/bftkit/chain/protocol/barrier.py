@@ -66,6 +66,11 @@ class Barriers:
             f"validators; the others are down, or do not have {key.hex()} in allowed_peers"
         )
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is waiting."""
+        return self.asked == self._requested and not self.rounds
+
     def request(self) -> int:
         """Return a new ticket."""
         self._requested += 1

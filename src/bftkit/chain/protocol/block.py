@@ -148,8 +148,7 @@ class BlockResult(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
     def hash(self) -> bytes:
         """The result's 32-byte hash."""
         *fixed, validators, engine, parameters = astuple(self)
-        changes = validators and validators.hash, engine, parameters and parameters.hash
-        return hash_of("result", *fixed, *map(optional, changes))
+        return _result_hash(tuple(fixed), validators and validators.hash, engine, parameters and parameters.hash)
 
     def signed_bytes(self) -> bytes:
         """Encode a vote for this result.
@@ -158,6 +157,11 @@ class BlockResult(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
             The bytes that each voter signs.
         """
         return vote_bytes(self.genesis_hash, self.height, self.hash)
+
+
+@lru_cache(maxsize=16)  # every vote and every certificate has its own copy of the result
+def _result_hash(fixed: tuple[Any, ...], *changes: object) -> bytes:
+    return hash_of("result", *fixed, *map(optional, changes))
 
 
 class Certificate(WireStruct, frozen=True):

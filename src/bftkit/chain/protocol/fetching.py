@@ -102,6 +102,8 @@ class Fetcher:
 
     def fetch(self, wants: Sequence[Want]) -> None:
         """Send the requests that are due, given everything that is wanted now, most urgent first."""
+        if not wants and not self._asked:
+            return
         before, context = self._asked, self._context
         self._asked = {each: before[each] for each, _ in wants if each in before and each in before[each][0].owed}
         for request, sources in wants:
@@ -169,6 +171,11 @@ class Fetcher:
             self._window = min(MAX_REQUESTS, self._window + (len(self._asked) >= self._window))
         elif context.now > self._prompt_at + link.fastest_ms or lost_at is not None:
             self._window = max(MIN_WINDOW, self._window - 1)
+
+    @property
+    def is_fetching(self) -> bool:
+        """Whether a wanted request is in flight."""
+        return bool(self._asked)
 
     def on_heard(self, peer: bytes) -> None:
         """Note a message of a peer that would have queued behind its replies."""

@@ -223,10 +223,11 @@ class Ingress:
                 # A correct validator relays valid transactions of any origin, and paying would delay its votes.
                 is_free = not verdict[1] and self.machine.has_power(item.source)
                 payer = None if is_free else item.source
-            context.charge(payer)
+            if result or isinstance(item, Entry):
+                context.charge(payer)
             if seconds and payer and payer != context.key:  # the votes of other peers have waited for the worker
                 context.spend(payer, seconds)
-        if isinstance(items[-1], Entry) and not ready:
+        if Entry in map(type, items) and Tick not in map(type, ready):
             ready.append(Tick())
 
 

@@ -217,7 +217,8 @@ class Machine:
 
     def _handle(self, event: Input) -> None:
         if isinstance(event, events.Received):
-            self._on_bytes(event.peer, event.data)
+            if self._is_only_counted(self._on_bytes(event.peer, event.data)):
+                return
         elif isinstance(event, events.Answered):
             self._on_answer(event.value, event.error)
         elif isinstance(event, events.Signed) and self.context.signing is not None:
@@ -248,6 +249,14 @@ class Machine:
         if self.context.now >= self._next_tick:
             self._tick()
         self._settle()
+
+    def _is_only_counted(self, message: Message | None) -> bool:
+        """Return whether a message was a vote that has completed no quorum, as most are. No rule applies then."""
+        context, proposals = self.context, self.proposals
+        if proposals is None or not isinstance(message, (EngineMessage, Vote)) or not proposals.ordering.absorb():
+            return False
+        is_waiting = self.votes.certificate or self.early or self.fetcher.is_fetching
+        return not (is_waiting or context.outputs) and context.now < context.deadline
 
     def _on_signed(self, answer: events.Signed, questions: dict[bytes, bytes]) -> None:
         """Let each part take its signatures, or ask again. The last to ask comes first if too many are wanted."""
@@ -333,6 +342,8 @@ class Machine:
     def _pass_barriers(self) -> bool:
         """Report the barriers that have passed, and return whether there were any."""
         state, barriers = self.state, self.barriers
+        if barriers.is_idle:
+            return False
         if self._readers and (obstacle := barriers.obstacle(state.validators, self.peers.connected)):
             self.context.outputs.append(events.Unanswered(self._readers[-1][1], obstacle))
             self._readers.clear()
@@ -426,21 +437,19 @@ class Machine:
 
     # --- Messages --------------------------------------------------------------------------------------------------
 
-    def _on_bytes(self, peer: bytes, data: bytes) -> None:
-        context = self.context
-        if peer == context.key:
-            return
-        if not self.would_decode(peer, data):
-            return  # the sender may know validators or limits that this node does not know yet
+    def _on_bytes(self, peer: bytes, data: bytes) -> Message | None:
+        if peer == self.context.key or not self.would_decode(peer, data):
+            return None  # the sender may know validators or limits that this node does not know yet
         try:
-            message = CODEC.decode(data)
+            message: Message = CODEC.decode(data)
         except MalformedMessage as error:
-            context.reject(peer, str(error))
-        else:
-            if not isinstance(message, Reply | Proposal):
-                self.fetcher.on_heard(peer)
-            if self.syncing is None or isinstance(message, Status | SnapshotOffer | Reply):
-                self._dispatch(peer, len(data), message)
+            self.context.reject(peer, str(error))
+            return None
+        if not isinstance(message, (Reply, Proposal)):
+            self.fetcher.on_heard(peer)
+        if self.syncing is None or isinstance(message, (Status, SnapshotOffer, Reply)):
+            self._dispatch(peer, len(data), message)
+        return message
 
     def has_power(self, peer: bytes) -> bool:
         """Return whether a peer is a validator of the next block, or is about to become one."""
@@ -477,7 +486,7 @@ class Machine:
                 self._keep_early(peer, size, message, message.epoch)
             elif message.epoch == state.epoch and is_validator and self.ordering is not None:
                 self.ordering.receive(peer, message)
-        elif isinstance(message, Vote | Certified):
+        elif isinstance(message, (Vote, Certified)):
             if message.height > state.height + 1:
                 self._keep_early(peer, size, message, message.height - 1)
             elif isinstance(message, Vote):
@@ -489,7 +498,7 @@ class Machine:
             self._on_proposal_message(peer, size, message)
         elif isinstance(message, Status):
             self._on_status(peer, message)
-        elif isinstance(message, Transactions | Acknowledgement):
+        elif isinstance(message, (Transactions, Acknowledgement)):
             self._on_gossip(peer, message)
         elif isinstance(message, FetchHeight) and (lost := self.abstention.height) != UNKNOWN:
             self.barriers.on_question(peer, message.nonce, max(self.votes.signed_height, lost), has_power=is_validator)

@@ -75,17 +75,17 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True, dict=True):
         )
         return cls(certificate, genesis.time_ms, handoff, priorities=priorities)
 
-    @property
+    @cached_property
     def height(self) -> int:
         """Height of the last final block."""
         return self.certificate.height
 
-    @property
+    @cached_property
     def epoch(self) -> int:
         """The epoch of the next block."""
         return self.handoff.result.height
 
-    @property
+    @cached_property
     def validators(self) -> ValidatorSet:
         """The validators of the next block."""
         return self.handoff.validators
@@ -95,7 +95,7 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True, dict=True):
         """The engine that orders the next block."""
         return self.handoff.engine
 
-    @property
+    @cached_property
     def parameters(self) -> BlockParameters:
         """The parameters of the next block."""
         return self.handoff.parameters

@@ -120,6 +120,8 @@ class SwapRequests:
 
     def granted(self, state: ChainState, ancestors: Sequence[Block]) -> tuple[SwapRequest, ...]:
         """Return equal requests from more than two thirds of the power, if there are any and this node can obey."""
+        if not self.requests and not self._forwarded:
+            return ()
         groups: dict[tuple[EngineChoice, str], list[bytes]] = {}
         for key, request in self.requests.items():
             if state.admits_request(request, ancestors):

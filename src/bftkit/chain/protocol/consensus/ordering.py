@@ -109,6 +109,10 @@ class Ordering:
         self._timers: dict[str, int] = {}
         self._serves_again_at: dict[bytes, int] = {}
         self._final = state.height, state.certificate.block_hash
+        self.ordered: tuple[int, bytes] = self._final
+        """The height and the hash of the last block that is ordered, or final."""
+        self._has_acted = False
+        """Whether the engine has had an output, or another view or leader, since the last call of `absorb`."""
         self.view: int = 0
         self.leader: bytes | None = None
         """The leader of the view, once a quorum has reached the view."""
@@ -174,11 +178,6 @@ class Ordering:
         return self._tip.position, self._stable.position
 
     @property
-    def ordered(self) -> tuple[int, bytes]:
-        """The height and the hash of the last block that is ordered, or final."""
-        return (self._tip.height, self._tip.block_hash) if self._tip.height > self._final[0] else self._final
-
-    @property
     def parent_hash(self) -> bytes:
         """The block on which this validator would build: its own last one of this view, or else the last ordered one.
 
@@ -188,6 +187,8 @@ class Ordering:
 
     def requests(self) -> list[BlockRef]:
         """Return the blocks that the engine needs first. The others wait, so that a leader cannot fill the memory."""
+        if not self._requests:
+            return []
         first = sorted(self._requests)[: REQUESTS_PER_DEPTH * self._context.genesis.depth]
         return [self._requests[position] for position in first]
 
@@ -223,13 +224,19 @@ class Ordering:
         """Deliver all queued inputs or one expired timer. Return False if idle."""
         if not self._inbox:
             # Only now, because any earlier input may cancel or restart the timer.
-            expired = next((timer for timer, expiry in self._timers.items() if self._context.has_come(expiry)), None)
-            if expired is None:
+            if not self._timers or not self._context.has_come(min(self._timers.values())):
                 return False
+            expired = next(timer for timer, expiry in self._timers.items() if expiry <= self._context.now)
             del self._timers[expired]
             self._inbox.append(inputs.TimerFired(self._context.now, expired))
         self._guarded(self._drain)
         return True
+
+    def absorb(self) -> bool:
+        """Deliver the queued inputs, and return whether the engine has only taken note of them."""
+        self._has_acted = False
+        self._guarded(self._drain)
+        return not self._has_acted
 
     def resume(self) -> None:
         """Send the messages whose signatures have arrived, and ask for the others."""
@@ -259,7 +266,7 @@ class Ordering:
             return
         if view != self.view:
             self._requests = {}
-        self.view, self.leader, self.void_positions = view, leader, 0
+        self.view, self.leader, self.void_positions, self._has_acted = view, leader, 0, True
         self.leaders.add(leader)
         self._discard_inputs(inputs.SuspectLeader)
         self._withdraw_offers()
@@ -331,7 +338,9 @@ class Ordering:
         """Perform the outputs of the engine's last step, which belong to the view that it is in afterwards."""
         context = self._context
         self._follow_view()
-        refused = self._log_step(steps)
+        if not steps:
+            return
+        self._has_acted, refused = True, self._log_step(steps)
         for output in steps:
             if isinstance(output, (outputs.Send, outputs.Broadcast)):
                 if not (any(output is each for each in refused) or output in self._unsent or self._send(output)):
@@ -383,7 +392,8 @@ class Ordering:
         return True
 
     def _settle_offers(self) -> None:
-        """Forget the offers that are ordered, or withdraw all if a rival of theirs is."""
+        """Note the last ordered block. Forget the offers up to it, or withdraw all if it is a rival of theirs."""
+        self.ordered = (self._tip.height, self._tip.block_hash) if self._tip.height > self._final[0] else self._final
         block_hash = self.ordered[1]
         hashes = [hash_of_reference(block) for block in self._offered]
         if block_hash in hashes:

@@ -126,12 +126,11 @@ class Proposals:
             height, parent = height - 1, candidate.block.header.parent_hash
         return height <= ordered_height + 1 and (height, parent) != (ordered_height + 1, ordered_hash)
 
-    def _targets(self) -> Iterator[bytes]:
-        """Yield the blocks that this validator needs, most urgent first."""
-        ordering = self.ordering
-        yield from (key for key in (self.certified, ordering.ordered[1], self.draft) if key is not None)
-        highest = self._state.height + 2 * self._context.genesis.depth
-        yield from (hash_of_reference(ref) for ref in ordering.requests() if ref.height <= highest)
+    def _targets(self) -> list[bytes]:
+        """List the blocks that this validator needs, most urgent first."""
+        ordering, highest = self.ordering, self._state.height + 2 * self._context.genesis.depth
+        requested = [hash_of_reference(ref) for ref in ordering.requests() if ref.height <= highest]
+        return [*filter(None, (self.certified, ordering.ordered[1], self.draft)), *requested]
 
     def next_ordered(self) -> Block | None:
         """Return the block after the last final one, if it is ordered and accepted."""
@@ -154,10 +153,12 @@ class Proposals:
         """
         ordering = self.ordering
         place = ordering.leader, ordering.view, ordering.ordered[1]
+        if self._proposed == place:
+            return True
         known = [each for each in self.candidates.values() if each.is_accepted or each.sender != self._context.key]
         origins = [(each.sender, each.view, each.block.header.parent_hash) for each in known]
         is_busy = ordering.requests() or ordering.void_positions > MAX_VOID_POSITIONS
-        if self._proposed != place and (is_busy or any(place == origin for origin in origins)):
+        if is_busy or place in origins:
             self._proposed = place
         return self._proposed == place
 
@@ -307,9 +308,11 @@ class Proposals:
 
     def answer_engine(self) -> bool:
         """Let the engine vote for the requested blocks that are accepted or void, and return whether there were any."""
+        if not (requests := self.ordering.requests()):
+            return False
         allowed = [
             ref
-            for ref in self.ordering.requests()
+            for ref in requests
             if self._is_void(ref) or ((each := self.candidates.get(hash_of_reference(ref))) and each.is_accepted)
         ]
         self.ordering.allow(allowed)
@@ -332,6 +335,8 @@ class Proposals:
     def unjudged(self) -> tuple[Candidate, tuple[Block, ...]] | None:
         """Return the next block that needs a verdict now, with its ancestors that are not final."""
         context = self._context
+        if all(each.is_accepted for each in self.candidates.values()):
+            return None
         for candidate, ancestors in self._unaccepted():
             # The clock takes no voucher's word, because one block from the far future would halt the chain.
             is_ready = self.is_vouched(candidate) or context.has_come(self._judged_from(candidate))

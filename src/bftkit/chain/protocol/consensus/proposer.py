@@ -182,6 +182,9 @@ class Proposer:
         context, ordering = self._context, proposals.ordering
         if self._published:
             self._review(state, proposals)
+        is_following = ordering.leader != context.key and not (self._trial or self._unsigned)
+        if is_following and not (self.may_have_work and context.has_come(self._ask_at)):
+            return None
         ancestors = None if proposals.draft else self.open_ancestors(state, proposals, ordering.parent_hash)
         if ancestors is None:
             return None

@@ -51,6 +51,8 @@ class EvidencePool:
     def for_block(self, ancestors: Sequence[Block]) -> tuple[Evidence, ...]:
         """Return the evidence for the block that follows these, which are not final yet."""
         genesis, pending = self._context.genesis, self._pending
+        if not pending:
+            return ()
         keys = [key for key, each in pending.items() if self._state.admits_evidence(each, genesis, ancestors)]
         return tuple(pending[key] for key in sorted(keys[:MAX_EVIDENCE]))
 
