@@ -35,7 +35,7 @@ from bftkit.chain.protocol.messages import MAX_BLOCKS
 from bftkit.chain.protocol.state_sync import lacks_state
 from bftkit.chain.protocol.status import ValidatorStatus
 from bftkit.chain.protocol.validator_set import ValidatorSet
-from bftkit.chain.runtime.driver import Caller, Driver, Notice, WorkerThread, clocks
+from bftkit.chain.runtime.driver import Caller, Driver, Notice, Progress, WorkerThread, clocks
 from bftkit.chain.runtime.measurements import Measurements
 from bftkit.chain.runtime.work import work
 from bftkit.chain.runtime.workers import Workers, workers_for
@@ -669,19 +669,16 @@ class Validator(anyio.AsyncContextManagerMixin):
     def _start(
         self, machine: Machine, verifier: SignatureVerifier, disk: WorkerThread, caller: Caller, tasks: TaskGroup
     ) -> None:
-        store, config, measurements = self._store, self._config, self._measurements
+        store, config, measurements, self._tasks = self._store, self._config, self._measurements, tasks
         measurements.syncs = store.syncs
         self._outboxes = outboxes = Outboxes(self._transport, store, tasks, self._report, measurements.count)
-        self._tasks = tasks
         self._announce(machine)
         self._reporter.start(machine)
         count = workers_for(cores()) if config.workers == "auto" else config.workers
         self._workers = Workers(count, partial(self._report, "worker-failed"))
         ingress = Ingress(machine, count, verifier.add)
-        after_turn = partial(self._after_turn, machine)
-        self._driver = Driver(
-            ingress, store, disk, caller, outboxes, self._clocks, self._perform, after_turn, measurements
-        )
+        after = partial(self._after_turn, machine)
+        self._driver = Driver(ingress, store, disk, caller, outboxes, self._clocks, self._perform, after, measurements)
         if self._mempool is not None and machine.intake is not None:
             from bftkit.chain.mempool import MempoolLink
 
@@ -690,7 +687,10 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._is_running = True
         self._driver.submit(events.Configured(self._config.engine_choice))
         tasks.start_soon(self._reporter.noting_failure, self._driver.turns.run)
-        tasks.start_soon(self._reporter.noting_failure, partial(self._driver.receive, self._transport))
+        if self._tls is not None:
+            self._driver.follow(self._tls.inbox)
+        else:
+            tasks.start_soon(self._reporter.noting_failure, partial(self._driver.receive, self._transport))
         tasks.start_soon(self._reporter.watch, machine, self._watcher.check if self._watcher else None)
         tasks.start_soon(self._workers.run)
         tasks.start_soon(measurements.sample_lag)
@@ -698,7 +698,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             tasks.start_soon(self._reporter.read_blocks, machine, store.read)
 
     def _perform(self, output: Notice) -> None:
-        if isinstance(output, events.Store | events.Install):
+        if isinstance(output, Progress):
             self._reporter.on_stored(output)
         elif isinstance(output, events.Report):
             self._report(output.code, output.text, output.peer)

@@ -528,7 +528,7 @@ async def test_peers_take_turns_and_their_unread_messages_are_bounded():
         async with Node(0, public=True) as node:
             for index in (7, 1, 2):
                 (await join(stack, node, identity(index))).write(MESSAGE, *[b""] * 5_000)
-            await until(lambda: len(node._inbox.queue) == 3)
+            await until(lambda: len(node.inbox.queue) == 3)
             assert [len(node._connections[PUBLIC[index]].messages) for index in (7, 1, 2)] == [16, 256, 256]
             senders = [await sender_of(node) for _ in range(30)]
             assert [senders.count(PUBLIC[index]) for index in (7, 1, 2)] == [10, 10, 10]

@@ -154,7 +154,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          machine.test_strangers_are_bounded_and_forgotten),
     ],
     "runtime.driver": [
-        ("a turn's inputs are bounded", "Driver.receive", ">= MAX_TURN_MESSAGES", ">= 9 * MAX_TURN_MESSAGES",
+        ("a turn's inputs are bounded", "Driver._is_full", ">= MAX_TURN_MESSAGES", ">= 9 * MAX_TURN_MESSAGES",
          validator.test_the_transport_waits_while_a_turn_is_full),
     ],
     "network.outboxes": [

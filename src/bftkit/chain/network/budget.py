@@ -58,7 +58,7 @@ class Budget:
 
     def has_credit(self) -> bool:
         """Return whether work may start without `wait`."""
-        return self.spend(0) >= 0 and not self.queue.locked()
+        return (self._balance >= 0 or self.spend(0) >= 0) and not self.queue.locked()
 
     async def wait(self) -> None:
         """Wait for credit, in the order of arrival. Credit is earned or borrowed, whichever comes first."""

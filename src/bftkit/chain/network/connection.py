@@ -33,12 +33,13 @@ class Inbox:
     def __init__(self) -> None:
         self.queue: deque[Connection] = deque()
         self._arrived: Signal = Signal()
+        self.on_read: Callable[[], None] = self._arrived.notify
+        """Is called after each read that leaves messages here."""
 
     def add(self, connection: "Connection", _kind: int, message: bytes) -> None:
         """Queue a message that has arrived."""
         if not connection.messages:
             self.queue.append(connection)
-            self._arrived.notify()
         connection.messages.append(message)
         connection.unread_bytes += len(message) + _MESSAGE_OVERHEAD
 
@@ -46,6 +47,10 @@ class Inbox:
         """Return the next message after its sender's key."""
         while not self.queue:
             await self._arrived.wait()
+        return self.take()
+
+    def take(self) -> tuple[bytes, bytes]:
+        """Return the next message after its sender's key. There must be one."""
         connection = self.queue.popleft()
         message = connection.messages.popleft()
         connection.unread_bytes -= len(message) + _MESSAGE_OVERHEAD
@@ -75,6 +80,7 @@ class Connection:
         """The unread messages. The connection is in the queue of the inbox exactly while it has some."""
         self._inbox, self._on_control, self._lifetime = inbox, on_frame, anyio.CancelScope()
         self.unread_bytes = self._silent_ticks = 0
+        self._is_closed = False
         self._error: Exception | None = None
         self.emptied: Signal = Signal()
         self._blocked, self._drained = Signal(), Signal()
@@ -99,6 +105,7 @@ class Connection:
 
     def close(self) -> None:
         """Make `run` and `send` return, and drop the unread messages."""
+        self._is_closed = True
         self._lifetime.cancel()
         if self.messages:
             self._inbox.queue.remove(self)
@@ -133,7 +140,7 @@ class Connection:
 
     def _write(self, write: Callable[..., None], *arguments: object) -> None:
         try:
-            if not self._lifetime.cancel_called:
+            if not self._is_closed:
                 with self.stream.budget:
                     write(*arguments)
         except OSError:
@@ -154,7 +161,7 @@ class Connection:
         stream, window, size, end = self.stream, self.window, self.window, perf_counter() + SLICE_S
         try:
             with stream.budget:
-                while self.unread_bytes < window and not self._lifetime.cancel_called and perf_counter() < end:
+                while self.unread_bytes < window and not self._is_closed and perf_counter() < end:
                     if (frame := stream.next_frame(MAX_MESSAGE_BYTES)) is not None:
                         (self._inbox.add if frame[0] == MESSAGE else self._on_control)(self, *frame)
                     elif size < window:
@@ -164,4 +171,7 @@ class Connection:
         except Exception as error:
             self._error = error  # `run` raises it, because the event loop would only log it
             self.close()
+        finally:
+            if self.messages:
+                self._inbox.on_read()
         return False

@@ -159,7 +159,9 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._has_started = False
         """Whether the key has signed this run's record. Until then, the transport neither dials nor accepts."""
         self._key_trouble: Trouble | None = None
-        self._listen, self._report, self._inbox, self._ticks = listen, report, Inbox(), 0
+        self.inbox: Inbox = Inbox()
+        """The received messages. A validator takes them from here, which saves the task that `receive` needs."""
+        self._listen, self._report, self._ticks = listen, report, 0
 
     def set_validators(self, powers: Mapping[bytes, int]) -> None:
         """Name the nodes that this node admits and dials. It may be called before the transport starts.
@@ -210,7 +212,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     async def receive(self) -> tuple[bytes, bytes]:
         """Wait for the next message, and return it after its sender's authenticated key. Peers take turns."""
-        return await self._inbox.receive()
+        return await self.inbox.receive()
 
     def charge(self, peer: bytes, seconds: float) -> None:
         """Charge the CPU time of work that a peer has caused to its budget."""
@@ -453,7 +455,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     async def _run(self, session: Session) -> None:
         """Run a connection to its end, unless the peer has a better one."""
-        connection, key = Connection(session, self._inbox, self._on_control), session.record.key
+        connection, key = Connection(session, self.inbox, self._on_control), session.record.key
         if (rival := self._connections.get(key)) is not None:
             # Between equals, the client decides: it confirms a second connection only if it has lost the first.
             if (self._rank(rival.session), session.is_outbound) > (self._rank(session), False):

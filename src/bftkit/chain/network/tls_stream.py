@@ -58,9 +58,11 @@ class TlsStream:
     def flush(self) -> None:
         """Send as much of `unsent` as the kernel takes."""
         self.unsent += self._outgoing.read()
-        with suppress(BlockingIOError):
+        try:
             if self.unsent:
                 del self.unsent[: self.socket.send(self.unsent)]
+        except BlockingIOError:
+            pass
 
     def read(self, size: int) -> int:
         """Receive and decrypt up to `size` bytes without waiting, and return their number."""
@@ -71,11 +73,13 @@ class TlsStream:
         if not data:
             raise ConnectionResetError("the peer has closed the connection")
         self._incoming.write(data)
-        with suppress(ssl.SSLWantReadError):
+        try:
             while self._incoming.pending:  # without input, another read would only raise, which is slow
                 if not (record := self.tls.read(_RECORD_BYTES)):
                     raise ConnectionResetError("the peer has ended TLS")
                 self._received += record
+        except ssl.SSLWantReadError:
+            pass
         return len(data)
 
     def next_frame(self, limit: int) -> tuple[int, bytes] | None:

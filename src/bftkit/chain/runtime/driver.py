@@ -11,8 +11,8 @@ import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
 from queue import SimpleQueue
-from time import monotonic
-from typing import Any, cast
+from time import monotonic, perf_counter, thread_time
+from typing import TYPE_CHECKING, Any, cast
 
 import anyio
 
@@ -30,6 +30,9 @@ from bftkit.chain.storage.store import ChainStore
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.errors import ApplicationError, ConfigurationError, NotReady
 
+if TYPE_CHECKING:
+    from bftkit.chain.network.connection import Inbox
+
 MAX_TURN_MESSAGES = 256
 """Number of received messages after which the transport must wait for the next turn."""
 
@@ -38,6 +41,9 @@ PEERS_INTERVAL_MS = 20
 
 STOP_TIMEOUT_S = 10.0
 """How long a stop waits for `execute`, `commit` or `restore` before it cancels the call."""
+
+BRIEF_S = 0.000_5
+"""Work that is shorter than this, in seconds, is measured by the wall clock. Reading the CPU time is a system call."""
 
 _STACK_FRAMES = 12
 
@@ -66,6 +72,28 @@ def _blamed(error: BaseException, name: str, arguments: tuple[Any, ...]) -> Base
     wrapped = ApplicationError(f"{name} raised {kind}{where}: {text}{place}")
     wrapped.__cause__ = error
     return wrapped
+
+
+class Meter:
+    """Adds up the CPU time that each peer causes in a turn.
+
+    No peer pays less than it has caused. If the thread is suspended, the peer pays at most `BRIEF_S` too much.
+    """
+
+    def __init__(self) -> None:
+        self.seconds: dict[bytes, float] = {}
+        self._began = self._read_at = perf_counter()
+        self._cpu = thread_time()
+
+    def charge(self, peer: bytes | None) -> None:
+        """Attribute the work since the last call to a peer, or to none."""
+        began, now = self._began, perf_counter()
+        self._began, seconds = now, now - began
+        if now - self._read_at > BRIEF_S:
+            before, self._cpu, self._read_at = self._cpu, thread_time(), now
+            seconds = min(seconds, self._cpu - before)
+        if peer is not None:
+            self.seconds[peer] = self.seconds.get(peer, 0.0) + seconds
 
 
 class WorkerThread:
@@ -298,9 +326,10 @@ class Driver:
         self._failure: BaseException | None = None
         self._alarm = self._peers_at = 0
         self._peers: tuple[tuple[bytes, ...], frozenset[bytes]] | None = None
-        self._charged_at = 0.0
+        self._meter = Meter()
+        self._inbox: Inbox | None = None
         self.disk_watch: DiskWatch = DiskWatch(ingress.machine.context.timeout_ms)
-        ingress.machine.context.charge, ingress.machine.context.spend = self._charge, outboxes.charge
+        ingress.machine.context.charge, ingress.machine.context.spend = self._meter.charge, outboxes.charge
 
     def submit(self, event: events.Input | events.Submitted | events.Worked) -> None:
         """Queue an input for the next turn."""
@@ -308,19 +337,34 @@ class Driver:
         if not self._is_flushing:
             self.turns.schedule()
 
+    def follow(self, inbox: "Inbox") -> None:
+        """Take the default transport's messages as they are read, without a task in between."""
+        self._inbox, inbox.on_read = inbox, self._empty_inbox
+        self._empty_inbox()
+
+    def _empty_inbox(self) -> None:
+        while self._inbox is not None and self._inbox.queue and not self._is_full():
+            self._on_message(*self._inbox.take())
+
     async def receive(self, transport: Transport) -> None:
-        """Take messages from the transport until cancelled."""
-        ingress = self._ingress
+        """Take messages from any other transport until cancelled."""
         while True:
             with foreign_cancellation():
                 peer, data = await transport.receive()
             if type(peer) is not bytes or len(peer) != PUBLIC_KEY_BYTES:
                 raise ConfigurationError(f"receive must return the sender's public key as 32 bytes, not {peer!r:.200}")
-            self.submit(events.Received(peer, bytes(data)))
-            self._input_bytes += len(data)
-            self._measurements.count("received", len(data))
-            while len(self._inputs) >= MAX_TURN_MESSAGES or self._input_bytes >= ingress.most_bytes or ingress.is_full:
+            self._on_message(peer, bytes(data))
+            while self._is_full():
                 await self._has_room.wait()
+
+    def _on_message(self, peer: bytes, data: bytes) -> None:
+        self.submit(events.Received(peer, data))
+        self._input_bytes += len(data)
+        self._measurements.count("received", len(data))
+
+    def _is_full(self) -> bool:
+        ingress = self._ingress
+        return len(self._inputs) >= MAX_TURN_MESSAGES or self._input_bytes >= ingress.most_bytes or ingress.is_full
 
     def _turn(self) -> None:
         if self._failure is not None:
@@ -337,10 +381,15 @@ class Driver:
             if peers != self._peers:
                 self._peers = peers
                 inputs.insert(0, events.Connected(*peers))
-        self._charged_at, began = time.thread_time(), monotonic()
+        began = monotonic()
+        self._meter.charge(None)
         outputs = self._ingress.turn(inputs, *now)
+        while self._meter.seconds:
+            peer, seconds = self._meter.seconds.popitem()
+            if peer != context.key:
+                self._outboxes.charge(peer, seconds)
         self._measurements.on_turn(self._ingress.machine, outputs, began)
-        self._held = [*(each for each in outputs if isinstance(each, Progress)), *self._store.stage(outputs)]
+        self._held = [each for each in outputs if isinstance(each, Progress)] + self._store.stage(outputs)
         if self._store.needs_flush:
             self._is_flushing, self._flush_began = True, monotonic()
             self._disk.submit(partial(self.disk_watch.run, self._store.flush), self._on_flushed)
@@ -351,11 +400,7 @@ class Driver:
         if context.deadline < self._alarm or not self.turns.is_delayed:
             self._alarm = context.deadline
             self.turns.schedule_after(max(1, context.deadline - now[0]) / 1_000)
-
-    def _charge(self, peer: bytes | None) -> None:
-        began, self._charged_at = self._charged_at, time.thread_time()
-        if peer is not None and peer != self._ingress.machine.context.key:
-            self._outboxes.charge(peer, self._charged_at - began)
+        self._empty_inbox()
 
     def _perform_held(self) -> None:
         outputs, self._held = self._held, []
