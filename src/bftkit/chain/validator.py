@@ -688,7 +688,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._driver.submit(events.Configured(self._config.engine_choice))
         tasks.start_soon(self._reporter.noting_failure, self._driver.turns.run)
         if self._tls is not None:
-            self._driver.follow(self._tls.inbox)
+            self._driver.follow(self._tls)
         else:
             tasks.start_soon(self._reporter.noting_failure, partial(self._driver.receive, self._transport))
         tasks.start_soon(self._reporter.watch, machine, self._watcher.check if self._watcher else None)

@@ -8,11 +8,14 @@ from msgspec.structs import replace
 from bftkit import StorageError
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import FinalBlock
+from bftkit.chain.protocol.consensus.ordering import reference
 from bftkit.chain.protocol.machine import MAX_EARLY_MESSAGES
 from bftkit.chain.protocol.messages import MAX_MESSAGE_BYTES, Blocks, EngineMessage, FetchBlocks, Status
 from bftkit.chain.protocol.peers import MAX_OTHER_PEERS
 from bftkit.chain.protocol.status import status_of
 from bftkit.core.ids import canonical
+from bftkit.core.inputs import TimerFired
+from bftkit.core.outputs import SetTimer, ValidateBlock
 from bftkit.testing.faults.disk_files import SimulatedCrash
 from tests.chain.lone import OTHER, TICK, TIMEOUT, WALL, Lone
 
@@ -207,3 +210,28 @@ def test_a_chain_that_starts_in_the_future_waits_for_the_clock():
     lone = Lone(time_ms=2 * WALL)
     lone.wait(TICK)
     assert status_of(lone.machine).waiting_for.startswith("the clock")
+
+
+# --- The work of a step ---------------------------------------------------------------------------------------------
+
+
+def test_the_rules_run_for_a_vote_only_if_it_completes_a_quorum_or_moves_the_engine(monkeypatch):
+    lone, passes = Lone(), []
+    block, settle = lone.propose(lone.block()), lone.machine._settle
+    monkeypatch.setattr(lone.machine, "_settle", lambda: passes.append(settle()))
+    lone.cast(block, 1, 2)
+    lone.hear(1, lone.claim(1))
+    assert not passes
+    lone.engine.queued = [ValidateBlock(1, reference(block.header))]
+    lone.hear(2, lone.claim(2))
+    assert lone.is_validated(block)
+    lone.cast(block, 3)
+    assert lone.height == 1
+
+
+def test_a_vote_that_arrives_at_a_deadline_stands_for_the_tick():
+    lone = Lone()
+    lone.perform(SetTimer("soon", 10))
+    lone.now += 10
+    lone.hear(1, lone.claim(1))
+    assert lone.told(TimerFired)[-1].timer == "soon"

@@ -159,6 +159,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._has_started = False
         """Whether the key has signed this run's record. Until then, the transport neither dials nor accepts."""
         self._key_trouble: Trouble | None = None
+        self._batch: dict[Connection, list[bytes]] | None = None
         self.inbox: Inbox = Inbox()
         """The received messages. A validator takes them from here, which saves the task that `receive` needs."""
         self._listen, self._report, self._ticks = listen, report, 0
@@ -207,8 +208,27 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     def try_send(self, peer: bytes, data: bytes, /) -> bool:
         """Send or drop a short message without waiting, or return False if `send` is needed."""
-        connection = self._connections.get(peer)
-        return connection is None or (len(data) <= WINDOW_BYTES and connection.try_send(MESSAGE, data))
+        if (connection := self._connections.get(peer)) is None:
+            return True
+        if len(data) > WINDOW_BYTES or connection.stream.unsent:
+            return False
+        if self._batch is None:
+            return connection.try_send(MESSAGE, data)
+        self._batch.setdefault(connection, []).append(data)
+        if sum(map(len, self._batch[connection])) > WINDOW_BYTES:
+            connection.try_send(MESSAGE, *self._batch.pop(connection))
+        return True
+
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """Join what `try_send` takes for each peer into one write at the end of the block, which must not wait."""
+        batch = self._batch = {}
+        try:
+            yield
+        finally:
+            self._batch = None
+            for connection, messages in batch.items():
+                connection.try_send(MESSAGE, *messages)
 
     async def receive(self) -> tuple[bytes, bytes]:
         """Wait for the next message, and return it after its sender's authenticated key. Peers take turns."""

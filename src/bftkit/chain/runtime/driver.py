@@ -9,6 +9,7 @@ import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from queue import SimpleQueue
 from time import monotonic, perf_counter, thread_time
@@ -32,6 +33,7 @@ from bftkit.errors import ApplicationError, ConfigurationError, NotReady
 
 if TYPE_CHECKING:
     from bftkit.chain.network.connection import Inbox
+    from bftkit.chain.network.tls import TlsTransport
 
 MAX_TURN_MESSAGES = 256
 """Number of received messages after which the transport must wait for the next turn."""
@@ -328,6 +330,7 @@ class Driver:
         self._peers: tuple[tuple[bytes, ...], frozenset[bytes]] | None = None
         self._meter = Meter()
         self._inbox: Inbox | None = None
+        self._batch: Callable[[], AbstractContextManager[None]] = nullcontext
         self.disk_watch: DiskWatch = DiskWatch(ingress.machine.context.timeout_ms)
         ingress.machine.context.charge, ingress.machine.context.spend = self._meter.charge, outboxes.charge
 
@@ -337,9 +340,9 @@ class Driver:
         if not self._is_flushing:
             self.turns.schedule()
 
-    def follow(self, inbox: "Inbox") -> None:
-        """Take the default transport's messages as they are read, without a task in between."""
-        self._inbox, inbox.on_read = inbox, self._empty_inbox
+    def follow(self, transport: "TlsTransport") -> None:
+        """Take the default transport's messages as they are read, without a task, and let it join a turn's writes."""
+        self._inbox, transport.inbox.on_read, self._batch = transport.inbox, self._empty_inbox, transport.batch
         self._empty_inbox()
 
     def _empty_inbox(self) -> None:
@@ -388,9 +391,10 @@ class Driver:
             peer, seconds = self._meter.seconds.popitem()
             if peer != context.key:
                 self._outboxes.charge(peer, seconds)
-        self._measurements.on_turn(self._ingress.machine, outputs, began)
-        self._held = [each for each in outputs if isinstance(each, Progress)] + self._store.stage(outputs)
-        if self._store.needs_flush:
+        if outputs:
+            self._measurements.on_turn(self._ingress.machine, outputs, began)
+            self._held = [each for each in outputs if isinstance(each, Progress)] + self._store.stage(outputs)
+        if outputs and self._store.needs_flush:
             self._is_flushing, self._flush_began = True, monotonic()
             self._disk.submit(partial(self.disk_watch.run, self._store.flush), self._on_flushed)
         else:
@@ -403,7 +407,13 @@ class Driver:
         self._empty_inbox()
 
     def _perform_held(self) -> None:
-        outputs, self._held = self._held, []
+        if outputs := self._held:
+            self._held = []
+            with self._batch():
+                self._perform_all(outputs)
+        self._after_turn()
+
+    def _perform_all(self, outputs: list[events.Output]) -> None:
         for output in outputs:
             if isinstance(output, events.Send):
                 self._outboxes.send(output.peers, output.data)
@@ -423,7 +433,6 @@ class Driver:
                 self._perform(output)
             elif isinstance(output, events.Halt):
                 raise output.error
-        self._after_turn()
 
     def _on_flushed(self, _: None, error: BaseException | None) -> None:
         self._is_flushing = False
