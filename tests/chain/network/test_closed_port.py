@@ -15,7 +15,7 @@ from bftkit.chain.network import tls
 from bftkit.chain.network.tls_stream import MESSAGE
 from bftkit.chain.protocol import barrier, events
 from bftkit.chain.protocol.messages import CODEC, FetchBlocks, Status, Transactions
-from bftkit.chain.runtime import work
+from bftkit.chain.runtime import driver, work
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.errors import ConfigurationError, NoQuorum
 from tests.chain.network.attacks import CLIENT_HELLO, EXPENSIVE_HELLO
@@ -59,6 +59,24 @@ async def test_a_strangers_claims_do_not_show_in_a_validators_status():
             await until(lambda: validator.status().peers)
             assert not validator.status().waiting_on
             assert "pruned" not in validator.status().waiting_for
+
+
+async def test_messages_wait_in_the_transport_while_a_turn_is_full_and_none_is_lost(monkeypatch):
+    monkeypatch.setattr(driver, "MAX_TURN_MESSAGES", 4)
+    with ExitStack() as stack:
+        async with node(0, allowed_peers=[PUBLIC[7]]) as validator:
+            stream, sizes = await join(stack, validator, identity(7, network=GENESIS.hash)), []
+            ingress = validator._driver._ingress
+            turn = ingress.turn
+
+            def counted(inputs, *clocks):
+                sizes.append(sum(isinstance(each, events.Received) for each in inputs))
+                return turn(inputs, *clocks)
+
+            monkeypatch.setattr(ingress, "turn", counted)
+            stream.write(MESSAGE, *[CODEC.encode(Status(0))] * 600)
+            await until(lambda: sum(sizes) == 600)
+    assert max(sizes) == 4
 
 
 @pytest.mark.parametrize("message", [Status(0), FetchBlocks(1)], ids=["turn", "reply"])

@@ -543,6 +543,18 @@ async def test_a_send_to_a_peer_that_does_not_read_waits_until_the_connection_en
         stream.socket.close()
 
 
+async def test_a_batch_is_one_write_for_each_window_and_keeps_its_order():
+    messages, writes = [b"a", b"b", bytes(64 << 10), b"c", b"d"], []
+    async with Node(0, public=True) as a, Node(7, a, listen=None) as b:
+        await until(b.peers)
+        stream = b._connections[PUBLIC[0]].stream
+        write, stream.write = stream.write, lambda kind, *frames: writes.append(len(frames)) or write(kind, *frames)
+        with b.batch():
+            assert all(b.try_send(PUBLIC[0], each) for each in messages)
+        assert writes == [3, 2]
+        assert [(await a.receive())[1] for _ in messages] == messages
+
+
 def test_a_key_file_can_be_read_by_its_name(tmp_path):
     write_private_key(tmp_path / "key", KEYS[0])
     assert read_private_key(str(tmp_path / "key")).public_key == PUBLIC[0]

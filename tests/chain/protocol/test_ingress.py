@@ -68,6 +68,14 @@ def batch(count: int, prefix: bytes = b"") -> Transactions:
     return Transactions(7, tuple(prefix + b"%d" % number for number in range(count)))
 
 
+def test_checked_transactions_are_admitted_at_once_although_a_vote_shares_their_turn():
+    rig = Rig(workers=1)
+    rig.settle(rig.message(1, batch(20)))
+    [job] = rig.jobs
+    rig.turn(events.Worked(job.shard, []), rig.message(1, rig.vote(1, rig.block())))
+    assert len(rig.admitted) == 20
+
+
 def test_a_vote_overtakes_a_flood_of_transactions():
     rig = Rig()
     rig.turn(*[rig.message(STRANGER, batch(MAX_TRANSACTIONS))] * 50, rig.message(1, rig.vote(1, rig.block())))

@@ -43,6 +43,7 @@ _EARLY = machine.test_early_messages_are_bounded_in_number_and_size_and_the_newe
 _WIDE = offers.test_a_slow_propose_gets_wide_sweeps
 _STOPS = offers.test_the_turns_cover_the_pool_in_time_if_propose_stops_at_what_does_not_fit
 _SWEEPS = offers.test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads
+_COUNTED = machine.test_the_rules_run_for_a_vote_only_if_it_completes_a_quorum_or_moves_the_engine
 _FORGED = ingress.test_the_sender_of_forged_early_certificates_pays_for_one_signature
 _CHECKS = ingress.test_only_a_validators_valid_transactions_are_checked_for_free
 _COSTLY = recheck.test_a_recheck_that_has_become_slow_ends_in_time_and_skips_no_sender
@@ -55,6 +56,12 @@ _LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the
 # fmt: off
 MUTANTS = mutants_of("validator", "bftkit.chain", {
     "protocol.machine": [
+        ("the vote that completes a certificate runs the rules", "Machine._is_only_counted",
+         "self.votes.certificate or ", "", _COUNTED),
+        ("a message that moves the engine runs the rules", "Machine._is_only_counted",
+         "not proposals.ordering.absorb()", "proposals.ordering.absorb() is None", _COUNTED),
+        ("a vote at a deadline runs the rules", "Machine._is_only_counted", " and context.now < context.deadline", "",
+         machine.test_a_vote_that_arrives_at_a_deadline_stands_for_the_tick),
         ("an early message is charged to its sender", "Machine._replay", "context.charge(peer)", "pass", _FORGED),
         ("an invalid early message is its sender's last", "Machine._replay", "each[0] != peer", "True", _FORGED),
         ("a relay gossips to its preferred peers", "Machine._tick", "tick(preferred,", "tick(heard,",
@@ -313,6 +320,8 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          gossip.test_a_transaction_outlives_the_pools_of_all_validators),
     ],
     "protocol.ingress": [
+        ("checked transactions run the rules", "Ingress._finish", "Tick not in map(type, ready)", "False",
+         ingress.test_checked_transactions_are_admitted_at_once_although_a_vote_shares_their_turn),
         ("a failed check is charged to its source", "Ingress._finish", "not verdict[1] and ", "", _CHECKS),
         ("a peer without power pays for all checks", "Ingress._finish", "self.machine.has_power(item.source)", "True",
          _CHECKS),
