@@ -77,6 +77,8 @@ class Fetcher:
         """The number of requests that may be in flight, and when a reply has last come without waiting in a queue."""
         self._reply_ms = 0
         """The last peer's `reply_ms`, which stands for that of a peer that has not replied yet."""
+        self.is_fetching: bool = False
+        """Whether anything is wanted. Any message of a peer may then make a request due."""
         self.pieces: dict[bytes, bytes] = {}
         """Pieces of payloads by their hashes. A proposal and the final block that it becomes share them."""
 
@@ -102,6 +104,7 @@ class Fetcher:
 
     def fetch(self, wants: Sequence[Want]) -> None:
         """Send the requests that are due, given everything that is wanted now, most urgent first."""
+        self.is_fetching = bool(wants)
         if not wants and not self._asked:
             return
         before, context = self._asked, self._context
@@ -171,11 +174,6 @@ class Fetcher:
             self._window = min(MAX_REQUESTS, self._window + (len(self._asked) >= self._window))
         elif context.now > self._prompt_at + link.fastest_ms or lost_at is not None:
             self._window = max(MIN_WINDOW, self._window - 1)
-
-    @property
-    def is_fetching(self) -> bool:
-        """Whether a wanted request is in flight."""
-        return bool(self._asked)
 
     def on_heard(self, peer: bytes) -> None:
         """Note a message of a peer that would have queued behind its replies."""
