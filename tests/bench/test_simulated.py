@@ -2,6 +2,8 @@
 
 import json
 import shlex
+from importlib.metadata import version
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -188,14 +190,43 @@ def test_the_limits_apply():
 
 def test_blocks_overlap_up_to_the_depth():
     plan = replace(FULL, engine="pbft", validators=4, outstanding=1_600, block_size=12_800, seconds=0.3)
-    alone, overlapping = (simulate_run(replace(plan, limits={"depth": depth})) for depth in (1, 4))
+    alone, overlapping = (simulate_run(replace(plan, depth=depth)) for depth in (1, 4))
     assert overlapping.is_safe
     assert overlapping.throughput_tx_s > 3 * alone.throughput_tx_s
+    assert overlapping.blocks_per_s == pytest.approx(overlapping.throughput_tx_s / 100)
 
 
-@pytest.mark.parametrize("majority", [0, 1])
+@pytest.mark.parametrize("term_ms", [0, 60_000])
+def test_the_term_decides_how_many_validators_propose(term_ms):
+    chain = SimulatedRun(replace(LIGHT, term_ms=term_ms), Hardware())
+    chain.warm_up()
+    assert chain.measure().term_ms == term_ms
+    assert len({block.header.proposer for block in [*chain.world.checks.blocks.values()][-8:]}) == (1 if term_ms else 4)
+
+
+def test_a_long_queue_does_not_make_a_steady_throughput_doubtful(capsys):
+    options = "block-sizes --engine pbft --block-size 12800 --outstanding 3200 --seconds 1 --jobs 1 --json"
+    assert run(["bench", "simulate", *options.split()]) == FINE
+    (found,) = json.loads(capsys.readouterr().out)["runs"]
+    assert found["latency_ms"]["p50"] > 1000
+    assert found["warnings"] == []
+    assert abs(1 - 2500 / found["throughput_tx_s"]) <= found["throughput_error"] < 0.1  # a block in four delays
+
+
+def test_every_output_has_the_version_and_the_caveats(capsys):
+    options = "--engine raft --link-ms 50 --outstanding 1600 --seconds 1 --jobs 1"
+    files = "--save a.json --csv a.csv --html a.html --plots ."
+    assert run(["bench", "simulate", *options.split(), *files.split()]) == FINE
+    texts = [capsys.readouterr().out, *(Path(name).read_text("utf-8") for name in ("a.html", "simulated-timeline.svg"))]
+    for text in texts:
+        assert all(words in " ".join(text.split()) for words in (f"bftkit {version('bftkit')}", "off by", "no time"))
+    for text in (Path(name).read_text("utf-8") for name in ("a.json", "a.csv")):
+        assert all(words in text for words in (version("bftkit"), "bursts", "throughput_error"))
+
+
+@pytest.mark.parametrize("majority", [False, True])
 def test_three_raft_validators_outlast_a_crash_only_by_majority(majority):
-    found = with_faults("kill:leader@0", engine="raft", validators=3, seconds=2.0, limits={"majority": majority})
+    found = with_faults("kill:leader@0", engine="raft", validators=3, seconds=2.0, majority=majority)
     assert (found.timeline[-1].throughput_tx_s > 0) == majority
 
 

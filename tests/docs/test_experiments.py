@@ -19,7 +19,8 @@ def test_the_page_with_the_classic_figures_runs(page):
         "simulate group-sizes": "simulate group-sizes --validators 4,7",
         "simulate commit-rules": "simulate commit-rules --validators 4 --rate 100,200 --seconds 2",
         "simulate crash-and-swap": "simulate crash-and-swap --rate 100",
+        "simulate depths": "simulate depths --depth 1,4 --seconds 1",
     }
     page.run()
-    for name in ("latency-throughput", "throughput", "timeline"):
+    for name in ("latency-throughput", "throughput", "timeline", "depth"):
         assert (page.directory / f"figures/simulated-{name}.pdf").is_file()

@@ -38,11 +38,8 @@ CLASS_BLOCK_BYTES = 1 << 18
 """The smallest block size for a class, which has room for the longest command that the default limits allow."""
 SHORTEST_TRANSACTION = 104
 """A signed call has its two numbers, a key and a signature."""
-LIMITS = ("block_interval_ms", "depth", "term_ms", "majority", "leader_timeout_ms")
-"""The settings of the genesis and the configuration that `RunPlan.limits` may have.
-
-With a `majority` of 1, the run's crash-tolerant engines are the genesis' `majority_engines`.
-"""
+LIMITS = ("block_interval_ms", "leader_timeout_ms")
+"""The settings of the genesis and the configuration that `RunPlan.limits` may have."""
 
 
 class Impossible(ConfigurationError):
@@ -95,6 +92,11 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Engine options as the user has typed them. Each applies to the engines in this run that have it."""
     limits: dict[str, int] = {}
     """Values for `LIMITS`."""
+    depth: int = Genesis.depth
+    term_ms: int | None = None
+    """The length of a leader's term, or None for the default of `Genesis`."""
+    majority: bool = False
+    """Whether the run's crash-tolerant engines are the genesis' `majority_engines`."""
     block_size: int | None = None
     """The most bytes of calls in one block, or None for the default of `Genesis`."""
     workers: int | None = None
@@ -198,8 +200,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     def validator_config(self, keys: Sequence[bytes] = ()) -> ValidatorConfig:
         """Return a validator's configuration, without a directory. The members have these public keys, or any."""
-        if (majority := self.limits.get("majority", 0)) not in (0, 1):
-            raise ConfigurationError(f"majority must be 0 or 1, not {majority}")
+        if unknown := self.limits.keys() - LIMITS:
+            raise ConfigurationError(f"unknown limit {min(unknown)}; a benchmark has only {', '.join(LIMITS)}")
+        default_term_ms = MAX_INTERVAL_MS if self.leader_region else Genesis.term_ms
         crash_tolerant = [name for name in self.engines if load_engine(name).fault_model is FaultModel.CRASH]
         genesis = Genesis(
             "benchmark",
@@ -207,9 +210,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
             engine=self.engine,
             engine_options=self.options_for(self.engine),
             app_state={"accounts": {ACCOUNT: [key.hex() for key in keys]}} if self.workload else {},
-            majority_engines=crash_tolerant if majority else (),
-            term_ms=self.limits.get("term_ms", MAX_INTERVAL_MS if self.leader_region else Genesis.term_ms),
-            depth=self.limits.get("depth", Genesis.depth),
+            majority_engines=crash_tolerant if self.majority else (),
+            term_ms=default_term_ms if self.term_ms is None else self.term_ms,
+            depth=self.depth,
             block_interval_ms=self.limits.get("block_interval_ms", 0),
             max_payload_bytes=self.block_size or Genesis.max_payload_bytes,
         )
@@ -229,7 +232,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
             "faults": tuple(map(str, self.faults)),
             "protocol": self.protocol_of(self.engine),
             "engine_options": self.options_for(self.engine),
-            "leader_timeout_ms": self.validator_config().leader_timeout_ms,
+            "leader_timeout_ms": (config := self.validator_config()).leader_timeout_ms,
+            "term_ms": config.genesis.term_ms,
         }
 
 

@@ -40,6 +40,9 @@ class Caveat(StrEnum):
     STALLED = "stalled"
     LATE_RELAY = "late_relay"
     UNSUCCESSFUL = "unsuccessful"
+    BURSTS = "bursts"
+    TOO_SHORT = "too_short"
+    FEW_CALLS = "few_calls"
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -186,6 +189,9 @@ class Run(CheckedResult, frozen=True, kw_only=True):
     """The validators' timeout, which the run may have adapted to the network and the machine."""
     options: dict[str, str] = {}
     limits: dict[str, int] = {}
+    depth: int | None = None
+    term_ms: int | None = None
+    majority: bool | None = None
     block_size: int | None = None
     workers: int | None = None
     power: str | None = None
@@ -196,6 +202,9 @@ class Run(CheckedResult, frozen=True, kw_only=True):
     committed: int
     """The number of answered payloads, including those of the warm-up."""
     throughput_tx_s: float
+    throughput_error: float | None = None
+    """The share of the throughput that may depend on where the measurement began and ended, in the worst repeat."""
+    blocks_per_s: float | None = None
     outcomes: Outcomes | None = None
     """With a `workload`, the sum over all repeats."""
     operations: dict[str, Latency] = {}
@@ -232,12 +241,6 @@ class Run(CheckedResult, frozen=True, kw_only=True):
         In contrast, `events` covers only the median run.
         """
         return (self.spread.events if self.spread else []) or [self.events]
-
-    @property
-    def is_too_short(self) -> bool:
-        """Whether the median latency exceeded the measurement period, which makes the throughput unreliable."""
-        latency = self.latency_ms.p50 or self.latency_ms.max
-        return latency is None or latency > self.seconds * 1000
 
 
 class LeftOut(msgspec.Struct, frozen=True):
@@ -276,6 +279,11 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True):
     def is_safe(self) -> bool:
         """Whether no run found a safety violation."""
         return all(run.is_safe for run in self.runs) and all(each.kind != "unsafe" for each in self.left_out)
+
+    @property
+    def version(self) -> str:
+        """The version of bftkit that has measured the runs, which need not be the one that reports them."""
+        return str((self.environment.get("libraries") or {}).get("bftkit") or "of unknown version")
 
     @property
     def has_failed_swap(self) -> bool:

@@ -25,6 +25,7 @@ from bftkit.bench.report.comparison import environment_differences
 from bftkit.bench.report.settings import labels_of
 from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import LeftOut, Run, Runs, read_result
+from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.plain_file import replace_file
 from bftkit.plugins import load_engine
@@ -88,6 +89,10 @@ def _drop_foreign_settings(fields: dict[str, Any], engines: Sequence[str]) -> It
         for name in fields[field]:
             yield f"--{field[:-1]} {name}", "" if name in known else f"{owner} has only {', '.join(known)}"
         fields[field] = {name: value for name, value in fields[field].items() if name in known}
+    if fields.get("majority"):
+        fields["majority"] = any(spec.fault_model is FaultModel.CRASH for spec in specs)
+        problem = f"{engines[0]} tolerates Byzantine faults, so it needs more than two thirds; use --engine raft"
+        yield "--majority", "" if fields["majority"] else problem
 
 
 def notes_on(plans: Sequence[RunPlan]) -> list[str]:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import example, given, settings, strategies as st
 
 from bftkit.bench.load.generator import Load
-from bftkit.bench.load.window import batching_of
+from bftkit.bench.load.window import Batching, Window, batching_of
 from bftkit.bench.simulated.model import VirtualTime
 from bftkit.testing.simulator.clock import EventHeap
 
@@ -110,3 +110,14 @@ def test_a_generator_that_sends_late_says_so():
 @pytest.mark.parametrize("rate", [90, 110, 1_050])
 def test_the_edges_of_the_window_cause_no_shortfall(rate):
     assert ModelledLoad(rate=rate, seconds=2.0, delay_s=0.26).throughput == pytest.approx(rate)
+
+
+@pytest.mark.parametrize("offsets", [[0.0], [0.0, 0.01, 0.02, 0.03], [0.0, 0.1, 0.2]])
+@pytest.mark.parametrize("seconds", [1.0, 1.1, 2.95])
+def test_the_stated_error_covers_the_real_one_wherever_the_window_begins(offsets, seconds):
+    for step in range(30):
+        window = Window(step / 100 + 0.005, seconds, Batching(10, 1_000))
+        for now in (0.3 * period + offset for period in range(20) for offset in offsets):
+            window.record(now - 5, now)
+        real = abs(10 * len(offsets) / 0.3 / window.throughput - 1)
+        assert real <= (window.throughput_error or 0) < 3 * 0.3 / seconds

@@ -81,7 +81,8 @@ def test_a_comparison_shows_both_sides():
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"rate": None, "throughput_tx_s": 2560}, "may be off by 25%"),
+        ({"throughput_error": 0.241}, "may be off by 25%"),
+        ({"throughput_tx_s": 0, "faults": []}, "no reply arrived"),
         ({"rate": 200}, "only every 500 ms"),
         ({"relay_late_p99_ms": 11}, "over 10 ms late"),
         ({"warnings": ["capped"]}, "waited for the cap"),

@@ -74,7 +74,29 @@ def test_curves_name_their_protocol_and_variant_and_the_figure_its_options():
     ]
     canvas = drawn(*runs)["latency-throughput"].canvas
     assert [*points(canvas.axes[0])] == ["Jolteon, blocks of 2,000 bytes", "Jolteon, blocks of 8,000 bytes"]
-    assert canvas.get_supxlabel() == "real processes; Jolteon with leaders=round_robin"
+    footer = " ".join(canvas.get_supxlabel().split())
+    assert footer.startswith("bftkit 1.0; real processes on one machine; 4 validators, 128 bytes")
+    assert "; Jolteon with leaders=round_robin" in footer
+
+
+def test_depths_are_an_axis_and_the_majority_is_a_curve():
+    kinds = [("raft", False), ("raft", True), ("pbft", False)]
+    runs = [killed(engine, 4, depth=d, majority=each, blocks_per_s=5 * d) for engine, each in kinds for d in (4, 1)]
+    axes = drawn(*runs)["depth"].canvas.axes[0]
+    assert points(axes) == {name: [[1, 5], [4, 20]] for name in ("raft", "raft, majority", "pbft")}
+
+
+@pytest.mark.parametrize("sizes", [[None], [2_000, 8_000]])
+def test_curves_that_coincide_stay_visible(sizes):
+    runs = [killed(name, n, block_size=size) for name in ("raft", "pbft") for size in sizes for n in (4, 7)]
+    plots = drawn(*runs)
+    for below, above in combinations((each.lines[0] for each in plots["throughput"].canvas.axes[0].containers), 2):
+        assert below.get_marker() != above.get_marker() or below.get_markersize() > above.get_markersize()
+        assert below.get_color() == above.get_color() or below.get_linewidth() > above.get_linewidth()
+    lines = [each for each in plots["timeline"].canvas.axes[0].lines if each.get_label()[0] != "_"]
+    for below, above in combinations(sorted(lines, key=lambda each: each.get_zorder()), 2):
+        assert below.get_linestyle() != above.get_linestyle()
+        assert below.get_linewidth() > above.get_linewidth()
 
 
 @pytest.mark.parametrize(("caveat", "words"), [("capped", "the cap"), ("saturated_generator", "the generator")])

@@ -55,6 +55,19 @@ def test_each_setting_is_an_axis_where_it_applies_and_is_recorded(plans, capsys)
     assert plans[-1].powers() == [4_000, 2_000, 1_333, 1_000]
 
 
+@pytest.mark.parametrize("verb", [["run"], ["simulate", "--jobs", "1"]])
+def test_depth_term_and_majority_are_axes(plans, verb, capsys):
+    Path("a.toml").write_text('engine = ["raft", "pbft"]\ndepth = [2, "pbft:4"]\nmajority = [false, true]\n', "utf-8")
+    assert run(["bench", *verb, "a.toml", "--term-ms", "0,500", "--csv", "a.csv"]) == FINE
+    kinds = [("raft", 2, False), ("raft", 2, True), ("pbft", 2, False), ("pbft", 4, False)]
+    expected = {(*kind, term_ms) for kind in kinds for term_ms in (0, 500)}
+    geneses = [plan.validator_config().genesis for plan in plans]
+    assert {(each.engine, each.depth, each.validator_set.majority, each.term_ms) for each in geneses} == expected
+    assert len(plans) == len(expected)
+    assert "raft 2 0 yes" in " ".join(capsys.readouterr().out.split())
+    assert ",depth,term_ms,majority," in Path("a.csv").read_text("utf-8")
+
+
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
@@ -64,8 +77,12 @@ def test_each_setting_is_an_axis_where_it_applies_and_is_recorded(plans, capsys)
         ("--limit open_batches=5", "--limit open_batches applies to no run"),
         ("--limit block_interval_ms=many", "not a valid integer"),
         ("--limit leader_timeout_ms=0", "leader_timeout_ms must be"),
-        ("--limit depth=17", "depth must be"),
-        ("--limit majority=2", "majority must be 0 or 1"),
+        ("--depth 17", "depth must be"),
+        ("--depth pbft:deep", "not a valid integer"),
+        ("--depth raft:4", "--depth names raft, but --engine has only pbft"),
+        ("--term-ms=-1", "term_ms must be"),
+        ("--majority 2", "not a valid boolean"),
+        ("--majority no,yes", "--majority applies to no run: pbft tolerates Byzantine faults"),
         ("--power 0:1", "invalid --power"),
         ("--block-size 5000", "lower --envelope"),
         ("--leader-region tokyo", "unknown region 'tokyo'"),

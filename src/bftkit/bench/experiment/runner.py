@@ -72,10 +72,13 @@ class Runner(FaultInjector):
         clock.wait(TIMEOUT_S, lambda: not load.in_flight and not self._swaps and self._is_settled())
         self.history.extend(FaultRecord(clock.now(), FAILED_SWAP, f"{engine}: timed out") for engine, _ in self._swaps)
         link_ms, latency = plan.delay_ms if plan.network and len(plan.network.regions) == 1 else None, window.latency
+        per_block = costs.get("payloads_per_block")
         figures = {
             "topology": self.network,
             "committed": load.answered * plan.batching.payloads_per_call,
             "throughput_tx_s": window.throughput,
+            "throughput_error": None if plan.faults else window.throughput_error,  # a pause is part of the result
+            "blocks_per_s": window.throughput / per_block if per_block and not plan.faults else None,
             "warnings": window.warnings(len(load.streams)),
             "latency_ms": latency,
             "link_delays": latency.p50 / link_ms if latency.p50 and link_ms else None,

@@ -3,6 +3,7 @@
 All times are seconds on one monotonic clock. A *call* submits one or more payloads and waits for the reply.
 """
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -54,6 +55,8 @@ class Window:
         self._seconds, self._ends, self._batching, self._schedule = seconds, began + seconds, batching, schedule
         self._latency_us = Histogram()
         self._late_s = self._waited_s = 0.0
+        self._arrivals = Counter[int]()
+        """The payloads that were answered in each millisecond of the window, in chronological order."""
         self.payloads: int = 0
         """The number of payloads whose reply arrived inside the window."""
         self.unanswered: int = 0
@@ -67,6 +70,7 @@ class Window:
         """Record the reply to a call that was due at `due`."""
         if self.began <= now < self._ends:
             self.payloads += self._batching.payloads_per_call
+            self._arrivals[int((now - self.began) * 1000)] += self._batching.payloads_per_call
         if self.began <= due < self._ends:
             self._latency_us.record(round((now - due) * 1e6))
             self._waited_s += now - due
@@ -106,6 +110,26 @@ class Window:
         per_call = self._batching.payloads_per_call
         keeps_up = self.payloads >= max(1, due - 1) * per_call
         return (per_call if keeps_up else self.payloads / due) / self._schedule.interval_s
+
+    @property
+    def throughput_error(self) -> float | None:
+        """The share of `throughput` that may depend on the position of the window, or None without replies.
+
+        The replies run ahead of a constant rate after a burst, and behind it before one. The window's two edges may
+        fall on either extreme. An open loop that has kept up reports its offered rate, which has no such error.
+        """
+        if not self.payloads:
+            return None
+        if (
+            self._schedule is not None
+            and self.throughput == self._batching.payloads_per_call / self._schedule.interval_s
+        ):
+            return 0.0
+        total, leads, per_ms = 0, [0.0], self.payloads / self._seconds / 1000
+        for ms, payloads in self._arrivals.items():
+            leads += total - per_ms * ms, total + payloads - per_ms * ms
+            total += payloads
+        return (max(leads) - min(leads)) / self.payloads
 
     @property
     def latency(self) -> Latency:

@@ -144,6 +144,7 @@ async def _run(load: Load, ledger: Ledger, plan: RunningPlan, pids: Sequence[int
         "committed": load.answered,
         "unknown": len(load.in_flight),
         "throughput_tx_s": window.throughput,
+        "throughput_error": window.throughput_error,
         "latency_ms": window.latency,
         "warnings": window.warnings(len(load.streams)),
         "timeline": timeline.until(window.began + plan.seconds),

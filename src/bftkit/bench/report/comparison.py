@@ -54,6 +54,8 @@ class Comparison(msgspec.Struct, frozen=True):
     pairs: list[Pair]
     only_before: list[dict[str, Any]]
     only_after: list[dict[str, Any]]
+    versions: tuple[str, str]
+    """The versions of bftkit that have measured the two results."""
     environment_differs: list[str]
     warnings: list[str]
 
@@ -89,6 +91,7 @@ def compare(before: Runs, after: Runs, tolerance: float = 0.0) -> Comparison:
         pairs=[_pair(first[key], second[key], tolerance) for key in common],
         only_before=[settings_of(run) for key, run in first.items() if key not in second],
         only_after=[settings_of(run) for key, run in second.items() if key not in first],
+        versions=(before.version, after.version),
         environment_differs=environment_differences(before.environment, after.environment),
         warnings=[
             f"{side}: {line}"

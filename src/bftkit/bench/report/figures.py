@@ -46,6 +46,7 @@ THROUGHPUT = Figure(
     "fixed rate, replies that only clear a backlog from the warm-up do not count.",
     digits=0,
 )
+BLOCKS = Figure("blocks_per_s", "block rate", "blocks/s", None, "Throughput divided by the payloads in a block.")
 LATENCIES = (
     Figure(
         "latency_ms.p50",
@@ -125,4 +126,4 @@ P999: Figure = LATENCIES[2]
 LONGEST: Figure = LATENCIES[3]
 CPU: Figure = COSTS[0]
 PAYLOADS: Figure = COSTS[1]
-FIGURES = (THROUGHPUT, *LATENCIES, PAUSE, DELAYS, *COSTS, *MESSAGES, *BYTES)
+FIGURES = (THROUGHPUT, BLOCKS, *LATENCIES, PAUSE, DELAYS, *COSTS, *MESSAGES, *BYTES)

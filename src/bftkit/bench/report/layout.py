@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 from msgspec.structs import asdict, replace
 
 from bftkit.bench.experiment.network import Topology
-from bftkit.bench.load.window import batching_of
 from bftkit.bench.percentiles import PERCENTILES, samples_needed
 from bftkit.bench.report.comparison import Comparison, Pair, Verdict
 from bftkit.bench.report.figures import (
+    BLOCKS,
     BYTES,
     COSTS,
     DELAYS,
@@ -24,7 +24,15 @@ from bftkit.bench.report.figures import (
     PAUSE,
     THROUGHPUT,
 )
-from bftkit.bench.report.settings import Alert, common_settings, describe_settings, labels_of, settings_of, warnings_of
+from bftkit.bench.report.settings import (
+    Alert,
+    call_size,
+    common_settings,
+    describe_settings,
+    labels_of,
+    settings_of,
+    warnings_of,
+)
 from bftkit.bench.report.statistics import meaning_of
 from bftkit.bench.results import SIGNED, Caveat, Run, RunEvent, Runs, Sample
 
@@ -43,12 +51,14 @@ Block = ReportTable | str
 
 SPEED = {"per s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
 COST_COLUMNS = dict(zip(("cpu ms/payload", "payloads", "messages", "signed", "verified", "syncs"), COSTS, strict=True))
-MIN_CALLS = 10
-"""Call rate per second below which the interval between calls distorts pauses and timelines."""
-MIN_ROUNDS = 10
-"""How many times a closed loop must replace its calls in flight, whose replies may all arrive together."""
 KEYS = {"validators": "n", "workload": "workload", "payload_bytes": "bytes", "outstanding": "in flight"}
-KEYS |= {"block_size": "block", "leader_region": "leader"}
+KEYS |= {
+    "depth": "depth",
+    "term_ms": "term ms",
+    "majority": "majority",
+    "block_size": "block",
+    "leader_region": "leader",
+}
 KEYS |= {name: name for name in ("envelope", "options", "limits", "workers", "power", "network")}
 """The column headings of the settings that a sweep can vary."""
 VERDICT_WORDS: dict[Verdict, str] = {
@@ -86,7 +96,7 @@ def summary_of(result: Runs) -> Iterator[Block]:
         yield f"percentiles with too few samples (calls) are omitted: {missing}"
     counts = sorted({run.repeats for run in runs})
     repeats = f"median of {' or '.join(map(str, counts))} runs" if counts[-1] > 1 else "not repeated"
-    yield f"settings: {describe_settings(common_settings(runs), ['engine'])}; {repeats}"
+    yield f"settings: {describe_settings(common_settings(runs), ['engine'])}; {repeats}; bftkit {result.version}"
 
 
 def _headline(result: Runs) -> str:
@@ -162,7 +172,7 @@ def _load_note(run: Run) -> str:
             "a payload is one call of the class; the figures include the Python client, HTTP without TLS, the nodes' "
             "signatures and mempool, and the state on disk"
         )
-    size = _call_size(run)
+    size = call_size(run)
     return f"each call carries {size:,} opaque payload{'s' * (size != 1)} to every validator"
 
 
@@ -205,9 +215,13 @@ def _history(run: Run) -> str:
 
 def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
     """Return a table with one row per benchmark run, showing the settings that vary, any offered rate and `columns`."""
+
+    def cell(value: Any) -> str:
+        return f"{value:,}" if type(value) is int else {True: "yes", False: "no", None: "-"}.get(value, value)
+
     settings, shared = [*map(settings_of, runs)], common_settings(runs).keys() - {"engine"}
     keys = {
-        heading: [f"{each[name]:,}" if type(each[name]) is int else each[name] or "-" for each in settings]
+        heading: [cell(each[name]) for each in settings]
         for name, heading in ({"engine": "engine"} | KEYS).items()
         if name not in shared
     }
@@ -220,6 +234,8 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
 def runs_table(runs: Sequence[Run]) -> ReportTable:
     """Return the throughput, latency and verdict of each benchmark run."""
     columns = {"per s": [number(run.throughput_tx_s, 0) for run in runs]}
+    if len({run.depth for run in runs}) > 1 and any(map(BLOCKS.of, runs)):
+        columns["blocks/s"] = [BLOCKS.text(run.blocks_per_s) for run in runs]
     columns |= _latency_columns(runs)
     if runs[0].mode == "simulated" and any(run.link_delays for run in runs):
         columns["link delays"] = [DELAYS.text(run.link_delays) for run in runs]
@@ -254,26 +270,7 @@ def _notes(runs: Sequence[Run]) -> list[str]:
             notes.append(f"{name}: {run.outcomes.commonest()}")
         if run.wrong_answers:
             notes.append(f"{name}: {run.wrong_answers:,} wrong answers")
-        if run.is_too_short:
-            notes.append(
-                f"{name}: replies took longer than the measurement, so its throughput is unreliable; "
-                "increase --seconds or reduce --outstanding"
-            )
-    closed = [run for run in runs if not run.rate and not run.is_too_short and run.throughput_tx_s]
-    rounds = min((run.throughput_tx_s * run.seconds / (run.outstanding or 1) for run in closed), default=MIN_ROUNDS)
-    if rounds < MIN_ROUNDS:
-        notes.append(f"replies arrive in bursts, so throughput may be off by {1 / rounds:.0%}; increase --seconds")
-    calls = [run.rate / _call_size(run) for run in runs if run.rate and run.faults]
-    if calls and min(calls) < MIN_CALLS:
-        notes.append(
-            f"a call was due only every {1000 / min(calls):,.0f} ms, so pauses and timelines are no more precise than "
-            "that; use a smaller --envelope or a higher --rate"
-        )
     return notes
-
-
-def _call_size(run: Run) -> int:
-    return batching_of(run.envelope or 1, run.payload_bytes or 1, run.outstanding).payloads_per_call
 
 
 # --- `bench compare` ------------------------------------------------------------------------------------------------
@@ -304,6 +301,7 @@ def comparison_layout(comparison: Comparison) -> list[Block]:
         *blocks,
         *(f"only before: {describe_settings(each)}" for each in comparison.only_before),
         *(f"only after: {describe_settings(each)}" for each in comparison.only_after),
+        f"measured with bftkit {' and '.join(dict.fromkeys(comparison.versions))}",
         *(f"measured in different environments: {each}" for each in comparison.environment_differs),
     ]
 
@@ -323,7 +321,7 @@ def comparison_summary(comparison: Comparison) -> str:
 
 def csv_of(result: Runs) -> str:
     """Return a result as CSV, with one row per timeline interval, which also has the run's settings and totals."""
-    rows = [row for run in result.runs for row in _run_rows(run)]
+    rows = [row | {"bftkit": result.version} for run in result.runs for row in _run_rows(run)]
     text = StringIO()
     writer = csv.DictWriter(text, rows[0], lineterminator="\n")
     writer.writeheader()
@@ -342,7 +340,14 @@ def _run_rows(run: Run) -> Iterator[dict[str, Any]]:
             for found in [each.interval(run)]
         }
         for row in _sample_rows(timeline, events.get(at, run.events if timeline == run.timeline else [])):
-            yield {**settings_of(run), "repeat": at + 1, **row, **checks, **whole}
+            yield {
+                **settings_of(run),
+                "repeat": at + 1,
+                **row,
+                **checks,
+                **whole,
+                "throughput_error": run.throughput_error,
+            }
 
 
 def _sample_rows(timeline: Sequence[Sample], events: Sequence[RunEvent]) -> list[dict[str, Any]]:

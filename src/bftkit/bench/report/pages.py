@@ -127,7 +127,9 @@ def comparison_page(comparison: Comparison, names: tuple[str, str], environment:
         before = Bar(names[0], [each.before for each in found.values()])
         after = Bar(names[1], [each.after for each in found.values()], COLOURS[1])
         caption = f"{describe_settings(pair.settings)}. A bar ends at the median, and each dot is a repeat."
-        footer = f"{pair.settings['mode']}; {pair.settings['engine']}"
-        plots += with_footer([Plot("comparison", caption, bars([*found], [before, after]))], [footer])
+        footer = f"bftkit {' and '.join(comparison.versions)}; {pair.settings['mode']}; {pair.settings['engine']}"
+        plots += with_footer(
+            [Plot("comparison", caption, bars([*found], [before, after]))], [footer, *comparison.warnings]
+        )
     meanings = _definitions("What the numbers mean", {each.name: each.meaning for each in FIGURES})
     return page(" and ".join(names), [*comparison_layout(comparison), *plots], environment, meanings)

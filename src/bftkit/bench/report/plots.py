@@ -1,11 +1,11 @@
 """Plot results with matplotlib (the `plots` extra), sized for the text width of a two-column paper.
 
-Each curve has its own marker and line style, so the plots remain legible in greyscale.
+Curves differ in marker, line style and size, so they remain legible in greyscale and where they coincide.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from io import BytesIO
-from math import nan
+from math import inf, nan
 from textwrap import fill
 from typing import Any, Literal, NamedTuple
 
@@ -14,9 +14,30 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
-from bftkit.bench.report.figures import BYTES, CPU, LONGEST, MESSAGES, P50, P99, PAUSE, PAYLOADS, THROUGHPUT, Figure
+from bftkit.bench.report.figures import (
+    BLOCKS,
+    BYTES,
+    CPU,
+    LONGEST,
+    MESSAGES,
+    P50,
+    P99,
+    PAUSE,
+    PAYLOADS,
+    THROUGHPUT,
+    Figure,
+)
 from bftkit.bench.report.layout import describe_event
-from bftkit.bench.report.settings import LOADS, SERIES, labels_of, series_of, warnings_of
+from bftkit.bench.report.settings import (
+    LOADS,
+    MAX_NAMED,
+    SERIES,
+    common_settings,
+    describe_settings,
+    labels_of,
+    series_of,
+    warnings_of,
+)
 from bftkit.bench.report.statistics import interval_of, meaning_of
 from bftkit.bench.results import Caveat, Interval, Run, RunEvent, Runs, Sample
 
@@ -43,8 +64,11 @@ COLOURS = (
 )  # fmt: skip
 """The Okabe-Ito palette, which is suitable for colour-blind readers, followed by five darker colours."""
 MARKERS = "os^DvPX*<>p"
-MAX_LINES = 4
-"""The maximum number of curves in one timeline, which is also the number of line styles."""
+DASHES = ("-", "--", "-.", ":")
+MAX_LINES = len(DASHES)
+"""The maximum number of curves in one timeline."""
+AXES = {"validators": "members (log scale)", "depth": "depth (log scale)"}
+"""The settings that can be a horizontal axis, with their labels."""
 NAME_WIDTH = 36
 """The number of characters at which a name in a legend or beside a bar is wrapped."""
 STYLE: dict[str, Any] = {
@@ -102,12 +126,16 @@ class Bar(NamedTuple):
 def plots_of(result: Runs) -> list[Plot]:
     """Return every plot for which a result has data."""
     is_simulated = result.mode == "simulated"
-    parts = ["simulated, in virtual time" if is_simulated else "real processes"]
+    kind = "simulated, in virtual time" if is_simulated else "real processes"
+    shared = describe_settings(common_settings(result.runs), ["mode", "engine", "options", "faults"])
+    parts = [f"bftkit {result.version}", kind + " on one machine" * (result.mode == "real"), shared]
     for run, series in zip(result.runs, series_of(result.runs), strict=True):
         options = " ".join(f"{name}={value}" for name, value in run.options.items() if f"{name}={value}" not in series)
         parts += [f"{run.protocol or run.engine} with {options}"] * bool(options)
         parts += [f"swap to {each.target}" for each in run.events if each.kind == "swap"]
-    plots = with_footer([*_plots_of_runs(result.runs)], ["; ".join(dict.fromkeys(parts)), *warnings_of(result.runs)])
+    parts += [*result.notes, *(f"left out: {each.reason}" for each in result.left_out[:MAX_NAMED])]
+    alerts = ["NOT SAFE: a run failed its check"] * (not result.is_safe) + warnings_of(result.runs)
+    plots = with_footer([*_plots_of_runs(result.runs)], ["; ".join(dict.fromkeys(parts)), *alerts])
     return [plot._replace(name="simulated-" * is_simulated + plot.name) for plot in plots]
 
 
@@ -142,6 +170,10 @@ def _plots_of_runs(runs: Sequence[Run]) -> Iterator[Plot]:
     if len({(run.rate, run.outstanding) for run in runs}) > 1:
         caption = f"Latency against throughput. Each point is one load.{whole} {repeats}"
         yield Plot("latency-throughput", caption, _curves(runs, latencies, LOADS))
+    if len({(run.protocol, run.engine, run.depth) for run in runs}) > len({(run.protocol, run.engine) for run in runs}):
+        rate = BLOCKS if all(map(BLOCKS.of, runs)) else THROUGHPUT
+        caption = f"{rate.name.capitalize()} and latency against the number of open blocks.{whole} {repeats}"
+        yield Plot("depth", caption, _curves(runs, [rate, latencies[0]], ["depth"]))
     offered = " Where throughput is the offered rate, it is not the capacity." if all(run.rate for run in runs) else ""
     purposes = "that all members send to each other for one decision: to order it, to spread its block, and the rest."
     has_sizes = len({run.validators for run in runs}) > 1
@@ -206,29 +238,40 @@ def _happened(panels: Panels) -> str:
 def _panels(runs: Sequence[Run], along: Collection[str]) -> dict[str, list[tuple[str, Run]]]:
     """Group runs into `Panels`, within which they differ only in their curve and in the settings in `along`."""
     panels: dict[str, list[tuple[str, Run]]] = {}
-    for title, series, run in zip(labels_of(runs, (*SERIES, *along)), series_of(runs), runs, strict=True):
+    for title, series, run in zip(labels_of(runs, (*SERIES, *along)), series_of(runs, along), runs, strict=True):
         panels.setdefault(title, []).append((series, run))
     return panels
 
 
-def _looks(runs: Sequence[Run]) -> dict[str, dict[str, Any]]:
-    """Return the style of each curve. If there is only one protocol, its variants differ in colour too."""
+def _looks(runs: Sequence[Run], along: Collection[str] = ()) -> dict[str, dict[str, Any]]:
+    """Return the style of each curve: a colour and a stroke for each protocol, and a marker for each of its variants.
+
+    If there is only one protocol, its variants differ in all three.
+    """
     protocols = {
-        series: (run.protocol or run.engine).lower() for series, run in zip(series_of(runs), runs, strict=True)
+        series: (run.protocol or run.engine).lower() for series, run in zip(series_of(runs, along), runs, strict=True)
     }
     places = {name: at for at, name in enumerate(PROTOCOLS) if name in protocols.values()}
     looks, has_variants = {}, len(protocols) > len(set(protocols.values()))
     for name in protocols.values():
         places.setdefault(name, min(set(range(len(places) + 1)) - {*places.values()}))
-    for name in sorted(places, key=places.__getitem__):
+    for rank, name in enumerate(sorted(places, key=places.__getitem__)):
         for variant, series in enumerate(each for each in protocols if protocols[each] == name):
             shape = variant if has_variants else places[name]
             looks[series] = {
                 "color": COLOURS[(shape if len(places) == 1 else places[name]) % len(COLOURS)],
                 "marker": MARKERS[shape % len(MARKERS)],
-                "linestyle": ("-", "--", "-.", ":")[shape % MAX_LINES],
+                **(_stroke(variant, len(protocols)) if len(places) == 1 else _stroke(rank, len(places))),
             }
     return looks
+
+
+def _stroke(rank: int, count: int) -> dict[str, Any]:
+    """Return the line of one of `count` curves. It is thinner than those below it, and has smaller markers."""
+    layer = rank % MAX_LINES
+    above = min(count, MAX_LINES) - 1 - layer
+    sizes = {"linewidth": 1 + 0.4 * above, "markersize": 4 + 2 * above}
+    return {"linestyle": DASHES[layer], "zorder": 3 + layer / MAX_LINES, **sizes}
 
 
 def _grid(titles: Sequence[str], figures: Sequence[Figure], x: str, *, stacked: bool) -> tuple[Canvas, Any]:
@@ -297,17 +340,21 @@ def _errors(intervals: Sequence[Interval]) -> list[list[float]] | None:
 def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[str]) -> Canvas:
     """Draw one curve for each protocol and its variants.
 
-    The horizontal axis shows the group size if `along` contains "validators", and the throughput otherwise.
+    The horizontal axis shows the setting in `along` if that is one of `AXES`, and the throughput otherwise.
     """
-    found, looks, by_size = _panels(runs, along), _looks(runs), "validators" in along
-    label = "members (log scale)" if by_size else f"{THROUGHPUT.name} ({THROUGHPUT.unit})"
+    found, looks, setting = (
+        _panels(runs, along),
+        _looks(runs, along),
+        next((each for each in along if each in AXES), ""),
+    )
+    label = AXES.get(setting, f"{THROUGHPUT.name} ({THROUGHPUT.unit})")
     canvas, panels = _grid([*found], figures, label, stacked=1 < len(found) <= MAX_COLUMNS)
     for shown, panel in zip(found.values(), panels, strict=True):
         # In the order of the load, not of throughput: the curve of an overloaded chain bends back.
-        shown.sort(key=lambda each: (each[1].validators, each[1].rate is None, each[1].rate, each[1].outstanding))
+        shown.sort(key=lambda each: (getattr(each[1], setting, 0), each[1].rate or inf, each[1].outstanding or inf))
         for figure, axes in zip(figures, panel, strict=True):
             placed = (
-                (series, run, interval_of([run.validators]) if by_size else THROUGHPUT.interval(run))
+                (series, run, interval_of([getattr(run, setting)]) if setting else THROUGHPUT.interval(run))
                 for series, run in shown
             )
             points = [(series, run, x, y) for series, run, x in placed if x and (y := figure.interval(run))]
@@ -322,9 +369,9 @@ def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[st
                 if limited := [(x.median, y.median) for _, run, x, y in points if caveat in run.warnings]:
                     axes.plot(*zip(*limited, strict=True), f"k{marker}", markersize=10, label=words, zorder=4)
     axes = panels[0][0]
-    if by_size:
+    if setting:
         axes.set_xscale("log")
-        axes.set_xticks(_spaced({run.validators for run in runs}, 18 // axes.get_gridspec().ncols))
+        axes.set_xticks(_spaced({getattr(run, setting) for run in runs}, 18 // axes.get_gridspec().ncols))
         axes.xaxis.set_minor_locator(NullLocator())
     else:
         axes.set_xlim(0, 1.08 * max(1, *(each.dataLim.x1 for each in panels.flat)))
@@ -367,7 +414,7 @@ def _timelines(runs: Sequence[Run]) -> list[Plot]:
 
 def _timeline(found: Panels, looks: Mapping[str, dict[str, Any]]) -> Plot:
     every = [run for runs in found.values() for _, run in runs]
-    solid = {"linestyle": "-"} if len(looks) == 1 else {}
+    names = [name for name in looks if any(name == series for runs in found.values() for series, _ in runs)]
     span_s = max(run.timeline[-1].t_s for run in every)
     figures = [*OVER_TIME]
     canvas, panels = _grid([*found], figures, "time (s)", stacked=True)
@@ -382,9 +429,9 @@ def _timeline(found: Panels, looks: Mapping[str, dict[str, Any]]) -> Plot:
     for runs, panel in zip(found.values(), panels, strict=True):
         for key, axes in zip(OVER_TIME.values(), panel, strict=True):
             for series, run in runs:
-                look = looks[series] | {"label": series}
+                look = {"color": looks[series]["color"], "label": series, **_stroke(names.index(series), len(names))}
                 repeats = run.spread.timelines if run.spread else []
-                _series(axes, key, run.timeline, repeats, look | {"marker": "", "linewidth": 1} | solid)
+                _series(axes, key, run.timeline, repeats, look)
         label_s = span_s * len(found) * LABEL_INCHES / (WIDTH_INCHES - 1.5)
         _mark(panel, [event for _, run in runs for event in run.events], label_s)
     panels[0][0].set_xlim(0, span_s)
@@ -402,7 +449,7 @@ def _series(axes: Axes, key: str, line: list[Sample], repeats: list[list[Sample]
         return [choose((one for one in each if one is not None), default=nan) for each in values for _ in range(2)]
 
     # Above the axis, which would hide a throughput of 0.
-    axes.plot(times, steps([line], min), clip_on=False, zorder=3, **look)
+    axes.plot(times, steps([line], min), clip_on=False, **look)
     if repeats:
         axes.fill_between(times, steps(repeats, min), steps(repeats, max), color=look["color"], alpha=0.2, linewidth=0)
 

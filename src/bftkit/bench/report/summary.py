@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import astuple, replace
 
+from bftkit.bench.report.settings import call_interval_ms
 from bftkit.bench.report.statistics import spread_of
 from bftkit.bench.results import FAILED_SWAP, Caveat, Outcomes, Run
 
@@ -13,6 +14,10 @@ BUSY_SHARE = 0.1
 """The share of the machine's CPU time that other processes may take before a result gets a warning."""
 SATURATED_SHARE = 0.9
 """The share of one core above which the single-threaded load generator counts as saturated."""
+ERROR_SHARE = 0.1
+"""The `throughput_error` above which a result gets a warning."""
+SPARSE_MS = 100
+"""The interval between calls above which it distorts pauses and timelines."""
 
 
 def median_run(repeats: Sequence[Run]) -> Run:
@@ -44,6 +49,9 @@ def median_run(repeats: Sequence[Run]) -> Run:
         latency_ms=replace(middle.latency_ms, samples=min(run.latency_ms.samples for run in repeats)),
         warnings=[each for each in Caveat if any(each in _warnings(run) for run in repeats)],
         other_cpu_share=max((run.other_cpu_share for run in repeats if run.other_cpu_share is not None), default=None),
+        throughput_error=max(
+            (run.throughput_error for run in repeats if run.throughput_error is not None), default=None
+        ),
         events=[*dict.fromkeys([*middle.events, *failures])],
         repeats=len(repeats),
         throughput_spread_tx_s=(min(throughputs), max(throughputs)),
@@ -67,5 +75,8 @@ def _warnings(run: Run) -> list[Caveat]:
         Caveat.STALLED: is_stalled,
         Caveat.LATE_RELAY: (run.relay_late_p99_ms or 0) > LATE_MS,
         Caveat.UNSUCCESSFUL: bool(run.outcomes and run.outcomes.rejected + run.outcomes.failed),
+        Caveat.BURSTS: (run.throughput_error or 0) > ERROR_SHARE,
+        Caveat.TOO_SHORT: not run.throughput_tx_s and not run.faults,
+        Caveat.FEW_CALLS: bool(run.faults) and call_interval_ms(run) > SPARSE_MS,
     }
     return [*run.warnings, *(caveat for caveat, is_true in applies.items() if is_true)]

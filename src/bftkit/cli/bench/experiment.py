@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from bftkit.bench.results import LeftOut
     from bftkit.bench.sweep import Axis, P
 
-CLASSICS = ("block-sizes", "group-sizes", "commit-rules", "crash-and-swap")
+CLASSICS = ("block-sizes", "group-sizes", "commit-rules", "crash-and-swap", "depths")
 """The built-in experiments."""
 VERBS = ("run", "simulate")
 OUTSTANDING = 6400
@@ -117,9 +117,12 @@ _OPTIONS = (
     _list("--engine", click.STRING, "Engines.", "pbft", "NAMES"),
     _list("--validators", click.IntRange(1, MAX_VALIDATORS), "Numbers of validators.", "4"),
     _named("--option", "An option of the engines that have it, such as rules=jolteon,three_chain. Repeatable."),
-    _named(
-        "--limit", "block_interval_ms, depth, term_ms, majority or leader_timeout_ms, such as depth=1,4. Repeatable."
+    _list("--depth", click.STRING, "Blocks that may be open at once. hotstuff:4 applies to one engine.", "1"),
+    _list("--term-ms", click.INT, "How long a validator leads, by default 2000. With 0, each block has a new leader."),
+    _list(
+        "--majority", click.BOOL, "Whether more than half of the power certifies a block, under Raft.", "no", "no,yes"
     ),
+    _named("--limit", "block_interval_ms or leader_timeout_ms, such as block_interval_ms=0,100. Repeatable."),
     _list("--block-size", click.IntRange(1024, 1 << 24), "The most bytes of calls in one block."),
     _list(
         "--power", click.STRING, "Voting powers of validators: equal, zipf, or numbers such as 3:1:1:1.", None, "KINDS"
@@ -203,7 +206,8 @@ def axes_of(given: Mapping[str, Any]) -> "list[Axis]":
         refuse_options(SET_BY_CALLERS, "does not apply with --callers: each caller sends one payload at a time")
     return [
         [{"seconds": given["seconds"], "faults": tuple(map(parse_fault, given["fault"]))}],
-        *(axis(name, given[name]) for name in ("engine", "validators")),
+        _engines_and_depths(given["engine"], given["depth"]),
+        *(axis(name, given[name]) for name in ("validators", "term_ms", "majority")),
         axis("options", named("option", click.STRING)),
         axis("limits", named("limit", click.INT)),
         axis("block_size", given["block_size"]),
@@ -214,6 +218,18 @@ def axes_of(given: Mapping[str, Any]) -> "list[Axis]":
         axis("outstanding", given["callers"] or given["outstanding"] or [None if given["rate"] else OUTSTANDING]),
         axis("rate", given["rate"] or [None]),
         axis("payload_bytes", given["payload"]),
+    ]
+
+
+def _engines_and_depths(engines: Sequence[str], depths: Sequence[str]) -> "Axis":
+    """Return each engine with each of its depths. An engine to which no depth applies has the default."""
+    pairs = [(engine, click.INT(number)) for engine, _, number in (each.rpartition(":") for each in depths)]
+    if (unused := {engine for engine, _ in pairs} - {"", *engines}) and not get_current_context().meta.get(NARROWED):
+        raise ConfigurationError(f"--depth names {min(unused)}, but --engine has only {', '.join(engines)}")
+    return [
+        {"engine": engine, **depth}
+        for engine in engines
+        for depth in [{"depth": number} for owner, number in pairs if owner in ("", engine)] or [{}]
     ]
 
 

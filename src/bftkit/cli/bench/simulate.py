@@ -46,9 +46,10 @@ def simulate(
 ) -> int:
     """Measure up to 100 members in virtual time, for each combination of the comma-separated values.
 
-    EXPERIMENT is a TOML file of options, or one of block-sizes, group-sizes, commit-rules and crash-and-swap. Without a
-    network, every link takes 10 ms. The same options give the same results on every machine.
+    EXPERIMENT is a TOML file of options, or one of block-sizes, group-sizes, commit-rules, crash-and-swap and depths.
+    Without a network, every link takes 10 ms. The same options give the same results on every machine.
     """
+    from bftkit.bench.environment import version_of
     from bftkit.bench.plan import SimulatedPlan
     from bftkit.bench.simulated.model import Hardware, parse_cpu_costs
     from bftkit.bench.simulated.run import simulate_run
@@ -66,7 +67,7 @@ def simulate(
         "mode": "simulated",
         "left_out": left_out,
         "notes": [model if str(hardware.cpu_costs) else "work takes no time without --cpu-costs", *notes_on(plans)],
-        "environment": msgspec.to_builtins(hardware) | {"seed": seed},
+        "environment": msgspec.to_builtins(hardware) | {"seed": seed, "libraries": {"bftkit": version_of("bftkit")}},
         "command": repeating_command(),
     }
     sweep = Sweep(plans, repeat, fields, save)
