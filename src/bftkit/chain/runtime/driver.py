@@ -376,6 +376,8 @@ class Driver:
             return
         if self._held:
             self._perform_held()
+            if not (self._inputs or self._ingress.has_work) and self.turns.is_delayed:
+                return
         now, context = self._read_clocks(), self._ingress.machine.context
         inputs, self._inputs, self._input_bytes = self._inputs, [], 0
         self._has_room.notify()
