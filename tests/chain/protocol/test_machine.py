@@ -215,10 +215,10 @@ def test_a_chain_that_starts_in_the_future_waits_for_the_clock():
 # --- The work of a step ---------------------------------------------------------------------------------------------
 
 
-def test_the_rules_run_for_a_vote_only_if_it_completes_a_quorum_or_moves_the_engine(monkeypatch):
+def test_the_rules_run_for_a_vote_only_if_it_completes_a_quorum_or_moves_the_engine():
     lone, passes = Lone(), []
     block, settle = lone.propose(lone.block()), lone.machine._settle
-    monkeypatch.setattr(lone.machine, "_settle", lambda: passes.append(settle()))
+    lone.machine._settle = lambda: passes.append(settle())
     lone.cast(block, 1, 2)
     lone.hear(1, lone.claim(1))
     assert not passes

@@ -11,7 +11,7 @@ from bftkit.chain.protocol.consensus.ordering import (
     reference,
 )
 from bftkit.chain.protocol.events import Execute, Validate
-from bftkit.chain.protocol.messages import CheckpointVote, EngineLog, EngineMessage, FetchLog, Vote
+from bftkit.chain.protocol.messages import CheckpointVote, EngineLog, EngineMessage, FetchLog, Status, Vote
 from bftkit.core import Checkpoint, QuorumCertificate, inputs, outputs, statement_bytes
 from bftkit.core.checkpoint import INITIAL_CHECKPOINT
 from bftkit.core.log import Commit, CommitProof
@@ -110,12 +110,15 @@ def test_a_request_far_ahead_of_the_log_stays_open():
 
 @pytest.mark.parametrize("change", [outputs.CancelTimer("due"), outputs.SetTimer("due", 100)], ids=["cancel", "set"])
 def test_an_expired_timer_does_not_fire_if_an_earlier_input_stops_it(change):
-    lone = Lone()
-    lone.perform(outputs.SetTimer("due", 100), outputs.SetTimer("other", 100))
-    lone.now += 100
-    lone.engine.queued = [change]
-    lone.hear(1, lone.claim(1))
-    assert [event.timer for event in lone.told(inputs.TimerFired)] == ["test", "other"]
+    for is_message in (True, False):
+        lone = Lone()
+        lone.perform(outputs.SetTimer("due", 100), outputs.SetTimer("other", 100))
+        lone.now += 100
+        lone.engine.queued = [change]
+        if not is_message:
+            lone.machine.ordering.suspect()
+        lone.hear(1, lone.claim(1) if is_message else Status(0))
+        assert [event.timer for event in lone.told(inputs.TimerFired)] == ["test", "other"]
 
 
 def test_a_request_belongs_to_the_view_that_its_step_has_entered():
