@@ -65,8 +65,9 @@ class DeferredExecution:
     """Makes an `Application` of one that applies only final blocks, as ABCI applications do.
 
     Each block's certificate then proves the result of its *parent*. So a change that `finalize` returns for height H
-    applies from block H + 2, and an empty block is proposed whenever a result waits to be certified. `unapplied`
-    transactions have left the mempool before `finalize`, so the node that has their receipts submits them again.
+    applies from block H + 2. If no block follows within an eighth of the leader timeout, an empty one certifies a new
+    result. `unapplied` transactions have left the mempool before `finalize`, so the node that has their receipts
+    submits them again.
 
     Args:
         application: The application. Its `export` and `restore` are passed on if it has them.
@@ -115,7 +116,7 @@ class DeferredExecution:
 
     def _propose(self, context: ProposalContext) -> Any:
         pending = self._open + context.pending
-        required = context.required or not (pending or context.is_certified(self._last))
+        required = context.required or (not pending and context.needs_block(self._last))
         payload = self._application.propose(replace(context, pending=pending, required=required))
         return _then(payload, lambda payload: b"" if payload is None and required else payload)
 

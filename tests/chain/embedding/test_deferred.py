@@ -11,8 +11,10 @@ from bftkit import ApplicationError, ConfigurationError
 from bftkit.chain import Admission, BlockParameters, DeferredExecution, Executed, Mempool, StateSync, verify_headers
 from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.testing import LocalChain
+from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.test_operation import add, until
 from tests.chain.test_validator import Notary, alone, raising
+from tests.chain.worlds import EXACT
 
 pytestmark = pytest.mark.anyio
 
@@ -34,6 +36,9 @@ class Finalizing:
         self.most_pending = max(self.most_pending, len(pending))
         if [block.height for block in pending] != list(range(len(self.final) + 1, height)):
             self.gaps.append(height)
+
+    def is_certified(self) -> bool:
+        return not self.final or self.final[-1][1].result.app_hash == self.results[-1].app_hash
 
     def tip(self):
         return self.results[-1]
@@ -101,7 +106,7 @@ async def settle(chain, applications, *payloads: bytes) -> list[bytes]:
     for application in applications:
         application.pool += payloads
     chain.wake()
-    await until(lambda: not first.pool and first.idle_at == len(first.final) + 1)
+    await until(lambda: not first.pool and first.idle_at == len(first.final) + 1 and first.is_certified())
     await chain.wait_for_height(len(first.final))
     return [block.payload for block, _ in first.final[known:]]
 
@@ -116,6 +121,25 @@ async def test_one_empty_block_certifies_a_result_and_then_the_chain_is_idle(kin
         assert chain.validators[3].status().app_hash == applications[3].results[-1].app_hash
     headers = [(block.header, certificate) for block, certificate in applications[3].final]
     assert verify_headers(chain.genesis, headers).result.app_hash == applications[3].results[4].app_hash
+
+
+def test_a_result_waits_for_a_block_with_work_but_for_no_timeout():
+    world = ChainWorld((1, 1, 1, 1), "pbft", EXACT, term_ms=3_600_000)
+    for node in world.nodes:
+        node.is_deferred = True
+    world.start()
+    world.run(500)
+    first = world.checks.height + 1
+    for payload in (b"one", b"two"):
+        world.submit(payload, *range(4))
+        world.expect_blocks(1)
+        world.run(50)
+    world.run(250)
+    assert [block.payload for block in world.checks.blocks.values() if block.height >= first][:3] == [
+        b"one",
+        b"two",
+        b"",
+    ]
 
 
 @pytest.mark.parametrize("depth", [1, 4])

@@ -4,6 +4,7 @@ from tests.chain.embedding import test_barrier as barrier, test_deferred as defe
 from tests.mutants.chain.rows import mutants_of
 
 _PENDING = deferred.test_overlapping_blocks_are_pending_until_they_are_finalized
+_WAITS = deferred.test_a_result_waits_for_a_block_with_work_but_for_no_timeout
 
 # fmt: off
 MUTANTS = mutants_of("embedding", "bftkit.chain", {
@@ -12,8 +13,12 @@ MUTANTS = mutants_of("embedding", "bftkit.chain", {
          "await self.wait_for_height(height := self._fresh.height)", "height = self._fresh.height",
          barrier.test_a_barrier_waits_for_the_commit_of_a_slow_application, 4),
     ],
+    "protocol.consensus.proposer": [
+        ("a deferred result waits for work", "Proposer.on_committed", "if is_deferred", "if False", _WAITS),
+        ("a deferred result waits for no timeout", "Proposer.next_call", "self.wake()", "pass", _WAITS),
+    ],
     "deferred": [
-        ("a waiting result gets a block", "DeferredExecution._propose", "context.is_certified(self._last)", "True",
+        ("a waiting result gets a block", "DeferredExecution._propose", "context.needs_block(self._last)", "False",
          deferred.test_one_empty_block_certifies_a_result_and_then_the_chain_is_idle, deferred.Finalizing),
         ("an executed block is pending for validate", "DeferredExecution._validate", "*self._open, *pending",
          "*pending,", _PENDING, "pbft"),

@@ -108,8 +108,8 @@ class ProposalContext:
     """
     pending: tuple[Block, ...] = field(default=(), repr=False)
     """The block's ancestors that are not executed yet, oldest first. At depth 1 there are none."""
-    is_certified: Callable[[Executed], bool] = field(default_factory=lambda: lambda _: True, repr=False, compare=False)
-    """Returns whether a result has the last certified app hash, and changes nothing. `DeferredExecution` needs it."""
+    needs_block: Callable[[Executed], bool] = field(default_factory=lambda: lambda _: False, repr=False, compare=False)
+    """Returns whether a result has waited long enough for a block that certifies it. `DeferredExecution` needs it."""
     leads: bool = True
     """Whether this validator is the leader. Otherwise the call only asks whether a block is due."""
 

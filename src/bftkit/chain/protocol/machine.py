@@ -739,7 +739,7 @@ class Machine:
             result = self.execution.on_executed(call.block, value)
             self._on_executed(call.block, result, cast("Executed", value).unapplied)
         elif isinstance(call, events.Commit):
-            self._on_committed(value.unapplied if isinstance(value, DeferredResult) else ())
+            self._on_committed(value if isinstance(value, DeferredResult) else None)
         elif self.intake is not None and self.intake.on_admissions(cast("list[Admission | str]", value)):
             self.proposer.wake()
 
@@ -773,12 +773,12 @@ class Machine:
             leader = after.validators.keys[after.handoff.first_leader]
         return dict.fromkeys([*([block.proposer] if has_collector else validators.keys), leader or block.proposer])
 
-    def _on_committed(self, unapplied: Iterable[bytes]) -> None:
+    def _on_committed(self, deferred: DeferredResult | None) -> None:
         execution = self.execution
         execution.on_committed(self.state)
-        self.proposer.on_committed()
+        self.proposer.on_committed(is_deferred=deferred is not None)
         if self.intake is not None:
-            self.intake.take_back(unapplied)
+            self.intake.take_back(deferred.unapplied if deferred else ())
             self.intake.on_committed(execution.height)
         if execution.retain_height > self.first_block:
             self.first_block = execution.retain_height

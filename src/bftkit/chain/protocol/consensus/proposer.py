@@ -8,7 +8,6 @@ A call that yields no acceptable block costs at most the turn. The mempool learn
 """
 
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING
 
 from bftkit.chain.protocol.application import ProposalContext
@@ -31,6 +30,9 @@ if TYPE_CHECKING:
 
 UNHEARD_TIMEOUTS = 4
 """How long work waits in one view before this validator reports that it reaches no leader, in leader timeouts."""
+
+PROOF_DIVISOR = 8
+"""How long a deferred result waits for a block with work before it gets an empty one, as 1/N of the leader timeout."""
 
 _Place = tuple[int, int, bytes | None, bytes]
 """The epoch, view, leader and parent for which a block is built."""
@@ -84,6 +86,8 @@ class Proposer:
         self._ordered_height = state.height
         self._pace_ms = 0
         self._retry_at = context.now
+        self._proof_at: int | None = None
+        """Until when a deferred result waits."""
         self._attempt: _Attempt | None = None
         self._published: dict[bytes, _Attempt] = {}
         """This leader's blocks that are not ordered, by their hashes."""
@@ -115,9 +119,10 @@ class Proposer:
         """Spread the blocks over the time that one takes, or they would come in bursts."""
         self._pace_ms = min(took_ms, self._context.timeout_ms) // self._context.genesis.depth
 
-    def on_committed(self) -> None:
+    def on_committed(self, *, is_deferred: bool) -> None:
         """Start the block interval, in which late votes arrive."""
-        self._committed_at = self._context.now
+        self._committed_at = now = self._context.now
+        self._proof_at = now + self._context.timeout_ms // PROOF_DIVISOR if is_deferred else None
         self._reset()
 
     def _reset(self) -> None:
@@ -182,6 +187,9 @@ class Proposer:
         context, ordering = self._context, proposals.ordering
         if self._published:
             self._review(state, proposals)
+        if self._proof_at is not None and context.has_come(self._proof_at):
+            self._proof_at = None
+            self.wake()
         is_following = ordering.leader != context.key and not (self._trial or self._unsigned)
         if is_following and not (self.may_have_work and context.has_come(self._ask_at)):
             return None
@@ -227,7 +235,7 @@ class Proposer:
             required,
             tuple(entry.data for entry in offer.entries),
             pending,
-            partial(state.is_certified, context.genesis),
+            lambda result: self._proof_at is None and not state.is_certified(context.genesis, result),
             ordering.leader == context.key,
         )
         requests = self._swaps.granted(state, ancestors)
