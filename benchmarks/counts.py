@@ -140,7 +140,8 @@ class Finalizing(Application):
 
 
 async def _run(directory, rules, counts, transactions, is_deferred):
-    genesis = Genesis("counts", {key.public_key: 1 for key in KEYS}, term_ms=3_600_000, **rules)
+    term_ms = 0 if is_deferred else 3_600_000  # as on an ABCI chain, or one leader throughout
+    genesis = Genesis("counts", {key.public_key: 1 for key in KEYS}, term_ms=term_ms, **rules)
     pools = [Mempool(len, split=bytes.splitlines) if transactions else None for _ in KEYS]
     applications, validators = [Finalizing() if is_deferred else Application() for _ in KEYS], []
     async with AsyncExitStack() as stack:
@@ -154,9 +155,7 @@ async def _run(directory, rules, counts, transactions, is_deferred):
 
         async def submit(node: int, number: int) -> int:
             receipts = [await pools[node].submit(b"%d %d" % (number, each)) for each in range(transactions)]
-            height = max([await each.finalized() for each in receipts])
-            await anyio.sleep(0.02 if is_deferred else 0)  # for the block that certifies the result
-            return height
+            return max([await each.finalized() for each in receipts])
 
         if transactions:
             leader = (await validators[0].block(await submit(0, -1)))[0].proposer

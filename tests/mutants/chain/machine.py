@@ -308,6 +308,12 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          intake.test_the_hashes_of_final_transactions_and_of_dead_blocks_are_bounded),
     ],
     "protocol.mempool.gossip": [
+        ("what the leader omits goes to all", "Gossip._only_receiver", "None if is_late", "None if False",
+         gossip.test_only_a_leader_that_stays_and_keeps_up_gets_a_transaction_alone, 60_000, True, [0, 1, 3]),
+        ("the next leader gets a transaction", "Gossip._only_receiver", " or proposals.is_term_over()", "",
+         gossip.test_only_a_leader_that_stays_and_keeps_up_gets_a_transaction_alone, 0, False, [0, 1, 3]),
+        ("a lone caller is not paced", "Gossip.send", "self._next_batch = context.now  #", "#",
+         gossip.test_a_caller_that_waits_for_each_block_does_not_wait_for_the_pace_of_the_batches),
         ("a backlog is not offered again", "Gossip._overdue", "self._context.max_payload_bytes",
          "self._pool.size", attacks.test_a_backlog_is_offered_again_only_as_far_as_the_next_block_can_take_it),
         ("a late status does not restart the gossip", "Gossip.tick", "(*self._links, *peers)", "peers",

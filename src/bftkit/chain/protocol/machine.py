@@ -293,7 +293,7 @@ class Machine:
         wants = self.catch_up.wants(self.state, self.execution.height, is_voting=self.proposals is not None)
         self.fetcher.fetch(wants + self.proposals.wants(self.fetcher) if self.proposals else wants)
         if self._gossip is not None:
-            self._gossip.send()
+            self._gossip.send(self.proposals)
 
     def _advance(self, proposals: Proposals) -> bool:
         """Run the engine, or take the next block if it has a certificate. Return whether anything was done."""

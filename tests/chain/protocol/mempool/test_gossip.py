@@ -8,6 +8,7 @@ from bftkit.chain.protocol.events import Connected, Received, Tick
 from bftkit.chain.protocol.mempool.gossip import REPEAT_TIMEOUTS
 from bftkit.chain.protocol.mempool.intake import MAX_OTHER_BATCHES
 from bftkit.chain.protocol.messages import CODEC, Acknowledgement, Status, Transactions
+from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulator.checks import INVALID
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.worlds import EXACT
@@ -83,14 +84,32 @@ def test_what_exceeds_a_peers_share_is_offered_again_soon():
     world.expect("all", lambda: all(height_of(world, 4, each) for each in transactions), within_ms=4_000)
 
 
-def test_a_validators_transaction_crosses_each_of_its_links_once():
-    world, copies = started(), []
+@pytest.mark.parametrize(
+    ("term_ms", "is_censored", "receivers"), [(60_000, False, [0]), (60_000, True, [0, 1, 3]), (0, False, [0, 1, 3])]
+)
+def test_only_a_leader_that_stays_and_keeps_up_gets_a_transaction_alone(term_ms, is_censored, receivers):
+    world, copies = started(term_ms=term_ms), []
+    if is_censored:
+        world.nodes[0].ledger.propose = lambda context: None  # type: ignore[method-assign]
     world.drops = lambda sender, receiver, message: bool(
         isinstance(message, Transactions) and copies.append((sender, receiver))
     )
     world.submit(b"one", 2)
-    world.run(2_000)
-    assert sorted(copies) == [(2, 0), (2, 1), (2, 3)]
+    world.run(200 if is_censored else 2_000)
+    assert sorted(copies) == [(2, receiver) for receiver in receivers]
+
+
+def test_a_caller_that_waits_for_each_block_does_not_wait_for_the_pace_of_the_batches():
+    world, waits = ChainWorld((1, 1, 1, 1), "pbft", Profile(link_us=(1_000, 0), sync_us=(0, 0), apply_us=(0, 0))), []
+    world.use_mempools()
+    world.start()
+    world.run(500)
+    for transaction in (b"one", b"two", b"three"):
+        began = world.now_ms
+        world.submit(transaction, 2)
+        world.expect("its block", lambda: height_of(world, 2, transaction) > 0)
+        waits.append(world.now_ms - began)
+    assert max(waits) <= waits[0] + 1 < 20
 
 
 @pytest.mark.parametrize("prefix", [b"valid", INVALID])

@@ -1,8 +1,8 @@
 """Pass the pool's transactions on towards the validators.
 
 A node without power sends them to the validators among its peers, and to some others. A validator sends them to the
-other validators, unless they have come from one. Each batch has a fair share from every source, so a flood delays no
-other source's transactions.
+leader, unless they have come from a validator. The other validators get them too as soon as one has waited for a while,
+or the leader's term is over. Each batch has a fair share from every source, so a flood delays no other source.
 """
 
 from bisect import bisect_right
@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from operator import attrgetter
 
+from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.events import Send
@@ -19,6 +20,9 @@ from bftkit.chain.protocol.messages import BATCH_BYTES, CODEC, MAX_TRANSACTIONS,
 
 PACE_DIVISOR = 50
 """How long transactions are collected between two batches, as a fraction (1/N) of the leader timeout."""
+
+SPREAD_DIVISOR = 8
+"""How long only the leader gets the transactions, as a fraction (1/N) of the leader timeout."""
 
 MAX_RELAYED = 128
 """Maximum number of transactions from one peer in a batch. The next batch waits for their checks."""
@@ -120,15 +124,25 @@ class Gossip:
         if (link := self._links.get(peer)) and link.sent and link.sent[0] == number:
             link.cursors, link.sent, link.patience_ms = link.sent[1], None, 2 * (self._context.now - link.sent_at)
 
-    def send(self) -> None:
+    def _only_receiver(self, proposals: Proposals | None) -> bytes | None:
+        """Return the leader while it keeps up. The others then get the transactions only once, in its blocks."""
+        context, oldest = self._context, next(iter(self._pool.entries.values()))
+        if proposals is None or proposals.is_term_over():
+            return None
+        is_late = context.has_come(oldest.admitted_at + context.timeout_ms // SPREAD_DIVISOR)
+        return None if is_late else proposals.ordering.leader
+
+    def send(self, proposals: Proposals | None) -> None:
         """Send a batch to each peer that waits for one."""
         context, pool = self._context, self._pool
         if not pool.entries:
+            self._next_batch = context.now  # a caller that has waited for its block has kept the pace
             return
+        only = self._only_receiver(proposals)
         idle = [
             (peer, link)
             for peer, link in self._links.items()
-            if not link.sent and (link.again or link.complete < pool.arrivals)
+            if not link.sent and (link.again or (link.complete < pool.arrivals and only in (None, peer)))
         ]
         if not idle or not context.has_come(self._next_batch):
             return
