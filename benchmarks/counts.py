@@ -32,7 +32,7 @@ from bftkit.chain.runtime.driver import Caller, WorkerThread
 
 SAVED = Path(__file__).with_suffix(".json")
 ENGINES = {
-    "Raft, majority": {"engine": "raft", "majority_engines": ("raft",)},
+    "Raft, majority of 3": {"engine": "raft", "majority_engines": ("raft",)},
     "Raft": {"engine": "raft"},
     "PBFT": {"engine": "pbft"},
     "HotStuff": {"engine": "hotstuff"},
@@ -141,11 +141,12 @@ class Finalizing(Application):
 
 async def _run(directory, rules, counts, transactions, is_deferred):
     term_ms = 0 if is_deferred else 3_600_000  # as on an ABCI chain, or one leader throughout
-    genesis = Genesis("counts", {key.public_key: 1 for key in KEYS}, term_ms=term_ms, **rules)
-    pools = [Mempool(len, split=bytes.splitlines) if transactions else None for _ in KEYS]
-    applications, validators = [Finalizing() if is_deferred else Application() for _ in KEYS], []
+    keys = KEYS[: 3 if "majority_engines" in rules else 4]
+    genesis = Genesis("counts", {key.public_key: 1 for key in keys}, term_ms=term_ms, **rules)
+    pools = [Mempool(len, split=bytes.splitlines) if transactions else None for _ in keys]
+    applications, validators = [Finalizing() if is_deferred else Application() for _ in keys], []
     async with AsyncExitStack() as stack:
-        for node, (key, pool, application) in enumerate(zip(KEYS, pools, applications, strict=True)):
+        for node, (key, pool, application) in enumerate(zip(keys, pools, applications, strict=True)):
             seeds = [each.address for each in validators]
             config = ValidatorConfig(genesis, Path(directory, str(node)), listen="127.0.0.1:0", seeds=seeds, workers=0)
             adapted = DeferredExecution(application) if is_deferred else application
@@ -159,7 +160,7 @@ async def _run(directory, rules, counts, transactions, is_deferred):
 
         if transactions:
             leader = (await validators[0].block(await submit(0, -1)))[0].proposer
-            follower = next(node for node, key in enumerate(KEYS) if key.public_key != leader)
+            follower = next(node for node, key in enumerate(keys) if key.public_key != leader)
         else:
             for application, validator in zip(applications, validators, strict=True):
                 application.is_busy = True
@@ -182,7 +183,7 @@ def measure(engine: str, transactions: int = 0, *, is_deferred: bool = False) ->
 
 
 def counts_of(engine: str) -> dict[str, dict[str, float]]:
-    """Return an engine's counts for each load, summed over the four validators."""
+    """Return an engine's counts for each load, summed over the validators."""
     half, full = measure(engine, FULL // 2), measure(engine, FULL)
     further = {row: max(0, full[row] - half.get(row, 0)) / (FULL // 2) for row in full}
     loads = {"small block": measure(engine), "lone transaction": measure(engine, 1)}
@@ -199,10 +200,10 @@ def main() -> None:
     parser.add_argument("--write", action="store_true")
     is_writing, counts = parser.parse_args().write, {engine: counts_of(engine) for engine in ENGINES}
     for load in counts["PBFT"]:
-        print(f"\n{load:28}" + "".join(f"{engine:>16}" for engine in ENGINES))
+        print(f"\n{load:28}" + "".join(f"{engine:>20}" for engine in ENGINES))
         for row in dict.fromkeys(row for each in counts.values() for row in each[load]):
             if any(values := [each[load].get(row, 0) for each in counts.values()]):
-                print(f"{'' if row in ROWS else '  '}{row}".ljust(28) + "".join(f"{value:16g}" for value in values))
+                print(f"{'' if row in ROWS else '  '}{row}".ljust(28) + "".join(f"{value:20g}" for value in values))
     if is_writing:
         kept = {e: {load: {row: each[row] for row in ROWS} for load, each in counts[e].items()} for e in ENGINES}
         SAVED.write_text(json.dumps(kept, indent=1) + "\n", encoding="utf-8")

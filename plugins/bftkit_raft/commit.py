@@ -1,6 +1,6 @@
 """The commit rule (Raft §3.5, §3.6.2)."""
 
-from bftkit.core.ids import canonical
+from bftkit.core.ids import MemberIndex, canonical
 from bftkit.core.log import Commit, CommitProof
 from bftkit.core.outputs import EngineOutput
 from bftkit_raft.messages import CommitTerms
@@ -16,9 +16,17 @@ def commit_by_counting(state: State, out: list[EngineOutput]) -> None:
         commit_through(state, reached, out)
 
 
+def is_quorum_with(state: State, peer: MemberIndex | None) -> bool:
+    """Return whether this member and one other are a quorum, as any two of three are."""
+    return peer is not None and state.context.quorum.is_quorum((state.own, peer))
+
+
 def learn_commit(state: State, out: list[EngineOutput]) -> None:
     """Advance a follower's commit index to the leader's, but not past the point where their logs match."""
     commit_through(state, min(state.leader_commit, state.matched), out)
+    # Not in the paper: the leader's copy is durable before it is sent, so a follower can count it and its own.
+    if is_quorum_with(state, state.leader) and state.log.holds(state.matched, state.term):
+        commit_through(state, state.matched, out)
 
 
 def commit_through(state: State, position: int, out: list[EngineOutput]) -> None:

@@ -7,7 +7,7 @@ from bftkit.core.ids import MemberIndex
 from bftkit.core.inputs import BlockOffered, OffersWithdrawn, Received
 from bftkit.core.log import BlockRef
 from bftkit.core.outputs import EngineOutput, Reject, Send
-from bftkit_raft.commit import commit_by_counting
+from bftkit_raft.commit import commit_by_counting, is_quorum_with
 from bftkit_raft.messages import MAX_ENTRIES, AppendAccepted, AppendEntries, AppendRejected, LogEntry
 from bftkit_raft.state import State
 
@@ -48,8 +48,9 @@ def replicate(state: State, out: list[EngineOutput]) -> None:
         state.inherited = None
     for peer in state.context.others:
         progress = state.progress[peer]
-        # Every member waits for each decision, so a new commit index does not wait for the next heartbeat.
-        if not progress.is_probing and (progress.next <= state.log.last or progress.commit_sent < state.commit):
+        # Every member waits for each decision, so a follower that cannot count it learns it before the next heartbeat.
+        lacks_commit = progress.commit_sent < state.commit and not is_quorum_with(state, peer)
+        if not progress.is_probing and (progress.next <= state.log.last or lacks_commit):
             out.append(append_entries_for(state, peer))
 
 

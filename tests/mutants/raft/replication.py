@@ -225,8 +225,22 @@ MUTANTS = (
         "raft: more is committed than matches",
         "A follower commits what the leader has committed, though its own log may differ there (Raft Fig. 3.1).",
         "bftkit_raft.commit:learn_commit",
-        rewriting("state.matched", "state.log.last"),
+        rewriting("leader_commit, state.matched", "leader_commit, state.log.last"),
         fails(test_follower.test_it_commits_what_is_the_leaders_and_no_more),
+    ),
+    Mutant(
+        "raft: a follower counts copies of an old entry",
+        "A follower commits an entry of an earlier term because it and the leader hold it (Raft Fig. 3.7).",
+        "bftkit_raft.commit:learn_commit",
+        rewriting(" and state.log.holds(state.matched, state.term)", ""),
+        fails(test_follower.test_one_of_three_commits_an_entry_of_the_leaders_term_when_it_has_recorded_it),
+    ),
+    Mutant(
+        "raft: two copies commit in any group",
+        "A follower commits an entry although it and the leader are no quorum.",
+        "bftkit_raft.commit:learn_commit",
+        rewriting("is_quorum_with(state, state.leader) and ", ""),
+        fails(test_follower.test_one_of_three_commits_an_entry_of_the_leaders_term_when_it_has_recorded_it),
     ),
     Mutant(
         "raft: pending entries are acknowledged",

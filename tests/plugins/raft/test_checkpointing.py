@@ -93,7 +93,7 @@ def test_a_shorter_log_continues_after_the_committed_entry():
 
 
 def test_a_log_that_contradicts_the_committed_entry_is_discarded():
-    lone = Lone()
+    lone = Lone(members=5)
     lone.append(0, 0, entry(1), entry(1, A), entry(1, B), entry(1, C))
     lone.caught_up(2, term=3)
     for each in (lone, lone.again()):

@@ -15,14 +15,14 @@ A, B, C = block("a"), block("b"), block("c")
 
 
 def test_the_acknowledgement_follows_the_record_of_the_entries():
-    lone = Lone()
+    lone = Lone(members=5)
     out = lone.hear(1, AppendEntries(1, 0, 0, (entry(1),), 0))
     assert out == [Persist(Appended(1, (entry(1),))), Send(1, AppendAccepted(1, 1))]
     assert log_of(lone.again()) == [1]
 
 
 def test_a_heartbeat_gets_a_reply_and_a_new_commit_index_does_not():
-    lone = Lone()
+    lone = Lone(members=5)
     lone.append(0, 0, entry(1, A))
     out = lone.hear(1, AppendEntries(1, 1, 1, (), 1))
     assert (commits(out), sent(out, AppendAccepted)) == ([1], [])
@@ -30,7 +30,7 @@ def test_a_heartbeat_gets_a_reply_and_a_new_commit_index_does_not():
 
 
 def test_entries_that_the_log_already_holds_are_acknowledged_to_a_new_leader():
-    lone = Lone()
+    lone = Lone(members=5)
     lone.append(0, 0, entry(1, A), entry(1, B))
     assert lone.hear(2, AppendEntries(2, 1, 1, (entry(1, B),), 0))[1:] == [Send(2, AppendAccepted(2, 2))]
 
@@ -45,7 +45,7 @@ def test_a_rejection_names_the_last_position_that_is_known_to_match(previous):
 
 
 def test_a_conflicting_entry_goes_with_all_that_follow_it():
-    lone = Lone()
+    lone = Lone(members=5)
     lone.append(0, 0, entry(1), entry(1, A), entry(1, B))
     lone.append(1, 1, entry(2, C), term=2, leader=2)
     assert log_of(lone) == [1, 2]
@@ -68,9 +68,18 @@ def test_no_message_deletes_a_committed_entry():
     assert log_of(lone) == [1, 1]
 
 
+def test_one_of_three_commits_an_entry_of_the_leaders_term_when_it_has_recorded_it():
+    lone = Lone()
+    assert commits(lone.append(0, 0, entry(1, A), term=2, leader=2)) == [], "Fig. 3.7: it may still be overwritten"
+    assert commits(lone.hear(2, AppendEntries(2, 1, 1, (entry(2, B),), 0))) == []
+    out = lone.validate(B)
+    assert (type(out[0]), commits(out)) == (Persist, [1, 2])
+    assert commits(Lone(members=4).append(0, 0, entry(1, A))) == []
+
+
 def test_it_commits_what_is_the_leaders_and_no_more():
     """ "set commitIndex = min(leaderCommit, index of last new entry)" """
-    lone = Lone()
+    lone = Lone(members=5)
     lone.append(0, 0, entry(1), entry(1, A), entry(1, B))
     out = lone.append(1, 1, term=2, commit=3, leader=2)
     assert commits(out) == [1], "positions 2 and 3 may not be the new leader's"
@@ -102,10 +111,10 @@ def test_entries_that_arrive_in_a_wrong_order_are_refused_and_come_again():
 def test_the_followers_of_the_figure_become_like_their_leader(terms):
     """Raft paper Fig. 7, dissertation Fig. 3.6: missing entries, extra entries, or both, over several terms."""
     theirs = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
-    leader, follower = Lone(0, interval=16), Lone(1, interval=16)
+    leader, follower = Lone(0, members=5, interval=16), Lone(1, members=5, interval=16)
     leader.append(0, 0, *map(entry, theirs), term=7, leader=2)
     follower.append(0, 0, *map(entry, terms), term=7, leader=2)
-    outputs = leader.win()
+    outputs = leader.win(voters=(1, 2))
     assert leader.state.term == 8
     talk(leader, follower, outputs)
     assert len(sent(follower.outputs, AppendRejected)) <= 1
@@ -149,7 +158,7 @@ def test_pending_entries_can_be_continued_and_repeated():
 
 
 def test_a_conflicting_entry_is_deleted_before_its_replacement_is_validated():
-    lone = Lone()
+    lone = Lone(members=5)
     lone.append(0, 0, entry(1), entry(1, A))
     lone.hear(2, AppendEntries(2, 1, 1, (entry(2, B),), 0))
     assert log_of(lone) == log_of(lone.again()) == [1]
@@ -165,7 +174,7 @@ def test_an_entry_is_acknowledged_once():
 
 def test_the_tail_of_an_earlier_leader_is_not_taken_for_the_pending_entries():
     """Each of the leader's messages follows a pending entry, and none follows the log: nothing may be acknowledged."""
-    lone = Lone()
+    lone = Lone(members=5)
     lone.append(0, 0, entry(1), entry(1), entry(1), entry(1))
     out = lone.hear(2, AppendEntries(2, 0, 0, (entry(2, A), entry(2)), 0))
     out += lone.hear(2, AppendEntries(2, 2, 2, (entry(2, B),), 0, heartbeat=True))

@@ -106,10 +106,10 @@ def test_withdrawn_offers_are_not_appended():
 
 
 def test_a_new_leader_begins_its_term_after_a_full_window():
-    lone = Lone(interval=2)
+    lone = Lone(members=5, interval=2)
     lone.append(0, 0, *(entry(1, each) for each in blocks(6)))
-    lone.win()
-    assert commits(lone.accept(7)) == [1, 2, 3, 4, 5, 6, 7]
+    lone.win(voters=(1, 2))
+    assert commits(lone.accept(7, by=(1, 2))) == [1, 2, 3, 4, 5, 6, 7]
 
 
 def test_overwritten_blocks_are_not_appended_again():
@@ -121,11 +121,11 @@ def test_overwritten_blocks_are_not_appended_again():
 
 
 def test_a_new_leader_appends_no_offer_until_its_host_knows_the_inherited_blocks():
-    lone = Lone()
+    lone = Lone(members=5)
     lone.append(0, 0, entry(1, A))
-    lone.win()
+    lone.win(voters=(1, 2))
     assert not sent(lone.offer(B), AppendEntries)
-    assert commits(lone.accept(2)) == [1, 2]
+    assert commits(lone.accept(2, by=(1, 2))) == [1, 2]
     lone.step(OffersWithdrawn(lone.now))
     lone.offer(C)
     assert lone.state.log.entries == [entry(1, A), entry(2), entry(2, C)]
@@ -205,17 +205,19 @@ def test_a_long_log_is_sent_in_several_messages():
     assert follower.state.log == leader.state.log
 
 
-def commit_indices(out: list) -> dict[int, list[int]]:
-    """The commit indices that each follower is sent."""
-    return {peer: [one.commit for one in sent_to(out, peer, AppendEntries)] for peer in (1, 2)}
-
-
 def test_all_followers_get_a_new_commit_index_at_once_also_with_entries_in_flight():
-    lone = leading()
+    lone = Lone(members=4, first=0)
     lone.offer(A)
     lone.offer(B)
-    assert commit_indices(lone.accept(2, by=(1,))) == {1: [2], 2: [2]}
-    assert sent(lone.accept(2, by=(2,)), AppendEntries) == [], "once"
+    assert [each.commit for each in sent(lone.accept(1, by=(1, 2)), AppendEntries)] == [1, 1, 1]
+    assert sent(lone.accept(1, by=(3,)), AppendEntries) == [], "once"
+
+
+def test_a_follower_that_is_a_quorum_with_the_leader_is_not_told_of_a_commit():
+    lone = Lone(first=0)
+    lone.offer(A)
+    out = lone.accept(1)
+    assert (commits(out), sent(out, AppendEntries)) == ([1], [])
 
 
 @pytest.mark.parametrize("last", [4, 5], ids=["idle", "with an entry after the checkpoint"])

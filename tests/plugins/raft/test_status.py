@@ -31,7 +31,7 @@ def test_a_leader_names_the_members_that_have_not_acknowledged():
 
 
 def test_a_follower_names_what_it_lacks():
-    lone = Lone()
+    lone = Lone(members=5)
     lone.hear(1, AppendEntries(1, 0, 0, (entry(1), entry(1, A)), 0))
     assert lone.engine.status() == EngineStatus("the validation of the block at position 2")
     lone.validate(A)
