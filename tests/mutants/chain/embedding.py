@@ -19,7 +19,7 @@ MUTANTS = mutants_of("embedding", "bftkit.chain", {
     ],
     "deferred": [
         ("a waiting result gets a block", "DeferredExecution._propose", "context.needs_block(self._last)", "False",
-         deferred.test_one_empty_block_certifies_a_result_and_then_the_chain_is_idle, deferred.Finalizing),
+         _WAITS),
         ("an executed block is pending for validate", "DeferredExecution._validate", "*self._open, *pending",
          "*pending,", _PENDING, "pbft"),
         ("an executed block is pending for propose", "DeferredExecution._propose", "self._open + ", "",
