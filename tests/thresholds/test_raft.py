@@ -1,7 +1,7 @@
 """The thresholds of Raft, at their boundaries. Member 0 is under test."""
 
 from tests.plugins.raft.lone import Lone, commits, entry
-from tests.thresholds.boundary import CRASH_POWERS, needs_majority
+from tests.thresholds.boundary import CRASH_POWERS, holds, needs_majority
 
 
 def leader() -> Lone:
@@ -31,6 +31,11 @@ def test_a_new_leader_keeps_an_entry(members):
 @needs_majority
 def test_a_leader_commits(members):
     return commits(leader().accept(1, by=members[1:]))
+
+
+@holds(for_=3, not_for=1)
+def test_a_follower_commits(leader):
+    return commits(Lone(0, 4, powers=(2, 2, 1, 3), first=leader).append(0, 0, entry(1), leader=leader))
 
 
 @needs_majority

@@ -38,10 +38,10 @@ def test_a_block_under_a_false_parent_halts_no_validator(engine):
     world.expect_blocks(5, within_ms=6_000)
 
 
-@pytest.mark.parametrize("validators", [3, 4], ids=["majority", "two thirds"])
+@pytest.mark.parametrize("validators", [5, 4], ids=["majority", "two thirds"])
 def test_a_raft_leader_that_inherits_a_block_and_crashes_leaves_no_entry_that_halts_the_chain(validators):
     """Slow followers would acknowledge the descendants of a rival as void, and could not show that to the others."""
-    world = ChainWorld((1,) * validators, "raft", EXACT, majority_engines=["raft"] * (validators == 3), depth=4)
+    world = ChainWorld((1,) * validators, "raft", EXACT, majority_engines=["raft"] * (validators == 5), depth=4)
     world.start()
     world.run(600)
     first, rest = world.nodes[leader_of(world)], others(world)

@@ -138,7 +138,7 @@ MUTANTS = (
         "A new Raft leader first commits the blocks that it inherits.",
         "bftkit_raft.election:become_leader",
         rewriting("if entry.block)", "if False)"),
-        fails(blocks.test_a_raft_leader_that_inherits_a_block_and_crashes_leaves_no_entry_that_halts_the_chain, 3),
+        fails(blocks.test_a_raft_leader_that_inherits_a_block_and_crashes_leaves_no_entry_that_halts_the_chain, 5),
     ),
     Mutant(
         "progress: a view that no quorum has reached is not timed",

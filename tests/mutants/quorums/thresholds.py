@@ -130,6 +130,7 @@ THRESHOLDS = [
     ),
     Threshold("bftkit_raft.commit:commit_by_counting", "{state.context.quorum}.reached_by_quorum",
               raft.test_a_leader_commits),
+    Threshold("bftkit_raft.commit:is_quorum_with", "{state.context.quorum}.is_quorum", raft.test_a_follower_commits),
 
     *_in(
         "bftkit_pbft.normal_case",
