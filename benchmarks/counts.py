@@ -1,7 +1,7 @@
 """Count what a block costs four real validators, with their files and TLS connections, whatever the machine's speed.
 
     python -m benchmarks.counts            prints the tables, and the messages by kind
-    python -m benchmarks.counts --write    updates benchmarks/counts.json, which a test holds
+    python -m benchmarks.counts --write    updates the table in the page on costs, which a test holds
 
 The validators share one event loop, whose clock is virtual. They move in lock step: a thread's jobs end when nothing
 else can run, and sockets are read when no job is left. Each such round takes a millisecond.
@@ -9,8 +9,8 @@ else can run, and sockets are read when no job is left. Each such round takes a 
 
 import argparse
 import asyncio  # noqa: TID251 - anyio has no way to control the selector
-import json
 import os
+import re
 import selectors
 import socket
 import sys
@@ -30,7 +30,8 @@ from bftkit.chain.network.tls_stream import MESSAGE, TlsStream
 from bftkit.chain.protocol.messages import Message
 from bftkit.chain.runtime.driver import Caller, WorkerThread
 
-SAVED = Path(__file__).with_suffix(".json")
+PAGE = Path(__file__).parent.parent / "docs/explanation/what-limits-throughput.md"
+TABLE = re.compile(r"(?<=<!-- benchmarks.counts -->\n\n)(?:\|.*\n)+")
 ENGINES = {
     "Raft, majority of 3": {"engine": "raft", "majority_engines": ("raft",)},
     "Raft": {"engine": "raft"},
@@ -38,6 +39,14 @@ ENGINES = {
     "HotStuff": {"engine": "hotstuff"},
 }
 ROWS = ("syncs", "signatures made", "signatures verified", "messages", "socket writes", "application calls")
+LEAST = {
+    "Raft, majority of 3": (8, 4, 5, 10, 10, 10),
+    "Raft": (12, 5, 11, 21, 21, 13),
+    "PBFT": (16, 13, 27, 36, 36, 13),
+    "HotStuff": (16, 13, 27, 27, 27, 13),
+}
+"""For each row, the least that a small block needs. The page derives these."""
+
 KEYS = [SigningKey(bytes([number]) * 32) for number in range(4)]
 KINDS = {kind.__struct_config__.tag: kind.__name__ for kind in get_args(Message)}
 BLOCKS, FULL = 16, 200
@@ -191,8 +200,11 @@ def counts_of(engine: str) -> dict[str, dict[str, float]]:
     return {load: {row: round(each.get(row, 0), 1) for row in (*ROWS, *sorted(each))} for load, each in loads.items()}
 
 
-def saved() -> dict[str, dict[str, dict[str, float]]]:
-    return json.loads(SAVED.read_text(encoding="utf-8"))
+def rows_of(engine: str, counts: dict[str, dict[str, float]]) -> list[str]:
+    """Return an engine's lines in the page's table."""
+    rows = [(load, [each[row] for row in ROWS]) for load, each in counts.items()]
+    rows.insert(1, ("*the least for a block*", LEAST[engine]))
+    return [f"| {engine} | {load} | {' | '.join(f'{value:g}' for value in values)} |\n" for load, values in rows]
 
 
 def main() -> None:
@@ -205,8 +217,9 @@ def main() -> None:
             if any(values := [each[load].get(row, 0) for each in counts.values()]):
                 print(f"{'' if row in ROWS else '  '}{row}".ljust(28) + "".join(f"{value:20g}" for value in values))
     if is_writing:
-        kept = {e: {load: {row: each[row] for row in ROWS} for load, each in counts[e].items()} for e in ENGINES}
-        SAVED.write_text(json.dumps(kept, indent=1) + "\n", encoding="utf-8")
+        head = f"| engine | for each | {' | '.join(ROWS)} |\n| --- | --- |{' --: |' * len(ROWS)}\n"
+        table = head + "".join(row for engine in ENGINES for row in rows_of(engine, counts[engine]))
+        PAGE.write_text(TABLE.sub(table, PAGE.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 if __name__ == "__main__":

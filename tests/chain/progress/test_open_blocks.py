@@ -58,7 +58,9 @@ def test_a_raft_leader_that_inherits_a_block_and_crashes_leaves_no_entry_that_ha
     for node in followers:
         node.call_us["validate"] = 30_000
     world.expect("three further entries", lambda: all(entries(node) >= 4 for node in followers))
-    next(node for node in rest if node not in followers).crash()
+    for node in rest:
+        if node not in followers[:2]:  # every quorum then needs the first leader, which lacks the entries
+            node.crash()
     first.start()
     world.expect_blocks(5, within_ms=20_000)
 
