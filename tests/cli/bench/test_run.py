@@ -162,12 +162,12 @@ def test_a_crowded_machine_gets_longer_timeouts_and_a_note(measured, monkeypatch
     assert "with 16 or more members, cores were scarce" in capsys.readouterr().out
 
 
-def test_replies_that_take_longer_than_the_measurement_are_reported(measured, monkeypatch, capsys):
+def test_a_measurement_without_any_reply_is_reported(measured, monkeypatch, capsys):
     assert run(["bench", "run"]) == FINE
-    assert "took longer" not in capsys.readouterr().out
-    monkeypatch.setitem(MEASURED, "latency_ms", {"p50": 10_001.0, "p99": 10_002.0, "p999": None})
+    assert "no reply arrived" not in capsys.readouterr().out
+    monkeypatch.setitem(MEASURED, "throughput_tx_s", 0.0)
     assert run(["bench", "run"]) == FINE
-    assert "pbft: replies took longer" in capsys.readouterr().out
+    assert "no reply arrived during the measurement" in capsys.readouterr().out
 
 
 def test_how_many_payloads_a_call_has_is_the_callers_choice(monkeypatch, capsys):
