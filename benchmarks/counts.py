@@ -17,15 +17,25 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from pathlib import Path
-from typing import get_args
+from typing import Any, get_args
 from unittest.mock import patch
 
 import anyio
 
 from bftkit import SigningKey, signatures
-from bftkit.chain import DeferredExecution, Executed, Genesis, Mempool, Validator, ValidatorConfig
+from bftkit.chain import (
+    Block,
+    DeferredExecution,
+    Executed,
+    Genesis,
+    Mempool,
+    ProposalContext,
+    Validator,
+    ValidatorConfig,
+)
 from bftkit.chain.network.tls_stream import MESSAGE, TlsStream
 from bftkit.chain.protocol.messages import Message
 from bftkit.chain.runtime.driver import Caller, WorkerThread
@@ -58,9 +68,10 @@ class LockStep(selectors.DefaultSelector):
 
     def __init__(self) -> None:
         super().__init__()
-        self.ms, self.jobs = 1_000_000, []
+        self.ms = 1_000_000
+        self.jobs: list[tuple[Callable[[], object], Callable[..., None]]] = []
 
-    def select(self, timeout=None):
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout == 0:
             return []
         if jobs := self.jobs:
@@ -73,25 +84,25 @@ class LockStep(selectors.DefaultSelector):
 
 
 @contextmanager
-def instrumented(steps: LockStep, counts: Counter):
+def instrumented(steps: LockStep, counts: Counter[str]) -> Iterator[None]:
     """Replace the clocks and the threads, and count at the borders to the kernel and to libsodium."""
 
-    def count(owner, name, rows, *, skip=False):
+    def count(owner: object, name: str, rows: str | Callable[..., list[str]], *, skip: bool = False) -> None:
         original = getattr(owner, name)
 
-        def counted(*arguments):
+        def counted(*arguments: object) -> object:
             counts.update(rows(*arguments) if callable(rows) else [rows])
             return None if skip else original(*arguments)
 
         stack.enter_context(patch.object(owner, name, counted))
 
-    def frames(_stream, kind, *payloads):
+    def frames(_stream: TlsStream, kind: int, *payloads: bytes) -> list[str]:
         return [row for data in payloads if kind == MESSAGE for row in ("messages", f"message {KINDS[data[1]]}")]
 
-    async def run_here(function, *arguments, **_):
+    async def run_here(function: Callable[..., object], *arguments: object, **_: object) -> object:
         return function(*arguments)
 
-    def stopped(thread):
+    def stopped(thread: WorkerThread) -> Any:
         return vars(thread).setdefault("stopped", anyio.Event())
 
     clocks = {"monotonic": lambda: steps.ms / 1_000, "monotonic_ns": lambda: steps.ms * 1_000_000}
@@ -101,8 +112,9 @@ def instrumented(steps: LockStep, counts: Counter):
         for name, clock in clocks.items():
             for module in [each for each in (*modules, time) if vars(each).get(name) is getattr(time, name)]:
                 stack.enter_context(patch.object(module, name, clock))
-        threads = {"submit": lambda _, *job: steps.jobs.append(job), "run": lambda thread: stopped(thread).wait()}
-        stack.enter_context(patch.multiple(WorkerThread, stop=lambda thread: stopped(thread).set(), **threads))
+        stack.enter_context(patch.object(WorkerThread, "submit", lambda _, *job: steps.jobs.append(job)))
+        stack.enter_context(patch.object(WorkerThread, "run", lambda thread: stopped(thread).wait()))
+        stack.enter_context(patch.object(WorkerThread, "stop", lambda thread: stopped(thread).set()))
         stack.enter_context(patch.object(anyio.to_thread, "run_sync", run_here))
         count(os, "fsync", "syncs", skip=True)
         count(os, "fdatasync", "syncs", skip=True)
@@ -119,19 +131,19 @@ class Application:
 
     is_busy = False
 
-    async def tip(self):
+    async def tip(self) -> int | Executed:
         return 0
 
-    async def propose(self, context):
+    async def propose(self, context: ProposalContext) -> bytes | None:
         return b"small" if self.is_busy else b"\n".join(context.transactions) or None
 
-    async def validate(self, block, pending):
+    async def validate(self, block: Block, pending: Sequence[Block]) -> bool:
         return True
 
-    async def execute(self, block):
+    async def execute(self, block: Block) -> Executed:
         return Executed(block.height, block.header.payload_hash)
 
-    async def commit(self, block, certificate):
+    async def commit(self, block: Block, certificate: object) -> None:
         pass
 
 
@@ -140,23 +152,26 @@ class Finalizing(Application):
 
     last = Executed(0)
 
-    async def tip(self):
+    async def tip(self) -> Executed:
         return self.last
 
-    async def finalize(self, block, certificate):
+    async def finalize(self, block: Block, certificate: object) -> Executed:
         self.last = Executed(block.height, block.header.payload_hash if block.payload else self.last.app_hash)
         return self.last
 
 
-async def _run(directory, rules, counts, transactions, is_deferred):
+async def _run(
+    directory: str, rules: Any, counts: Counter[str], transactions: int, is_deferred: bool
+) -> dict[str, float]:
     term_ms = 0 if is_deferred else 3_600_000  # as on an ABCI chain, or one leader throughout
     keys = KEYS[: 3 if "majority_engines" in rules else 4]
     genesis = Genesis("counts", {key.public_key: 1 for key in keys}, term_ms=term_ms, **rules)
-    pools = [Mempool(len, split=bytes.splitlines) if transactions else None for _ in keys]
-    applications, validators = [Finalizing() if is_deferred else Application() for _ in keys], []
+    pools: list[Any] = [Mempool(len, split=bytes.splitlines) if transactions else None for _ in keys]
+    applications: list[Any] = [Finalizing() if is_deferred else Application() for _ in keys]
+    validators: list[Validator] = []
     async with AsyncExitStack() as stack:
         for node, (key, pool, application) in enumerate(zip(keys, pools, applications, strict=True)):
-            seeds = [each.address for each in validators]
+            seeds = [str(each.address) for each in validators]
             config = ValidatorConfig(genesis, Path(directory, str(node)), listen="127.0.0.1:0", seeds=seeds, workers=0)
             adapted = DeferredExecution(application) if is_deferred else application
             validator = Validator(config, key, adapted, mempool=pool, clock=lambda: 1.8e9 + time.monotonic())
@@ -165,8 +180,9 @@ async def _run(directory, rules, counts, transactions, is_deferred):
 
         async def submit(node: int, number: int) -> int:
             receipts = [await pools[node].submit(b"%d %d" % (number, each)) for each in range(transactions)]
-            return max([await each.finalized() for each in receipts])
+            return int(max([await each.finalized() for each in receipts]))
 
+        follower = 0
         if transactions:
             leader = (await validators[0].block(await submit(0, -1)))[0].proposer
             follower = next(node for node, key in enumerate(keys) if key.public_key != leader)
@@ -185,7 +201,7 @@ def measure(engine: str, transactions: int = 0, *, is_deferred: bool = False) ->
     """Return the mean counts of a block. Its transactions are submitted to one follower, after the previous block."""
     import bftkit.chain.network.tls  # noqa: F401 - it has clocks to replace
 
-    steps, counts = LockStep(), Counter()
+    steps, counts = LockStep(), Counter[str]()
     with tempfile.TemporaryDirectory() as directory, instrumented(steps, counts):
         options = {"loop_factory": lambda: asyncio.SelectorEventLoop(steps)}
         return anyio.run(_run, directory, ENGINES[engine], counts, transactions, is_deferred, backend_options=options)
@@ -203,7 +219,7 @@ def counts_of(engine: str) -> dict[str, dict[str, float]]:
 def rows_of(engine: str, counts: dict[str, dict[str, float]]) -> list[str]:
     """Return an engine's lines in the page's table."""
     rows = [(load, [each[row] for row in ROWS]) for load, each in counts.items()]
-    rows.insert(1, ("*the least for a block*", LEAST[engine]))
+    rows.insert(1, ("*the least for a block*", [*LEAST[engine]]))
     return [f"| {engine} | {load} | {' | '.join(f'{value:g}' for value in values)} |\n" for load, values in rows]
 
 
