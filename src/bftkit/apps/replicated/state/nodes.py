@@ -53,6 +53,8 @@ MAX_NODE_BYTES = MAX_CHILDREN * (MAX_KEY_BYTES + 64)
 
 CACHE_BYTES = 48 << 20
 """Approximate memory limit for decoded nodes."""
+KEPT_ROOTS = 4
+"""Between `execute` and `commit`, a node switches between two versions of two trees."""
 
 HEADER = Struct(">BHII")
 SLOT = Struct(">32sQ")
@@ -199,6 +201,15 @@ class NodeStore:
         """Stored subtrees of which the current state no longer uses any node."""
         self._cache: OrderedDict[int, Node] = OrderedDict()
         self._cached_bytes = 0
+        self._roots: dict[Ref, Node] = {}
+        """The roots that were used last, oldest first. No tree changes one of these objects."""
+
+    def root(self, ref: Ref, node: Node | None = None) -> Node:
+        """Return the root of a tree, and keep it in memory. It is read only if it is neither kept nor given."""
+        self._roots[ref] = node = self._roots.pop(ref, None) or node or self.read(ref)
+        if len(self._roots) > KEPT_ROOTS:
+            del self._roots[next(iter(self._roots))]
+        return node
 
     def read(self, ref: Ref) -> Node:
         """Read a node, bypassing the cache."""

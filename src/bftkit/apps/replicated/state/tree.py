@@ -64,7 +64,7 @@ class Tree:
         self._nodes = nodes
         self._ref = ref
         self._token, self._is_fork = object(), root is not None
-        self._root = root or (nodes.read(ref) if ref.size else Node(0, [], bytearray(), []))
+        self._root = root or (nodes.root(ref) if ref.size else Node(0, [], bytearray(), []))
         self._replaced: list[int] = []
         self._detached: list[Ref] = []
         self._recent: dict[bytes, bytes] = {}
@@ -241,7 +241,7 @@ class Tree:
 
     def _own_root(self) -> Node:
         if self._root.owner is not self._token:
-            self._root = self._writable(self._root)
+            self._root = self._writable(self._root, is_shared=True)
             if self._ref.size:
                 self._replaced.append(self._ref.number)
         return self._root
@@ -252,12 +252,12 @@ class Tree:
         if node.owner is not self._token:
             if node.owner is None:
                 self._replaced.append(parent.values[place])
-            node = parent.values[place] = self._writable(node)
+            node = parent.values[place] = self._writable(node, is_shared=self._is_fork)
         return node
 
-    def _writable(self, node: Node) -> Node:
+    def _writable(self, node: Node, *, is_shared: bool) -> Node:
         """Return a version of a node that this tree may change."""
-        if self._is_fork:
+        if is_shared:
             node = Node(node.level, node.keys.copy(), node.slots.copy(), node.values.copy())
         # The stored blob preserves the old version. Without its digest, the decoded node is never found in the cache.
         node.owner, node.digest, node.weight = self._token, ZERO_DIGEST, node.weight or _weight(node)
@@ -321,6 +321,8 @@ class Tree:
                 nodes.detach(ref)
             self._ref = self._hash(root) if root.keys else EMPTY
             root.owner, self._replaced, self._detached = None, [], []
+        if self._ref.size:
+            nodes.root(self._ref, root)
         return self._ref
 
     def _hash(self, node: Node) -> Ref:
