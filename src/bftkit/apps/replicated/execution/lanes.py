@@ -19,7 +19,7 @@ deleted. The row `forgotten` therefore keeps the expiries of the last deleted pe
 from collections.abc import Callable
 from enum import Enum, auto
 from hashlib import sha256
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -30,6 +30,9 @@ from bftkit.apps.replicated.execution.results import Result
 from bftkit.apps.replicated.state.rows import Rows
 from bftkit.core.bounds import Digest, Number, Payload, Positive, WireStruct
 from bftkit.core.ids import canonical
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 PERIOD_MS: Final = 3_600_000
 """How far ahead of a block's time a call may expire, in milliseconds."""
@@ -116,7 +119,17 @@ def _prefix(period: int) -> bytes:
 
 def row_key(period: int, lane: bytes) -> bytes:
     """Return the key of a lane's row in one period."""
-    return _prefix(period) + b"l" + lane
+    return b"period %d/l%b" % (period, lane)
+
+
+class _Memo(dict[K, V]):
+    """Computes a missing value from its key."""
+
+    def __init__(self, compute: Callable[[K], V]) -> None:
+        self._compute = compute
+
+    def __missing__(self, key: K) -> V:
+        return self.setdefault(key, self._compute(key))
 
 
 class Lanes:
@@ -134,20 +147,24 @@ class Lanes:
         """What each share has used of this block."""
         self._long: dict[Caller, int] = {}
         """What each caller's long results count. Of its share's quota, one takes at most half of what is left."""
-        self._forgotten = self._spans(_FORGOTTEN)
-
-    def _spans(self, key: bytes) -> list[tuple[int, int]]:
-        return _decode_spans(data) if (data := self._rows.library.get(key)) else []
+        self._forgotten = _spans(rows, _FORGOTTEN)
+        # All calls of a block need the same few rows, so each is looked up once.
+        self._expiries: dict[int, list[tuple[int, int]]] = _Memo(lambda period: _spans(rows, _prefix(period) + b"e"))
+        """The row `e` of each period. A period without it has no rows."""
+        self._usage: dict[bytes, int] = _Memo(lambda key: int.from_bytes(rows.library.get(key) or b""))
+        self._usage_keys: dict[tuple[int, str, Caller, bool], tuple[bytes, bytes]] = _Memo(lambda of: _usage_keys(*of))
 
     def begin(self, time_ms: int) -> None:
         """Start a block, and delete the periods in which no call that may still run can have its row."""
         before, self._period = self._period, time_ms // PERIOD_MS
         for period in (before - 1, before):
             if period < self._period - 1:
-                if spans := self._spans(_prefix(period) + b"e"):
+                if spans := self._expiries[period]:
                     self._forgotten = (self._forgotten + spans)[-FORGOTTEN_PERIODS:]
                     self._rows.library.put(_FORGOTTEN, canonical(self._forgotten))
                 self._rows.library.delete_prefix(_prefix(period))
+        self._expiries.clear()
+        self._usage.clear()
 
     def row(self, caller: Caller, call: Call) -> LaneRow | None:
         """Return the last call of a call's lane, if there is one."""
@@ -157,7 +174,8 @@ class Lanes:
     def _read(self, get: Callable[[bytes], bytes | None], caller: Caller, call: Call) -> list[bytes]:
         """Return a lane's rows. If the time has been set back, any may be the newest, even one of the next period."""
         lane, last = lane_id(caller, call.lane), self._period + (call.expires_ms // PERIOD_MS > self._period)
-        return [data for period in range(self._period - 1, last + 1) if (data := get(row_key(period, lane)))]
+        periods = range(self._period - 1, last + 1)
+        return [data for period in periods if self._expiries[period] and (data := get(row_key(period, lane)))]
 
     def _last_number(self, caller: Caller, call: Call) -> int:
         """Read only the number in a lane's row, or repeating a call with a long result would be expensive."""
@@ -173,8 +191,8 @@ class Lanes:
         if call.expires_ms > time_ms + PERIOD_MS:
             return Fate.EARLY
         # A caller may have as much as its share has left, so it takes at most half (Choudhury and Hahne, 1998).
-        stored = sum(map(self._bytes_of, _usage_keys(time_ms // PERIOD_MS, share, caller, call)))
-        if stored >= self._limits.max_lane_bytes:
+        of_share, of_caller = self._usage_keys[time_ms // PERIOD_MS, share, caller, is_built_in(call.command)]
+        if self._usage[of_share] + self._usage[of_caller] >= self._limits.max_lane_bytes:
             return Fate.OVER_QUOTA
         used = self._calls.get(share, 0) + self._long.get(caller, 0)
         return Fate.BLOCK_FULL if used >= self._limits.max_calls_per_block else Fate.RUNS
@@ -188,26 +206,29 @@ class Lanes:
         library, key = self._rows.library, row_key(self._period, lane_id(caller, call.lane))
         old, new = library.get(key), canonical(LaneRow(call.number, sha256(call.command).digest(), result))
         library.put(key, new)
-        second, spans = call.expires_ms // 1_000, self._spans(expiries := _prefix(self._period) + b"e")
+        second, spans = call.expires_ms // 1_000, self._expiries[self._period]
         low, high = spans[0] if spans else (second, second)
-        if (widened := [(min(low, second), max(high, second))]) != spans:
-            library.put(expiries, canonical(widened))
+        if not spans or not low <= second <= high:
+            spans[:] = [(min(low, second), max(high, second))]
+            library.put(_prefix(self._period) + b"e", canonical(spans))
         if further := len(new) // BYTES_PER_CALL + BUILT_IN_CALLS * is_built_in(call.command):
             self.count(share, min(further, max(0, self._limits.max_calls_per_block - self._calls.get(share, 0)) // 2))
             self._long[caller] = self._long.get(caller, 0) + further
         if growth := len(new) + (-len(old) if old else ROW_OVERHEAD_BYTES):
-            for usage in _usage_keys(self._period, share, caller, call):
+            for usage in self._usage_keys[self._period, share, caller, is_built_in(call.command)]:
                 # The old row may have counted towards the other kind of calls. That count then stays as it is.
-                library.put(usage, max(0, self._bytes_of(usage) + growth).to_bytes(8))
+                self._usage[usage] = size = max(0, self._usage[usage] + growth)
+                library.put(usage, size.to_bytes(8))
 
-    def _bytes_of(self, usage: bytes) -> int:
-        return int.from_bytes(self._rows.library.get(usage) or b"")
+
+def _spans(rows: Rows, key: bytes) -> list[tuple[int, int]]:
+    return _decode_spans(data) if (data := rows.library.get(key)) else []
 
 
 def _number_in(row: bytes) -> int:
     return row[1] if row[1] < _UINT_8 else int.from_bytes(row[2 : 2 + (1 << row[1] - _UINT_8)])
 
 
-def _usage_keys(period: int, share: str, caller: Caller, call: Call) -> tuple[bytes, bytes]:
-    prefix = _prefix(period) + b"b" * is_built_in(call.command)
+def _usage_keys(period: int, share: str, caller: Caller, built_in: bool) -> tuple[bytes, bytes]:
+    prefix = _prefix(period) + b"b" * built_in
     return prefix + b"s" + share.encode(), prefix + b"c" + lane_id(caller, "")
