@@ -308,10 +308,14 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         def look_up() -> tuple[list[Outcome], int]:
             return self._state.outcomes(transaction, self.now_ms()), self._state.committed.position.height
 
-        read = partial(_in_thread, look_up)
-        if transaction.key != self._call_key.public_key:  # a stranger's transaction may need a check
-            read = partial(self._readers.run, "\0" + self._state.committed.share_of(transaction), look_up)
-        outcomes, height = await _once_restored(read)
+        outcomes: list[Outcome]
+        if results := self._state.last_results.get(transaction):
+            outcomes, height = [*results], self._state.committed.position.height
+        elif transaction.key == self._call_key.public_key:
+            outcomes, height = await _once_restored(partial(_in_thread, look_up))
+        else:  # a stranger's transaction may need a check
+            reader = "\0" + self._state.committed.share_of(transaction)
+            outcomes, height = await _once_restored(partial(self._readers.run, reader, look_up))
         with suppress(NotReady):  # the results are final even if the validator stops now
             await self.validator.wait_for_height(height)  # so that its status and its blocks include the calls
         return outcomes

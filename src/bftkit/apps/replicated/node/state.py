@@ -71,6 +71,9 @@ BLOCKING_LIMIT_S: Final = 0.3
 LOOKUP_BYTES: Final = 16 << 20
 """The length of the results after which a node looks up no further call of the same transaction."""
 
+SHORT_RESULT_BYTES: Final = 1_024
+"""The length up to which a result stays in memory until the next block is committed."""
+
 SLOW_BLOCK_S: Final = 0.5
 """The time for one caller's commands in a block from which the caller is logged, in seconds."""
 
@@ -148,6 +151,8 @@ class Effects:
     """The pending change, if it has taken effect."""
     built_in: list[tuple[Caller, bytes]] = field(default_factory=list)
     """The calls of built-in commands that have succeeded."""
+    results: dict[Transaction, list[Result]] = field(default_factory=dict)
+    """The results of each transaction whose calls have all run, unless one of them is long."""
     events: EventBlock | None = None
     is_snapshot: bool = False
     """Whether the state after the block becomes a snapshot."""
@@ -187,6 +192,8 @@ class State:
         machine.report_large_fields(log.note_large_field)
         self._database: Database | None = None
         self._effects = Effects()
+        self.last_results: Mapping[Transaction, list[Result]] = {}
+        """The `Effects.results` of the last committed block. Any thread may read them without the lock."""
         self._is_wanted = False
         """Whether the validator is waiting for the lock of the rows."""
         self._store: StateStore | None = None
@@ -400,7 +407,7 @@ class State:
 
         def calls() -> Iterator[tuple[Caller, bytes]]:
             for index, transaction in enumerate(transactions):
-                share = parent.share_of(transaction)
+                share, short = parent.share_of(transaction), list[Result]()
                 is_applied = (
                     share == transaction.account or not transaction.account
                 )  # a new key signs from the next block
@@ -426,9 +433,13 @@ class State:
                         lanes.record(share, caller, call, results[-1])
                         if is_built_in(call.command) and isinstance(results[-1], bytes):
                             effects.built_in.append((caller, call.command))
+                        if not isinstance(results[-1], bytes) or len(results[-1]) <= SHORT_RESULT_BYTES:
+                            short.append(results[-1])
                         results[-1] = b""
                     seconds[caller], running[:] = seconds.get(caller, 0) + time.monotonic() - started, []
                 effects.unapplied += [] if is_applied else [index]
+                if len(short) == len(transaction.calls):
+                    effects.results[transaction] = short
 
         lanes.begin(block.time_ms)
         try:
@@ -512,6 +523,7 @@ class State:
                 position.height if effects.is_snapshot else None,
             )
             self.committed = self.executed
+            self.last_results = effects.results
         return effects
 
     def _show(self, state: Summary) -> None:
