@@ -532,6 +532,8 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         self._prover = Prover(validator)
         self._has_changed = anyio.Event()
         """Is set and replaced after each committed block that changes the state."""
+        self._has_duties = anyio.Event()
+        """Likewise, but only if the charter has changed, or there is a timer or garbage."""
         self._answers = WeakValueDictionary[bytes, _Answer]()
         """The watched queries, since then."""
         self._chain = chain = Chain(
@@ -590,9 +592,14 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                 self._answers.clear()
                 self._has_changed.set()
                 self._has_changed = anyio.Event()
-            seen = state
+            if seen is None or state.charter is not seen.charter or state.due_ms is not None or self._state.has_garbage:
+                self._has_duties.set()
+                self._has_duties = anyio.Event()
             # The validator reaches a snapshot's height before the state does, and the block after it is final.
-            height = max(self.validator.status().height, 0 if self._state.is_restoring else state.position.height)
+            height = 0 if self._state.is_restoring else state.position.height
+            if state is seen or self._state.is_restoring:  # a status is too expensive for every block
+                height = max(height, self.validator.status().height)
+            seen = state
             await self.validator.wait_for_height(height + 1)
 
     async def _stored_events(self, after: int) -> list[EventBlock]:
@@ -602,7 +609,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         """Admit the validators of a pending change as peers, and confirm the change if this node can run it."""
         lanes = LanePool()
         while True:
-            has_changed, charter = self._has_changed, self._state.committed.charter
+            has_duties, charter = self._has_duties, self._state.committed.charter
             following = charter.validators_after(charter.pending) if charter.pending else {}
             self.validator.expect_validators([key for key in following if key not in charter.validators])
             if (change := charter.pending) and key in charter.confirmers():
@@ -623,14 +630,14 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                     await anyio.sleep(TIMER_POLL_S[0])
                     continue
             while self._state.committed.charter is charter:
-                await has_changed.wait()
-                has_changed = self._has_changed
+                await has_duties.wait()
+                has_duties = self._has_duties
 
     async def _collect_garbage(self) -> None:
         """Free the space of a cleared table, also while the chain is idle."""
         while True:
             while not self._state.has_garbage:
-                await self._has_changed.wait()
+                await self._has_duties.wait()
             await _in_thread(self._state.collect)
             await anyio.sleep(GARBAGE_PAUSE_S)
 
@@ -641,13 +648,13 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         """
         shortest, longest = TIMER_POLL_S
         while True:
-            has_changed, now_ms, due_ms = self._has_changed, self.now_ms(), self._state.committed.due_ms
+            has_duties, now_ms, due_ms = self._has_duties, self.now_ms(), self._state.committed.due_ms
             if self._state.committed.is_due(now_ms):
                 self.validator.wake()
             with anyio.move_on_after(
                 None if due_ms is None else min(max((due_ms - now_ms) / 1_000, shortest), longest)
             ):
-                await has_changed.wait()
+                await has_duties.wait()
 
 
 _decode_call = msgspec.msgpack.Decoder(Call).decode
