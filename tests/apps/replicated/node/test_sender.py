@@ -82,6 +82,17 @@ async def test_a_call_is_signed_at_once_and_those_that_arrive_meanwhile_share_th
         assert (script.sent, script.outcomes) == ([[b"a"], [b"b", b"c"]], {b"a": b"A", b"b": b"B", b"c": b"C"})
 
 
+async def test_callers_that_were_answered_together_share_their_next_transaction():
+    async with scripted() as script:
+        for command in (b"a", b"b", b"c"):
+            await script.order(command)
+        await script.execute(0)
+        await script.execute(1)
+        await script.order(b"d")
+        await script.order(b"e")
+        assert script.sent[2:] == [[b"d", b"e"]]
+
+
 async def test_a_slow_block_holds_up_no_call_until_a_bounded_number_of_transactions_is_in_flight():
     async with scripted(0) as script:
         for number in range(MAX_FLIGHTS + 2):

@@ -1,8 +1,12 @@
 """Sign this node's calls, relay those of other keys, and find the results in the committed state.
 
-A node signs at once if its last transaction is final, and otherwise collects calls for a moment. When a transaction
-has left the mempool, for whatever reason, each call's lane shows what has become of it. A call that can still run is
-sent again. It keeps its lane and its number, so it runs at most once however many transactions carry it.
+Every node verifies, admits and gossips each transaction, so a node collects calls for a moment if it expects more:
+while one of its transactions is not final, and until as many have arrived as it has just answered. A lone caller never
+waits.
+
+When a transaction has left the mempool, for whatever reason, each call's lane shows what has become of it. A call that
+can still run is sent again. It keeps its lane and its number, so it runs at most once however many transactions carry
+it.
 """
 
 import logging
@@ -25,7 +29,7 @@ from bftkit.errors import NotReady, OutcomeUnknown, TransactionRejected
 from bftkit.signatures import SigningKey
 
 LINGER_S: Final = 0.005
-"""How long a node collects calls while one of its transactions is not final, in seconds."""
+"""How long a node collects calls for one transaction at most, in seconds."""
 
 RETRY_S: Final = 0.1
 """The pause after the mempool has dropped a transaction, or the key has failed, in seconds."""
@@ -81,7 +85,9 @@ class Sender:
         self._queue: dict[_Waiter, None] = {}
         """The waiters whose calls are in no transaction, in the order of their arrival."""
         self._flights, self._has_news, self._is_closed = 0, anyio.Event(), False
-        self._has_landed = anyio.Event()
+        self._has_batch = anyio.Event()
+        self._answered = 0
+        """The number of calls that have ended since the last signature. Their callers will probably call again."""
 
     async def order(self, call: Call, timeout: float, on_block: Callable[[int], None] | None = None) -> Result:
         """Send a call, and return its result once this node has committed it.
@@ -97,7 +103,7 @@ class Sender:
         try:
             if not self._is_closed:
                 self._waiters[waiter] = self._queue[waiter] = None
-                self._has_news.set()
+                self._notify()
                 with anyio.move_on_after(timeout):
                     await waiter.has_ended.wait()
         finally:
@@ -160,10 +166,10 @@ class Sender:
             while not self._queue or self._flights >= MAX_FLIGHTS:
                 self._has_news = anyio.Event()
                 await self._has_news.wait()
-            if self._flights and len(self._queue) < self._most_calls():
-                self._has_landed = anyio.Event()
+            if self._expects_more() and len(self._queue) < self._most_calls():
+                self._has_batch = anyio.Event()
                 with anyio.move_on_after(LINGER_S):
-                    await self._has_landed.wait()
+                    await self._has_batch.wait()
             if not (waiters := self._next_batch()):
                 continue
             transaction = Transaction(self._key.public_key, self._account, tuple(each.call for each in waiters))
@@ -184,8 +190,16 @@ class Sender:
             for waiter in waiters:
                 waiter.is_sent = True
                 self._queue.pop(waiter, None)
-            self._flights += 1
+            self._flights, self._answered = self._flights + 1, 0
             tasks.start_soon(self._fly, data, transaction, waiters)
+
+    def _expects_more(self) -> bool:
+        return self._flights > 0 or len(self._queue) < self._answered
+
+    def _notify(self) -> None:
+        self._has_news.set()
+        if not self._expects_more():
+            self._has_batch.set()
 
     async def _sign(self, transaction: Transaction) -> bytes:
         """Sign at once with a key in this process, and with any other in a thread that a stop does not wait for."""
@@ -214,13 +228,12 @@ class Sender:
                 if outcome is not None and type(outcome) is not OutcomeUnknown:  # which only a lookup's length causes
                     waiter.outcome = outcome
                     waiter.has_ended.set()
+                    self._answered += 1
             if again := [each for each in waiters if each.outcome is None]:
                 await anyio.sleep(RETRY_S)
                 self._queue |= dict.fromkeys(each for each in again if each in self._waiters)
         self._flights -= 1
-        self._has_news.set()
-        if not self._flights:
-            self._has_landed.set()
+        self._notify()
 
     def close(self) -> None:
         """End all calls, and refuse further ones."""
