@@ -3,11 +3,13 @@
 from bftkit.apps.replicated.execution.lanes import PERIOD_MS
 from tests.apps.replicated.node import (
     test_application as app,
+    test_disk as disk,
     test_governance as governance,
     test_node as node,
     test_reading as reading,
     test_sender as sender,
 )
+from tests.apps.replicated.state import test_batching as batching
 from tests.mutants.runner import Mutant, fails, rewriting
 
 _LANES, _GOVERNANCE, _STATE = "execution.lanes:", "model.governance:", "node.state:State."
@@ -171,6 +173,10 @@ _RULES = [
      sender.test_a_transaction_is_bounded, 3, 60_000, 2),
     ("a batch has a bounded number of calls", _SENDER + "_next_batch", "len(waiters) == most", "False",
      sender.test_a_transaction_has_at_most_the_quota_of_its_account),
+    ("a sync includes the held commits", "state.batching:BatchingDatabase.sync", "self.write()", "pass",
+     batching.test_readers_see_every_commit_and_a_crash_leaves_a_whole_one),
+    ("a note for the audit log is not repeated", _STATE + "commit", " and is_plain", "",
+     disk.test_a_block_for_the_audit_log_is_written_at_once),
     ("a skipped call does not run", _STATE + "_run", "elif is_skipped:", "elif False:", _SKIP, "write", ["a"], 2),
     ("a skip ends with its last block", _STATE + "_run", " <= each.last", "", _SKIP, "write", ["a"], 2),
     ("a skipped hook does not run", "execution.user_code:CommandRunner._run_hook", "hook.name in self.skipped", "False",

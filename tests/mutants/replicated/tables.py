@@ -140,7 +140,7 @@ MUTANTS = (
         "the genesis runs at each start",
         "A state in a database has had its genesis.",
         "node.state:State.open",
-        rewriting("stored_label(self._database)", "None"),
+        rewriting("stored_label(database := self._opened(storage))", "not (database := self._opened(storage))"),
         *fails(test_first_state.test_it_runs_once_on_each_node_without_a_block_and_not_after_a_restart),
     ),
     _mutant(

@@ -4,7 +4,9 @@ import shutil
 
 import pytest
 
-from bftkit import Replicated, StorageError, Table, command
+from bftkit import Replicated, SigningKey, StorageError, Table, command
+from bftkit.apps.replicated import Governance
+from bftkit.apps.replicated.node.state import stored_height
 from tests.apps.replicated.node.parts import Diary, Group, call, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full]
@@ -43,6 +45,37 @@ async def test_the_database_shrinks_on_an_idle_chain_after_rows_are_deleted(tmp_
         for step in [(Archive.clear,)] if is_cleared else [(Archive.delete, first) for first in firsts]:
             await call(node, *step)
         await until(lambda: used() < 1_500_000)
+
+
+def height_on_disk(node) -> int:
+    return stored_height(node._state._database._database)
+
+
+async def test_a_killed_node_executes_the_blocks_again_that_it_had_not_written(tmp_path, monkeypatch):
+    monkeypatch.setattr("bftkit.apps.replicated.node.node.WRITE_DELAY_S", 1e6)
+    group = Group(1)
+    group.disks[0] = tmp_path
+    async with group.node() as node:
+        for text in "abc":
+            await call(node, Diary.write, text)
+        assert height_on_disk(node) <= node.validator.status().height - 2
+        node._state._database._held = {}  # what a kill does
+    async with group.node() as node:
+        assert await call(node, Diary.write, "d") == 4
+
+
+async def test_an_idle_node_writes_its_last_block():
+    async with Group(1).node() as node:
+        for text in "abc":
+            await call(node, Diary.write, text)
+        await until(lambda: height_on_disk(node) == node.validator.status().height)
+
+
+async def test_a_block_for_the_audit_log_is_written_at_once():
+    async with Group(1).node() as node:
+        await call(node, Diary.write, "a")
+        await call(node, Governance.change_keys, [SigningKey.generate().public_key], [])
+        assert height_on_disk(node) == node.validator.status().height
 
 
 async def test_a_node_starts_from_a_copy_of_another_without_its_log(tmp_path):

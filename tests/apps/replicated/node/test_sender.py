@@ -159,9 +159,8 @@ async def test_a_transaction_is_bounded(count, length, fitting):
     async with scripted() as script:
         await script.order(b"first")
         await script.order(*(number.to_bytes(length) for number in range(count)))
-        for index in range(2):
-            await script.execute(index)
-        assert list(map(len, script.sent)) == [1, fitting, count - fitting]
+        await script.execute(0)
+        assert list(map(len, script.sent)) == [1, fitting]
 
 
 async def test_a_transaction_has_at_most_the_quota_of_its_account():

@@ -71,6 +71,9 @@ TIMER_POLL_S = 0.05, 1.0
 GARBAGE_PAUSE_S = 0.02
 """The time for blocks and queries between two steps that remove deleted rows from the database, in seconds."""
 
+WRITE_DELAY_S = 0.25
+"""How long a committed block may wait for others with which to reach the state's database, in seconds."""
+
 RESTORE_POLL_S = 0.05
 """The time after which a reader tries again while the node has no certified state, in seconds."""
 
@@ -168,6 +171,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         first = FirstState(_checked_limits(limits, config), genesis_arguments, initial_state)
         self._log = FailureLog(key.public_key.hex()[:8])
         self._state = State(machine, config.genesis, first, self._log, parse_skip(skip))
+        self._state.holds_commits = True
         self._application = served = _Application(
             self._state, config.genesis, config.data_dir, self.now_ms, keep_blocks
         )
@@ -555,7 +559,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                     for each in (sender, confirmer):
                         tasks.start_soon(each.run, tasks)
                     tasks.start_soon(self._confirm_changes, confirmer, self._key.public_key)
-                    for task in (self._follow_blocks, self._wake_for_timers, self._collect_garbage):
+                    for task in (self._follow_blocks, self._wake_for_timers, self._write_state, self._collect_garbage):
                         tasks.start_soon(task)
                     try:
                         yield self
@@ -632,6 +636,14 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             while self._state.committed.charter is charter:
                 await has_duties.wait()
                 has_duties = self._has_duties
+
+    async def _write_state(self) -> None:
+        """Write the blocks that the state holds in memory."""
+        while True:
+            while not self._state.is_unwritten:
+                await self._has_changed.wait()
+            await anyio.sleep(WRITE_DELAY_S)
+            await _in_thread(self._state.write)
 
     async def _collect_garbage(self) -> None:
         """Free the space of a cleared table, also while the chain is idle."""

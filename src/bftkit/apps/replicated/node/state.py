@@ -40,6 +40,7 @@ from bftkit.apps.replicated.node.snapshots import SnapshotFile
 from bftkit.apps.replicated.node.transaction import Transaction, command_room
 from bftkit.apps.replicated.proofs.prover import Paths, read_paths
 from bftkit.apps.replicated.proofs.requests import ProofRequest
+from bftkit.apps.replicated.state.batching import BatchingDatabase
 from bftkit.apps.replicated.state.rows import StateFailure
 from bftkit.apps.replicated.state.store import KEPT_SNAPSHOTS, StateStore, replace_state, stored_label
 from bftkit.apps.replicated.state.stream import Trees
@@ -181,7 +182,7 @@ class State:
     executed: Summary
     """The state on which the next block builds."""
     committed: Summary
-    """The state in the database, which readers see."""
+    """The state after the last final block, which readers see."""
 
     def __init__(
         self, machine: TypedMachine, genesis: Genesis, first: FirstState, log: FailureLog, skip: Sequence[Skip] = ()
@@ -190,7 +191,9 @@ class State:
         self._genesis, self._first, self._log, self._skip = genesis, first, log, skip
         self._runner = CommandRunner(machine, log.note)
         machine.report_large_fields(log.note_large_field)
-        self._database: Database | None = None
+        self._database: BatchingDatabase | None = None
+        self.holds_commits: bool = False
+        """Whether commits may stay in memory. Whoever sets this calls `write` soon after the state `is_unwritten`."""
         self._effects = Effects()
         self.last_results: Mapping[Transaction, list[Result]] = {}
         """The `Effects.results` of the last committed block. Any thread may read them without the lock."""
@@ -220,15 +223,18 @@ class State:
             StorageError: The database is damaged, or the disk has failed.
         """
         with self._rows.lock, _unwrapped():
-            self._database = self._database or storage.open_database(DATABASE_FILE)
-            label = stored_label(self._database)
+            label = stored_label(database := self._opened(storage))
             position = msgspec.msgpack.decode(label, type=_Position) if label else None
             # Until a block has confirmed the first state, it is made again, so that an operator can correct it.
             if position is None or position.block_hash == position.genesis_hash:
-                self._create(self._database, self._machine.application_version)
+                self._create(database, self._machine.application_version)
             else:
-                self._load(self._database, position)
+                self._load(database, position)
             self.is_restoring = False
+
+    def _opened(self, storage: Storage) -> Database:
+        self._database = self._database or BatchingDatabase(storage.open_database(DATABASE_FILE))
+        return self._database
 
     def _create(self, database: Database, version: int) -> None:
         machine, first, genesis, header = self._machine, self._first, self._genesis, BlockHeader()
@@ -299,7 +305,7 @@ class State:
         Raises:
             StorageError: The database is damaged.
         """
-        database = self._database = self._database or storage.open_database(DATABASE_FILE)
+        database = self._opened(storage)
         if self._restored is not None or not (label := stored_label(database)):
             return None
         store = self._store = self._store or StateStore(self._rows, database)  # a node may sync instead of opening it
@@ -326,7 +332,7 @@ class State:
             self.is_restoring, self._is_wanted, self._store, self._restored = True, False, None, None
             self._rows.clear()
             self._rows.failure = Restoring(_RESTORING)  # for a program that reads the fields of its instance
-            database = self._database = self._database or storage.open_database(DATABASE_FILE)
+            database = self._opened(storage)
         position = _Position(self._genesis.hash, height, b"", height, height)
         trees = replace_state(database, iter(partial(file.read, 1 << 18), b""), canonical(position), height)
         database.sync()
@@ -515,14 +521,18 @@ class State:
         with self._whole_block():
             effects, self._effects = self._effects, Effects()
             self._show(self.executed)
-            # No sync is needed. After a power failure, the validator executes the lost blocks again.
+            # No sync is needed. After a crash, the validator executes the lost blocks again, which must not repeat
+            # a note in the audit log.
+            database, before, after = self._require_open(), self.committed, self.executed
+            is_plain = after.trees != before.trees and after.revision == before.revision and not effects.built_in
+            database.is_holding = self.holds_commits and is_plain
             self._require_store().commit(
                 canonical(position := self.executed.position),
                 blobs_of(effects.events) if effects.events else {},
                 [FIRST_BLOB + height for height in effects.pruned_events],
                 position.height if effects.is_snapshot else None,
             )
-            self.committed = self.executed
+            database.is_holding, self.committed = False, after
             self.last_results = effects.results
         return effects
 
@@ -550,6 +560,17 @@ class State:
             except BaseException as error:
                 self._rows.fail(NotReady(f"the node has failed while it executed a block: {error}", is_final=True))
                 raise
+
+    @property
+    def is_unwritten(self) -> bool:
+        """Whether a committed block is only in memory."""
+        return (database := self._database) is not None and database.is_behind
+
+    def write(self) -> None:
+        """Write such blocks to the database, or raise StorageError."""
+        with self._rows.lock:
+            if self._database is not None and not self.is_restoring:
+                self._database.write()
 
     @property
     def has_garbage(self) -> bool:
@@ -719,7 +740,7 @@ class State:
             raise NotReady("the node has stopped", is_final=True)
         return self._store
 
-    def _require_open(self) -> Database:
+    def _require_open(self) -> BatchingDatabase:
         if self.is_restoring:
             raise Restoring(_RESTORING)
         if self._database is None:
