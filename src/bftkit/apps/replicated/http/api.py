@@ -80,6 +80,7 @@ class Api:
         self._registry, self._scrapes = CollectorRegistry(), anyio.CapacityLimiter(1)
         node.validator.export_metrics(self._registry)
         self.metrics: HttpMetrics = metrics_of(node.validator)
+        self._successes = self.metrics.responses.labels("ok")
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request or one WebSocket."""
@@ -127,7 +128,7 @@ class Api:
                         admission.enter_context(_callers_trace(request))
                     response = await self._route(request, user)
                     admission.enter_context(user.holding(len(response.body)))
-                self.metrics.responses.labels("ok").inc()
+                self._successes.inc()
             except ClientDisconnect:
                 raise
             except Exception as error:
@@ -410,6 +411,8 @@ def _wants_msgpack(request: Request) -> bool:
 
 
 def _parameters(request: HTTPConnection) -> dict[str, str]:
+    if not request.scope["query_string"]:
+        return {}
     try:
         query = request.scope["query_string"].decode()
         pairs = parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=256)
