@@ -1,5 +1,7 @@
 """One suite for every implementation of `Database`, and what only some of them promise."""
 
+import os
+import shutil
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -7,6 +9,7 @@ from random import Random
 
 import pytest
 
+from bftkit.chain.storage import sqlite
 from bftkit.chain.storage.database import MemoryDatabase
 from bftkit.chain.storage.sqlite import SqliteDatabase
 from bftkit.errors import StateDamaged, StorageFull
@@ -144,6 +147,24 @@ def test_a_loss_of_power_leaves_a_whole_commit_since_the_last_sync(place):
         assert [number for number in range(1, 6) if database.blob(number + 10)] == [int(last)]
         seen.add(int(last))
     assert seen == {2, 3, 4, 5}
+
+
+def test_a_sync_of_sqlite_syncs_one_file_that_soon_stops_growing(tmp_path, monkeypatch):
+    synced, sizes, wal = [], [], tmp_path / "blocks-wal"
+    monkeypatch.setattr(sqlite, "SYNCS_PER_CHECKPOINT", 8)
+    monkeypatch.setattr(sqlite, "sync_directory", synced.append)
+    monkeypatch.setattr(sqlite, "sync_file", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+    with closing(SqliteDatabase(str(tmp_path / "blocks"))) as database:
+        for number in range(40):
+            database.commit({0: b"%d" % number})
+            database.sync()
+            sizes.append(wal.stat().st_size)
+        assert synced == [str(tmp_path)] + [wal.stat().st_ino] * 40
+        assert len(set(sizes[8:])) == 1
+        for name in ("blocks", "blocks-wal"):  # what a killed process leaves
+            shutil.copy(tmp_path / name, tmp_path / f"copied-{name}")
+    with closing(SqliteDatabase(str(tmp_path / "copied-blocks"))) as database:
+        assert database.blob(0) == b"39"
 
 
 def test_damage_to_a_file_of_sqlite_raises_no_other_error(tmp_path):

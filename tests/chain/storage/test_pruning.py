@@ -55,8 +55,8 @@ def test_the_directory_shrinks_and_never_grows_first(tmp_path, monkeypatch, size
     if is_restarted:
         chain.close()
         chain = store.ChainStore(FileStorage(tmp_path), source.genesis, source.keys[0])
-    shrink = SqliteDatabase._shrink  # the WAL is longest at this moment
-    monkeypatch.setattr(SqliteDatabase, "_shrink", lambda *given: (peaks.append(used(tmp_path)), shrink(*given)))
+    run = SqliteDatabase._checkpoint  # the WAL is longest at this moment
+    monkeypatch.setattr(SqliteDatabase, "_checkpoint", lambda *given: (peaks.append(used(tmp_path)), run(*given)))
     with closing(chain):
         before = used(tmp_path)
         for _ in range(15):

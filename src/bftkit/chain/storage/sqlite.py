@@ -13,9 +13,9 @@ import os
 import sqlite3
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import quote
 
 from bftkit.chain.storage.interface import FILE_MODE
@@ -33,6 +33,9 @@ SPARE_BYTES = 256 << 10
 
 WAL_BYTES = 4 << 20
 """Size above which the WAL is truncated as soon as it is larger than the database."""
+
+SYNCS_PER_CHECKPOINT = 128
+"""Number of syncs after which the WAL is written from its start again. A sync costs half as much if no file grows."""
 
 _SETTINGS = """
 PRAGMA fullfsync = ON;
@@ -80,30 +83,31 @@ class SqliteDatabase:
         """Open the database at an absolute path, and create it if it is missing."""
         self._path = path
         self._lock = threading.Lock()
-        self._connection: sqlite3.Connection | None = None
-        with self._translated():
+        self._syncs = 0
+        """The number of syncs since the last checkpoint."""
+        with self._translated(), ExitStack() as opened:
             # SQLite copies the permissions to its other files. Closing a descriptor would drop SQLite's POSIX locks.
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, FILE_MODE)
-        self._file = os.fdopen(descriptor, "rb", buffering=0)
-        try:
-            with self._translated():
-                if os.read(descriptor, _HEADER_BYTES)[18:] > _WAL_FORMAT:
-                    raise StateDamaged(f"corrupt database {path}: damaged header", path)
-                self._connection = sqlite3.connect(
-                    f"file:{quote(path)}?mode=rw", uri=True, isolation_level=None, check_same_thread=False
-                )
-                self._connection.text_factory = bytes  # a flipped bit may turn a blob into a TEXT value
-                self._cursor = self._connection.cursor()
-                self._cursor.executescript(_SETTINGS)
-                self._page_bytes: int = self._cursor.execute("PRAGMA page_size").fetchall()[0][0]
-                self._reserved = os.fstat(descriptor).st_size
-                """The size of the file, unless one of SQLite's own checkpoints has truncated it since."""
-                if self._wal_bytes() > SPARE_BYTES:  # a full disk may have ended the last run
-                    self._shrink(self._size())
-                self._cursor.execute("BEGIN")
-        except StorageError:
-            self.close()
-            raise
+            self._file = opened.enter_context(os.fdopen(descriptor, "rb", buffering=0))
+            if os.read(descriptor, _HEADER_BYTES)[18:] > _WAL_FORMAT:
+                raise StateDamaged(f"corrupt database {path}: damaged header", path)
+            connection = sqlite3.connect(
+                f"file:{quote(path)}?mode=rw", uri=True, isolation_level=None, check_same_thread=False
+            )
+            opened.callback(connection.close)
+            connection.text_factory = bytes  # a flipped bit may turn a blob into a TEXT value
+            self._cursor = connection.cursor()
+            self._cursor.executescript(_SETTINGS)
+            self._page_bytes: int = self._cursor.execute("PRAGMA page_size").fetchall()[0][0]
+            self._reserved = os.fstat(descriptor).st_size
+            """The size of the file, unless one of SQLite's own checkpoints has truncated it since."""
+            # SQLite holds no lock on the WAL, and keeps that file as long as the connection is open.
+            self._wal = opened.enter_context(os.fdopen(os.open(f"{path}-wal", os.O_RDONLY), "rb", buffering=0))
+            sync_directory(os.path.dirname(path))
+            if self._wal_bytes() > SPARE_BYTES:  # a full disk may have ended the last run
+                self._checkpoint("TRUNCATE")
+            self._cursor.execute("BEGIN")
+            self._opened = opened.pop_all()
 
     def blob(self, number: int) -> bytes | None:
         """Return the blob with the given number, or None if it does not exist."""
@@ -131,34 +135,46 @@ class SqliteDatabase:
             self._commit(blobs, numbers)
         except StorageFull:
             with self._lock, self._translated():
-                self._shrink(self._size())
+                self._checkpoint("TRUNCATE")
             self._commit(blobs, numbers)
 
     def _commit(self, blobs: Mapping[int, bytes], numbers: list[int]) -> None:
-        with self._writing():
-            # Delete first, so that the new blobs reuse the freed pages.
-            self._each("DELETE FROM blobs WHERE number IN ({})", "?", numbers)
-            self._each("INSERT OR REPLACE INTO blobs VALUES {}", "(?, ?)", list(chain.from_iterable(blobs.items())))
-            if (size := self._size()) > self._reserved:
-                reserve_space(self._file.fileno(), size + SPARE_BYTES)
-                self._reserved = size + SPARE_BYTES
-            self._cursor.execute("COMMIT")
-            size = self._size()
-            if (numbers and size + 2 * SPARE_BYTES <= self._reserved) or self._wal_bytes() > max(WAL_BYTES, size):
-                self._shrink(size)
+        with self._lock:
+            try:
+                self._transact(blobs, numbers)
+            except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
+                with suppress(sqlite3.Error):  # the first error is the one to report
+                    self._cursor.connection.rollback()
+                raise self._error(error) from error
+
+    def _transact(self, blobs: Mapping[int, bytes], numbers: list[int]) -> None:
+        if not self._cursor.connection.in_transaction:
             self._cursor.execute("BEGIN")
+        # Delete first, so that the new blobs reuse the freed pages.
+        self._each("DELETE FROM blobs WHERE number IN ({})", "?", numbers)
+        self._each("INSERT OR REPLACE INTO blobs VALUES {}", "(?, ?)", list(chain.from_iterable(blobs.items())))
+        if (size := self._size()) > self._reserved:
+            reserve_space(self._file.fileno(), size + SPARE_BYTES)
+            self._reserved = size + SPARE_BYTES
+        self._cursor.execute("COMMIT")
+        size = self._size() if numbers else size
+        if (numbers and size + 2 * SPARE_BYTES <= self._reserved) or self._wal_bytes() > max(WAL_BYTES, size):
+            self._checkpoint("TRUNCATE")
+        elif self._syncs >= SYNCS_PER_CHECKPOINT:
+            self._checkpoint("RESTART")
+        self._cursor.execute("BEGIN")
 
     def _size(self) -> int:
         return self._page_bytes * int(self._cursor.execute("PRAGMA page_count").fetchall()[0][0])
 
     def _wal_bytes(self) -> int:
-        return os.stat(f"{self._path}-wal").st_size
+        return os.stat(f"{self._path}-wal").st_size  # by name, so that a commit fails if the file has been deleted
 
-    def _shrink(self, size: int) -> None:
-        """Copy the WAL into the file, and truncate both."""
+    def _checkpoint(self, mode: Literal["RESTART", "TRUNCATE"]) -> None:
+        """Copy the WAL into the file, and truncate the file. The mode says what becomes of the WAL."""
         try:
-            self._cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
-            self._reserved = size
+            self._cursor.execute(f"PRAGMA wal_checkpoint({mode})").fetchall()
+            self._reserved, self._syncs = self._size(), 0
         except sqlite3.OperationalError as error:
             # Without reserved space, a checkpoint can fail. It loses nothing, and a later commit tries again.
             if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
@@ -182,33 +198,16 @@ class SqliteDatabase:
 
         SQLite itself syncs the main file when it checkpoints.
         """
-        with self._translated():
-            # Closing a descriptor drops the POSIX locks on its file, but SQLite holds none on the WAL.
-            descriptor = os.open(f"{self._path}-wal", os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                sync_file(descriptor)
-            finally:
-                os.close(descriptor)
-            sync_directory(os.path.dirname(self._path))
+        try:
+            sync_file(self._wal.fileno())
+        except (OSError, ValueError) as error:  # a closed file has no descriptor
+            raise self._error(error) from error
+        self._syncs += 1
 
     def close(self) -> None:
         """Close the database."""
-        with self._lock, self._translated(), closing(self._file):
-            if self._connection is not None:
-                self._connection.close()
-
-    @contextmanager
-    def _writing(self) -> Iterator[None]:
         with self._lock, self._translated():
-            connection = self._cursor.connection
-            try:
-                if not connection.in_transaction:
-                    self._cursor.execute("BEGIN")
-                yield
-            except (sqlite3.Error, OSError):
-                with suppress(sqlite3.Error):  # the first error is the one to report
-                    connection.rollback()
-                raise
+            self._opened.close()
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
