@@ -104,6 +104,13 @@ MUTANTS = (
         (DirectCheck(_look_at_a_crash_after_a_new_segment),),
     ),
     Mutant(
+        "log: reserved zeros stay",
+        "Recovery removes the zeros after the last record, because a later record would be lost behind them.",
+        "bftkit.chain.storage.wal.recovery:_settle_tail",
+        rewriting("reader.end < reader.size", "reader.fault"),
+        _on_a_new_disk(log.test_a_record_follows_the_last_one_if_reserved_zeros_survive_a_clean_stop),
+    ),
+    Mutant(
         "log: files go before it is noted",
         "Segments are removed only after the mark that says so is on the disk.",
         "bftkit.chain.storage.wal.log:Log._set_mark",

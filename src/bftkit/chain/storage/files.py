@@ -6,7 +6,7 @@ import builtins
 import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import NoReturn
 
 from bftkit.chain.forks import close_in_children, forget
@@ -79,7 +79,7 @@ class FileStorage(Storage):
         if full in self._poisoned:
             raise StorageError(f"cannot open {path!r}: an earlier sync failed; check the disk and restart", path)
         with _translated("open", path, self.root):
-            descriptor = os.open(full, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
+            descriptor = os.open(full, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
             return PosixAppendFile(descriptor, path, self.root, on_poison=lambda: self._poisoned.add(full))
 
     def read(self, path: str, offset: int, length: int) -> bytes:
@@ -161,7 +161,7 @@ class FileStorage(Storage):
 
 
 class PosixAppendFile:
-    """A file opened with O_APPEND."""
+    """A file whose position is the end of its data."""
 
     def __init__(self, descriptor: int, path: str, root: str, on_poison: Callable[[], None]) -> None:
         self._descriptor = descriptor
@@ -169,6 +169,7 @@ class PosixAppendFile:
         self._root = root
         self._full_path = os.path.join(root, path)
         self._opened = os.fstat(descriptor)
+        os.lseek(descriptor, 0, os.SEEK_END)
         self._on_poison = on_poison
         self._poisoned = False
 
@@ -184,6 +185,12 @@ class PosixAppendFile:
                     written += os.writev(self._descriptor, [b"".join(group)[written:]])
         except OSError as error:
             raise _storage_error(error, "write", self._path, self._root) from error
+
+    def reserve(self, count: int) -> None:
+        """Write zeros after the data. `fallocate` would leave the marking of each block as written to a sync."""
+        self._check()
+        with suppress(StorageFull), _translated("write", self._path, self._root):
+            os.pwrite(self._descriptor, bytes(count), os.lseek(self._descriptor, 0, os.SEEK_CUR))
 
     def sync(self) -> None:
         """Make the file durable.
@@ -215,6 +222,7 @@ class PosixAppendFile:
         self._check()
         with _translated("truncate", self._path, self._root):
             os.ftruncate(self._descriptor, size)
+            os.lseek(self._descriptor, size, os.SEEK_SET)
 
     def close(self) -> None:
         """Close the file."""

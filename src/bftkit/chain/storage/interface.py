@@ -36,6 +36,16 @@ class AppendFile(Protocol):
             StorageFull: Only a prefix of the data was written. Truncate the file before writing again.
         """
 
+    def reserve(self, count: int) -> None:
+        """Write zeros after the data, which later writes replace, so that their syncs need not record a new size.
+
+        The zeros may be read, and may survive a crash, until `truncate` removes them. This method may do nothing, and
+        a full disk is no error.
+
+        Args:
+            count: The number of zeros.
+        """
+
     def sync(self) -> None:
         """Make the file's content and size durable.
 

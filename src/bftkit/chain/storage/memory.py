@@ -99,6 +99,9 @@ class MemoryFile:
         for buffer in buffers:
             self._content += buffer
 
+    def reserve(self, count: int) -> None:
+        """Do nothing, because a sync in memory costs nothing."""
+
     def sync(self) -> None:
         """Check only that the file is open, because in-memory storage needs no sync."""
         self._check()

@@ -401,6 +401,10 @@ class SimulatedFile:
                 self._file.sync_failed()
             raise
 
+    def reserve(self, count: int) -> None:
+        """Note that zeros follow the content."""
+        self._file.reserved = len(self._file.content) + count
+
     def truncate(self, size: int) -> None:
         """Truncate the file to `size` bytes."""
         self._enter("truncate")

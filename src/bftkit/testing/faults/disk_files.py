@@ -62,7 +62,7 @@ class _Operation:
 class FileOnDisk:
     """A file's visible content, and the operations since it was last fully durable."""
 
-    __slots__ = ("_has_lost", "_operations", "content")
+    __slots__ = ("_has_lost", "_operations", "content", "reserved")
 
     def __init__(self) -> None:
         self.content: bytearray = bytearray()
@@ -70,6 +70,8 @@ class FileOnDisk:
 
         Modify them directly only to inject faults.
         """
+        self.reserved: int = 0
+        """The size up to which zeros follow the content. Only a power failure makes them visible."""
         self._operations: list[_Operation] = []
         self._has_lost = False
 
@@ -84,6 +86,7 @@ class FileOnDisk:
 
     def truncate(self, size: int) -> None:
         """Truncate the file to `size` bytes."""
+        self.reserved = 0
         if size < len(self.content):
             self._operations.append(_Operation(size, True, bytes(self.content[size:])))
             del self.content[size:]
@@ -293,6 +296,7 @@ class DirectoryTree:
             seen.setdefault(id(self.files[path]), self.files[path])
         for file in seen.values():
             unsynced |= file.crash(mode, random)
+            file.content, file.reserved = file.content.ljust(file.reserved, b"\0"), 0
         return unsynced
 
     def _crash_names(self, mode: CrashMode, random: Random) -> None:

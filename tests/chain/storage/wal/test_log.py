@@ -2,6 +2,7 @@
 
 import hashlib
 import random
+import shutil
 import struct
 import threading
 
@@ -12,7 +13,7 @@ from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.wal.log import Log
 from bftkit.chain.storage.wal.record import HEADER_BYTES, RecordCodec
-from bftkit.chain.storage.wal.segment import MAGIC, SEGMENT_HEADER_BYTES, VERSION, segment_name
+from bftkit.chain.storage.wal.segment import MAGIC, RESERVED_BYTES, SEGMENT_HEADER_BYTES, VERSION, segment_name
 from bftkit.errors import CorruptLog, StorageError, StorageFull, StorageLocked, UnsupportedFormat
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
@@ -74,7 +75,7 @@ def test_segments_roll_and_are_trimmed(storage):
     segments = [name for name in storage.list("wal") if name.endswith(".log")]
     assert len(segments) > 5
     before = log.total_bytes
-    assert before == sum(storage.size(f"wal/{name}") for name in segments)
+    assert 0 <= sum(storage.size(f"wal/{name}") for name in segments) - before <= len(segments) * RESERVED_BYTES
     log.trim(50)
     assert 40 < log.first_index <= 50
     assert log.total_bytes < before
@@ -153,13 +154,35 @@ def test_a_torn_last_record_is_cut_at_every_byte(disk):
             assert again.cut_bytes == 0
 
 
-@pytest.mark.parametrize("garbage", [bytes(50), b"\xb5rec" * 30, b"x"])
+@pytest.mark.parametrize("garbage", [bytes(50) + b"x", b"\xb5rec" * 30, b"x"])
 def test_garbage_behind_the_last_record_is_cut(disk, garbage):
     filled(disk, 2)
     disk.crash(CrashMode.KILL)
     disk.open_append(FIRST_SEGMENT).write((garbage,))
     with open_log(disk) as log:
         assert (log.durable_index, log.cut_bytes) == (2, len(garbage))
+
+
+def test_small_records_replace_reserved_zeros_which_a_clean_stop_removes(tmp_path):
+    storage, sizes = FileStorage(tmp_path / "running"), set()
+    with open_log(storage) as log:
+        for _ in range(20):
+            log.append(1, 1, bytes(100))
+            log.flush_and_sync()
+            sizes.add(storage.size(FIRST_SEGMENT))
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    assert len(sizes) == 1
+    assert storage.size(FIRST_SEGMENT) == log.total_bytes
+    with open_log(FileStorage(tmp_path / "killed")) as log:
+        assert (payloads(log), log.cut_bytes) == ([bytes(100)] * 20, 0)
+
+
+def test_a_record_follows_the_last_one_if_reserved_zeros_survive_a_clean_stop(disk):
+    filled(disk, 1).close()
+    disk.open_append(FIRST_SEGMENT).write((bytes(100),))
+    filled(disk, 1).close()
+    with open_log(disk) as log:
+        assert payloads(log) == [b"payload 0"] * 2
 
 
 def test_every_flipped_bit_below_the_last_flush_is_found(disk):

@@ -73,7 +73,8 @@ def test_a_record_of_another_history_is_not_accepted(disk):
         (lambda data: data[:5], "its header is damaged"),
         (lambda data: data[:-1], "it is truncated"),
         (lambda data: data[:-1] + b"?", "its payload is damaged"),
-        (lambda data: bytes(len(data)), "its header is damaged"),
+        (lambda data: bytes(len(data)), ""),
+        (lambda data: bytes(len(data)) + b"?", "its header is damaged"),
     ],
 )
 def test_a_walk_says_why_it_stopped(disk, damage, fault):

@@ -38,7 +38,7 @@ from bftkit.chain.storage.wal.recovery import (
     read_mark,
     recover,
 )
-from bftkit.chain.storage.wal.segment import SegmentReader, segment_name
+from bftkit.chain.storage.wal.segment import RESERVED_BYTES, SegmentReader, segment_name
 from bftkit.errors import StorageError, StorageFull
 
 SEGMENT_BYTES = 64 * 1024 * 1024
@@ -107,6 +107,8 @@ class Log:
         self.cut_bytes: int = recovered.cut_bytes
         """Size in bytes of the torn tail that was truncated when the log was opened."""
         self._file: AppendFile = storage.open_append(join(directory, segment_name(self._tail)))
+        self._reserved = 0
+        """The offset in that file at which its reserved zeros end, or 0 if it has none."""
 
     @classmethod
     def open(
@@ -275,6 +277,8 @@ class Log:
             try:
                 if not self._failure:
                     self._flush()
+                    if self._reserved:
+                        self._file.truncate(self._segments[self._tail].size)
                     # Record that the whole tail is durable, so that the next recovery need not copy it.
                     if self._mark.durable_index != self._durable_index:
                         self._set_mark(self._mark._replace(durable_index=self._durable_index))
@@ -319,7 +323,7 @@ class Log:
         segment = create_segment(self._storage, self._directory, self._identity, first, self._chain)
         file = self._storage.open_append(join(self._directory, segment_name(first)))
         self._file.close()
-        self._file = file
+        self._file, self._reserved = file, 0
         with self._memory:
             self._segments[first] = segment
             self._codecs[first] = RecordCodec(segment.header.salt)
@@ -354,16 +358,19 @@ class Log:
         tail = self._segments[first]
         encoded, chain, size = self._encode(batch, first, tail.size)
         try:
-            # The file grows with each write. Filling it with zeros in advance saved too little (decision 0004).
             self._file.write(encoded)
         except StorageFull:
             # Remove the part that was written: the next attempt writes to the same offset.
             try:
                 self._file.truncate(tail.size)
+                self._reserved = 0
             except BaseException as error:
                 self._fail(error)
                 raise
             raise
+        if size > self._reserved:
+            self._file.reserve(RESERVED_BYTES)
+            self._reserved = size + RESERVED_BYTES
         self._file.sync()
         # Report the records as durable only after the sync.
         with self._memory:

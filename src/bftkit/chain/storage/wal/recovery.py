@@ -169,7 +169,8 @@ def _read_segments(
         raise CorruptLog(f"{directory} contains no log segments", directory)
     _settle_tail(storage, before, mark)
     newest = Mark(mark.first_index, before.next_index - 1, before.header.first_index)
-    return RecoveredLog(newest, segments, before.chain, before.next_index, before.size - before.end)
+    cut_bytes = before.size - before.end if before.fault else 0  # reserved zeros are no torn write
+    return RecoveredLog(newest, segments, before.chain, before.next_index, cut_bytes)
 
 
 def _check_link(reader: SegmentReader, before: SegmentReader | None, identity: bytes) -> None:
@@ -202,8 +203,8 @@ def _settle_tail(storage: Storage, reader: SegmentReader, mark: Mark) -> None:
         proof = reader.find_proof(bad)
         if proof is not None:
             raise corruption(reader, f"record {proof.index} shows that records up to {proof.durable} were durable")
-    # Without a fault and with a mark that covers all records, the segment is known to be on the disk as it is.
-    if reader.fault or bad - 1 > mark.durable_index or mark.newest_segment != reader.header.first_index:
+    # If it ends with a record that the mark covers, the segment is known to be on the disk as it is.
+    if reader.end < reader.size or bad - 1 > mark.durable_index or mark.newest_segment != reader.header.first_index:
         replace_file(storage, reader.path, reader.content(reader.end))
 
 

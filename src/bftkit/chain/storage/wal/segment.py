@@ -1,7 +1,7 @@
 """The file format of a log segment.
 
 A segment consists of a header followed by records. The header binds the segment to its node and to the previous
-segment.
+segment. Up to `RESERVED_BYTES` zeros may follow the last record.
 """
 
 import hashlib
@@ -31,6 +31,9 @@ WINDOW_BYTES = 64 * 1024
 
 Larger payloads bypass the buffer.
 """
+
+RESERVED_BYTES = 64 * 1024
+"""Number of zeros that are written ahead of the records. A sync costs half as much if the file has not grown."""
 
 _FIELDS = struct.Struct(f">32s{SALT_BYTES}sQ{CHECK_BYTES}s")
 _HEAD_BYTES = PREAMBLE_BYTES + _FIELDS.size
@@ -119,6 +122,9 @@ class SegmentReader:
         self.codec: RecordCodec = RecordCodec(self.header.salt)
         self.size: int = storage.size(self.path)
         """Length of the file when it was opened, in bytes."""
+        last = storage.read(self.path, max(0, self.size - RESERVED_BYTES), min(self.size, RESERVED_BYTES))
+        self._zeros_from = self.size - len(last) + len(last.rstrip(b"\0"))
+        """No record begins at or after this offset. A running node may write there meanwhile."""
         self.next_index: int = first_index
         """Expected index of the next record."""
         self.chain: bytes = self.header.previous
@@ -136,7 +142,7 @@ class SegmentReader:
         Args:
             payloads: Whether to read and verify payloads too, or only the headers and their chain.
         """
-        while self.end < self.size:
+        while self.end < self._zeros_from:
             header = self.codec.decode_header(self._bytes(self.end, HEADER_BYTES))
             if header is None:
                 self.fault = "its header is damaged"
