@@ -32,6 +32,28 @@ async def test_one_call_follows_any_number_of_requests_and_may_request_the_next(
     assert len(calls) == 3
 
 
+async def test_an_immediate_call_needs_no_iteration_and_ends_with_an_error(anyio_backend_name):
+    calls = list[int]()
+
+    def function():
+        calls.append(0)
+        raise OSError("the disk is gone")
+
+    async def run():
+        with pytest.raises(OSError, match="disk"):
+            await call.run()
+
+    call = ScheduledCall(function)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(run)
+        await anyio.wait_all_tasks_blocked()
+        call.call_now()
+        assert len(calls) == (anyio_backend_name != "trio")
+        call.call_now()
+    call.call_now()
+    assert len(calls) == 1
+
+
 async def test_an_error_of_the_function_reaches_the_task():
     def function():
         raise OSError("the disk is gone")

@@ -439,7 +439,8 @@ class Driver:
     def _on_flushed(self, _: None, error: BaseException | None) -> None:
         self._is_flushing = False
         self._measurements.flushes.add(monotonic() - self._flush_began)
-        self._resume(None, error)
+        self._failure = self._failure or error
+        self.turns.call_now()
 
     def _on_answer(self, value: object, error: BaseException | None) -> None:
         if isinstance(error, ApplicationError):

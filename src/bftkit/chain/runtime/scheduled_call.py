@@ -40,6 +40,13 @@ class ScheduledCall:
             self._is_scheduled = True
             self._handle = self._start()
 
+    def call_now(self) -> None:
+        """Make the call from a callback of the event loop, without another iteration if the event loop allows that."""
+        if self._call_later is None or self._is_scheduled or self._failure is not None:
+            self.schedule()
+        else:
+            self._call()
+
     def schedule_after(self, seconds: float) -> None:
         """Call `schedule` after `seconds`, replacing any pending timer."""
         self.is_delayed = True

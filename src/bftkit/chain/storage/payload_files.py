@@ -69,8 +69,9 @@ class PayloadFiles:
 
     def write(self) -> None:
         """Make the detached payloads durable."""
-        self._remove(self._leftovers)
-        self._leftovers = []
+        if self._leftovers:
+            self._remove(self._leftovers)
+            self._leftovers = []
         for name in list(self._unwritten):
             replace_file(self._storage, join(self._directory, name), (self._unwritten.pop(name),))
 
@@ -101,6 +102,8 @@ class PayloadFiles:
 
     def sweep(self, height: int, stored: Callable[[int], Block | None]) -> None:
         """Remove the payloads up to a final height that belong to no stored block."""
+        if not self._undecided:
+            return
         decided = sorted(name for name in self._undecided if _height(name) <= height)
         self._undecided.difference_update(decided)
         self._remove([name for name in decided if not (block := stored(_height(name))) or _name(block) != name])

@@ -339,9 +339,12 @@ class ChainStore:
 
     def _make_room(self) -> None:
         """Delete pruned blocks before the writes that may need their space: a large payload, or any after a backlog."""
+        if self._oldest >= self.first_block:
+            self._has_new_backlog = False
+            return
         if self.durable_height < min(self.state.height, self.first_block):  # a snapshot may not be stored yet
             return
-        if self._has_new_backlog and self._oldest < self.first_block:
+        if self._has_new_backlog:
             self._delete({}, self.first_block, 0)  # stores the retained height, even if no deletion fits on the disk
         wanted, step = self._files.unwritten_bytes + MAX_STEP_BYTES * self._has_new_backlog, FIRST_STEP_BYTES
         self._has_new_backlog = False

@@ -104,6 +104,7 @@ class Log:
         self._next_index = recovered.next_index
         self._durable_index = recovered.next_index - 1
         self._mark = recovered.mark
+        self._tail = recovered.mark.newest_segment
         self.cut_bytes: int = recovered.cut_bytes
         """Size in bytes of the torn tail that was truncated when the log was opened."""
         self._file: AppendFile = storage.open_append(join(directory, segment_name(self._tail)))
@@ -294,10 +295,6 @@ class Log:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    @property
-    def _tail(self) -> int:
-        return self._mark.newest_segment
-
     def _check(self) -> None:
         if self._failure:
             raise StorageError(f"cannot use the log in {self._directory!r}: {self._failure}", self._directory)
@@ -329,7 +326,7 @@ class Log:
             self._codecs[first] = RecordCodec(segment.header.salt)
         mark = self._mark._replace(durable_index=self._durable_index, newest_segment=first)
         # Set this first: the new segment is in use even if the disk is too full to write the mark.
-        self._mark = mark
+        self._mark, self._tail = mark, first
         self._slot.write(mark.encode())
 
     def _flush(self) -> int:
