@@ -54,7 +54,7 @@ _RULES = {
          _PIECES),
         ("only a needed block is assembled", "Proposals._needed", "in self._targets()", "in self.candidates",
          fetching.test_a_block_that_nothing_needs_is_not_assembled_from_known_pieces),
-        ("joined pieces match their header", "Proposals.attach", "block.matches_header()", "True",
+        ("joined pieces match their header", "Proposals.attach", "fetcher.has_right_lengths(block)", "True",
          fetching.test_pieces_of_other_lengths_make_no_block),
         ("a payload beyond the limit is not fetched", "Proposals.add", ">= context.max_payload_bytes", "< 0",
          fetching.test_a_payload_beyond_the_limit_is_not_fetched),

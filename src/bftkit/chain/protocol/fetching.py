@@ -28,6 +28,7 @@ from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.messages import MAX_REQUESTS, FetchPiece, Request
 from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.validator_set import ValidatorSet
+from bftkit.core.ids import DIGEST_BYTES
 
 MIN_WINDOW = 2
 """The fewest requests that may be in flight. The most are `MAX_REQUESTS`."""
@@ -208,6 +209,13 @@ class Fetcher:
         if not all(each in self.pieces for each in hashes):
             return None
         return replace(block, payload=b"".join([self.pieces[each] for each in hashes]))
+
+    def has_right_lengths(self, block: Block) -> bool:
+        """Return whether the verified pieces of an attached block are those into which its payload would be split."""
+        lengths = [len(self.pieces[each]) for each in split_hashes(block.header.piece_hashes)]
+        size = len(block.payload)
+        expected = [min(PIECE_BYTES, size - at) for at in range(0, size, PIECE_BYTES)]
+        return lengths == expected and len(lengths) * DIGEST_BYTES == len(block.header.piece_hashes)
 
     def keep(self, detached: Iterable[Block]) -> None:
         """Keep only the pieces of these blocks."""

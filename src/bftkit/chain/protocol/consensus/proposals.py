@@ -291,7 +291,7 @@ class Proposals:
             if (block := fetcher.attach(detached)) is not None:
                 candidate = self.candidates[block.hash]
                 candidate.proposal = replace(candidate.proposal, block=block)
-                if not block.matches_header():
+                if not fetcher.has_right_lengths(block):
                     del self.candidates[block.hash]
                     self._context.reject(block.proposer, "the pieces of its proposal have the wrong lengths")
                 return True
