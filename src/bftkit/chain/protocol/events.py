@@ -1,7 +1,7 @@
 """The inputs and outputs of the chain's state machine.
 
 A driver first performs the `Write` and `Store` outputs of a turn, in order and durably up to the last barrier. Only
-then does it perform the other outputs. The application has at most one call outstanding.
+then does it perform the other outputs, except for an early `Send`. The application has at most one call outstanding.
 """
 
 from collections.abc import Sequence
@@ -246,6 +246,8 @@ class Send(msgspec.Struct, frozen=True):
     peers: tuple[bytes, ...] | None
     """The receivers' public keys, or None for all connected peers."""
     data: bytes
+    is_early: bool = False
+    """Whether the bytes depend on no write of this turn, and are sent while the disk is busy."""
 
 
 class Serve(msgspec.Struct, frozen=True):

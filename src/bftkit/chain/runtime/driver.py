@@ -399,6 +399,9 @@ class Driver:
         if outputs and self._store.needs_flush:
             self._is_flushing, self._flush_began = True, monotonic()
             self._disk.submit(partial(self.disk_watch.run, self._store.flush), self._on_flushed)
+            for send in [each for each in self._held if isinstance(each, events.Send) and each.is_early]:
+                self._held.remove(send)
+                self._outboxes.send(send.peers, send.data)
         else:
             self._perform_held()
             if self._ingress.has_work:

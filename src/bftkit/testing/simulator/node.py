@@ -291,6 +291,9 @@ class ChainNode:
         others = store.stage(outputs)
         environment.counters["writes"] += len(outputs) - len(others)
         if store.needs_flush:
+            for send in [each for each in others if isinstance(each, events.Send) and each.is_early]:
+                others.remove(send)
+                self._perform(send, store)
             self._later(self._delay_us("sync", environment.profile.sync_us), self._flush, machine, store, others)
         else:
             self._release(machine, store, others)

@@ -203,13 +203,18 @@ class Proposals:
                 del self.candidates[key]
 
     def send(self, peers: Iterable[bytes], candidate: Candidate) -> None:
-        """Send a proposal to validators, without its payload if that is long."""
+        """Send a proposal to validators, without its payload if that is long.
+
+        A leader may sign several blocks for one height, so a draft need not wait for its record. A short one does, and
+        leaves together with the engine's message.
+        """
         context, proposal = self._context, candidate.proposal
         if others := tuple([peer for peer in peers if peer != context.key]):
             if len(proposal.block.payload) > context.inline_bytes:
                 proposal = replace(proposal, block=replace(proposal.block, payload=b""))
             candidate.encoded = candidate.encoded or CODEC.encode(proposal)
-            context.outputs.append(Send(others, candidate.encoded))
+            is_early = proposal.block.hash == self.draft and len(candidate.encoded) > PIECE_BYTES
+            context.outputs.append(Send(others, candidate.encoded, is_early))
 
     def receive(self, peer: bytes, message: FetchProposal | FetchVoucher | Voucher) -> None:
         """Answer a validator's question about a block, or note its answer."""
