@@ -78,6 +78,7 @@ _CHUNKED = _HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
 COSTLY = {
     "headers": _HEAD + b"a:\n" * 100_000,
     "words": _HEAD + b"a:" + b"a " * 300_000 + b"a\r\n",
+    "options": _HEAD + b"Upgrade: h2c\r\nConnection: upgrade" + b"," * 500_000 + b"\r\n",
     "path": _HEAD.replace(b"health", b"%" * 500_000),
     "chunks": _CHUNKED + b"1\r\na\r\n" * 100_000 + b"0\r\n",
     "trailers": _CHUNKED + b"0\r\n" + b"a:\n" * 100_000,

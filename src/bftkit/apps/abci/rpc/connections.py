@@ -32,7 +32,7 @@ _TOO_BLANK = b" " * 1_024
 """A run of white space that ends a connection. No client needs one, and a parser may take quadratic time for it."""
 
 MAX_LINES, MAX_SEPARATORS = 4_096, 1 << 17
-"""Number of lines in an HTTP request, and of its blanks and its head's escapes. Each costs the parser time."""
+"""Number of lines in an HTTP request, and of its blanks and its head's escapes and commas. Each costs time to parse."""
 
 WRITE_TIMEOUT_S = 10.0
 MIN_READ_BYTES = 1 << 20
@@ -74,14 +74,14 @@ class _Client:
     """The bytes since its last request began, or its last WebSocket message."""
     lines: int = 0
     separators: int = 0
-    """The line ends among those bytes, and the blanks and escapes."""
+    """The line ends among those bytes, and the blanks, escapes and commas."""
     tail: bytes = b""
     """Its last bytes, in which a run of white space may have begun."""
 
     def is_costly(self, data: bytes, *, is_head: bool) -> bool:
         """Count a part of an HTTP request, and return whether parsing the request would stall the event loop."""
         self.lines += data.count(b"\n")
-        self.separators += data.count(b" ") + data.count(b"\t") + (data.count(b"%") if is_head else 0)
+        self.separators += sum(map(data.count, b" \t%," if is_head else b" \t"))
         return self.lines > MAX_LINES or self.separators > MAX_SEPARATORS
 
 
