@@ -69,7 +69,7 @@ CREATE INDEX IF NOT EXISTS attributes_by_height ON attributes (height, position,
 _BEFORE_APPEND = """SELECT
     (SELECT min(height) FROM blocks) < (SELECT value FROM properties WHERE name = 'retained'),
     (SELECT max(height) FROM blocks) >= ?1,
-    (SELECT iif(height <= ?1, stakes, NULL) FROM validators ORDER BY height DESC LIMIT 1)
+    (SELECT CASE WHEN height <= ?1 THEN stakes END FROM validators ORDER BY height DESC LIMIT 1)
 """
 """Whether a height is pruned, whether one was rolled back, and the validators unless they change after a height."""
 

@@ -23,7 +23,7 @@ from bftkit.extras import missing_extra
 if TYPE_CHECKING:
     from bftkit.bench.load.workload import OwnClass, Ycsb
 
-OVERVIEW = {"engine": ["raft", "pbft", "hotstuff"], "seconds": 3.0}
+OVERVIEW: dict[str, object] = {"engine": ["raft", "pbft", "hotstuff"], "seconds": 3.0}
 """What the command measures unless an option describes a run. Most of its minute is left for slow starts."""
 SIGNED_CALLERS = 500
 

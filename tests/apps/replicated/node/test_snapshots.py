@@ -208,7 +208,8 @@ def test_a_changed_snapshot_is_refused_or_has_another_hash():
     other.application.restore(height, io.BytesIO(next_snapshot(archive())[1]))
     other.application.restore(height, io.BytesIO(data))
     assert other.apply(block := chain.block()) == chain.apply(block)
-    assert set(other.state._database._database.blobs) == reachable(other.state._database)
+    other.state._database.write()
+    assert set((stored := other.state._database._database).blobs) == reachable(stored)
 
 
 def tower(levels: int, key_bytes: int, width: int) -> bytes:
