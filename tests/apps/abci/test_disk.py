@@ -41,12 +41,13 @@ async def test_a_block_is_stored_with_few_statements(tmp_path, monkeypatch):
         counts[len(execution.transactions)] = len(statements)
 
     monkeypatch.setattr(Database, "append", counted)
-    listed = [b"a=%d" % number for number in range(151)]
+    listed = [b"a=%03d" % number for number in range(151)]  # the example accepts only sorted transactions
     async with members(tmp_path) as [node]:
         node.application.edits["prepare_proposal"] = lambda request, _: {"txs": listed if request.txs else []}
         await node.start()
         height = await node.commit(listed[0])
         assert len((await node.rpc("block_results", height=height))["txs_results"]) == len(listed)
+        await until(lambda: 0 in counts)
     assert counts[0] == 6  # with BEGIN and COMMIT
     assert counts[len(listed)] < 30
 
