@@ -214,7 +214,7 @@ def test_the_proxy_serves_the_rpc_of_an_abci_node(out, tmp_path):
         connect(f"wss://127.0.0.1:{port}/websocket", ssl=context, proxy=None, open_timeout=120) as websocket,
     ):
         assert "sync_info" in client.get("/status").json()["result"]
-        assert "error" in client.post("/", content=b" " * 1_400_000).json()
+        assert "error" in client.post("/", content=b"x" * 1_400_000).json()
         websocket.send(json.dumps({"id": 1, "method": "subscribe", "params": {"query": "tm.event='NewBlock'"}}))
         assert json.loads(websocket.recv(120))["result"] == {}
         assert "NewBlock" in websocket.recv(120)
