@@ -8,7 +8,7 @@ import pytest
 
 from bftkit.apps.abci.home import host_and_port
 from bftkit.apps.abci.rpc.http_protocol import MAX_HEAD_BYTES, MAX_PIPELINED
-from tests.apps.abci.parts import members, until
+from tests.apps.abci.parts import until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -17,13 +17,6 @@ POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n" % len(CALL)
 GET = b"GET /health HTTP/1.1\r\nHost: a\r\n"
 LAST = GET + b"Connection: close\r\n\r\n"
 UPGRADE = b"Connection: Upgrade\r\nUpgrade: %b\r\n\r\n"
-
-
-@pytest.fixture
-async def node(tmp_path):
-    async with members(tmp_path) as [node]:
-        await node.start()
-        yield node
 
 
 async def connect(node):

@@ -26,13 +26,6 @@ from tests.apps.abci.parts import members, until
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
 
-@pytest.fixture
-async def node(tmp_path):
-    async with members(tmp_path) as [member]:
-        await member.start()
-        yield member
-
-
 async def test_arguments_in_a_url(node):
     for written, transaction in (
         ('"a=1"', b"a=1"),
