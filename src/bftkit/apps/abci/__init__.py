@@ -4,7 +4,7 @@ Start with `application.py`, which turns the validator's calls into ABCI request
 
 * `messages.py`, `client.py`: the protobuf messages, and the socket protocol.
 * `state.py`, `store.py`: what the nodes agree on besides the application's state, and its database.
-* `hashes.py`: CometBFT's Merkle tree, and the hashes in its header.
+* `header.py`, `hashes.py`: a block's header in CometBFT's form, and its hashes.
 * `evidence.py`: the time and the powers of an offence.
 * `handshake.py`, `snapshots.py`: how a node continues after a restart, or starts from a snapshot.
 * `genesis.py`, `home.py`: CometBFT's genesis, and the node's files.

@@ -1,5 +1,5 @@
 """CometBFT's RPC. Start with `methods.py`, which answers the calls, and `documents.py`, which has the JSON shapes.
 
-* `server.py`, `arguments.py`, `connections.py`: the protocols, and the bounds on clients.
+* `server.py`, `http_protocol.py`, `arguments.py`, `connections.py`: the protocols, and the bounds on clients.
 * `query.py`, `subscriptions.py`: the query language, and the events.
 """
