@@ -28,6 +28,7 @@ from tests.chain.protocol.mempool import (
     test_pool as pool,
     test_recheck as recheck,
 )
+from tests.chain.runtime import test_early_sends as early_sends
 from tests.chain.storage import (
     test_changes as changes,
     test_pruning as pruning,
@@ -163,6 +164,12 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
     "runtime.driver": [
         ("a turn's inputs are bounded", "Driver._is_full", ">= MAX_TURN_MESSAGES", ">= 9 * MAX_TURN_MESSAGES",
          validator.test_the_transport_waits_while_a_turn_is_full),
+        ("only an early message overtakes the sync", "Driver._turn", " and each.is_early", "",
+         early_sends.test_only_a_long_proposal_is_sent_while_it_is_written),
+    ],
+    "protocol.context": [
+        ("an engine's message is never early", "Context.send", "CODEC.encode(message)", "CODEC.encode(message), True",
+         early_sends.test_a_leader_that_loses_a_sent_proposal_in_a_crash_does_not_equivocate, "pbft", 1),
     ],
     "network.outboxes": [
         ("a peer's outbox is bounded", "Outboxes._enqueue", "<= MAX_QUEUED_BYTES", "> 0",
