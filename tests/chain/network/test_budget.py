@@ -127,6 +127,31 @@ async def test_borrowers_together_work_only_for_the_share_of_their_lender():
     assert time.perf_counter() - worked[0] > (20 * 0.005 - 2 * budget.SLICE_S) / 0.1 - 2 * budget.BURST_S
 
 
+@pytest.mark.parametrize("has_lender", [False, True])
+async def test_work_is_charged_and_only_a_borrower_is_spared_the_pauses_of_its_thread(has_lender):
+    wall = cpu = 0.0
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(budget, "perf_counter", lambda: wall)
+        patch.setattr(budget, "thread_time", lambda: cpu)
+        bucket = budget.Budget(0, lender=budget.Budget(1) if has_lender else None)
+        assert bucket.has_credit()
+        with bucket:
+            wall, cpu = 0.25, 0.125
+        assert not bucket.has_credit()
+        assert bucket.spend(0) == (-cpu if has_lender else -wall)
+
+
+async def test_a_lender_pays_the_debt_of_its_borrower():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(budget, "perf_counter", lambda: 0.0)
+        lender = budget.Budget(1)
+        borrower, before = budget.Budget(0, lender=lender), lender.spend(0)
+        borrower.spend(0.05)
+        await borrower.wait()
+        assert borrower.has_credit()
+        assert before - lender.spend(0) >= 0.05
+
+
 async def test_a_slice_ends_between_two_frames():
     def slow(*_):
         time.sleep(budget.SLICE_S)

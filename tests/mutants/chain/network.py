@@ -7,7 +7,6 @@ from tests.mutants.chain.rows import mutants_of
 
 _BARRIER = test_barrier.test_only_a_full_node_that_stays_without_a_quorum_fails_its_barriers
 _CLIENT = network.test_a_client_cannot_impersonate
-_BORROWERS = budget.test_borrowers_together_work_only_for_the_share_of_their_lender
 _CLOSED = network.test_a_closed_port_sends_a_stranger_no_byte
 _REFUSAL = network.test_both_sides_report_a_refusal
 _BOOK = network.test_a_node_keeps_only_the_newest_record_of_each_validator
@@ -48,8 +47,10 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
         ("handshakes are bounded", "Budget.take_place", "len(self.handshakes) >= self.places", "False", _PLACES),
         ("a stalled handshake loses its place", "Budget.take_place", "perf_counter() <", "0 <",
          network.test_stalled_handshakes_give_way_to_a_new_stranger),
-        ("reading is charged", "Budget.__exit__", "self._clock() - self._began.pop()", "0", _BORROWERS),
-        ("a loan is charged to the lender", "Budget.wait", "self._lender.spend(SLICE_S)", "pass", _BORROWERS),
+        ("reading is charged", "Budget.__exit__", "self._clock() - self._began.pop()", "0",
+         budget.test_work_is_charged_and_only_a_borrower_is_spared_the_pauses_of_its_thread, True),
+        ("a loan is charged to the lender", "Budget.wait", "self._lender.spend(SLICE_S)", "pass",
+         budget.test_a_lender_pays_the_debt_of_its_borrower),
     ],
     "network.listener": [
         ("silent sockets are bounded", "accept_knocks", "len(waiting) > budget.places", "False", _PLACES),
