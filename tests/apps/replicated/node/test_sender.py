@@ -156,11 +156,15 @@ async def test_closing_ends_all_calls():
 
 @pytest.mark.parametrize(("count", "length", "fitting"), [(MAX_CALLS + 5, 4, MAX_CALLS), (3, 60_000, 2)])
 async def test_a_transaction_is_bounded(count, length, fitting):
+    commands = [number.to_bytes(length) for number in range(count)]
     async with scripted() as script:
         await script.order(b"first")
-        await script.order(*(number.to_bytes(length) for number in range(count)))
-        await script.execute(0)
-        assert list(map(len, script.sent)) == [1, fitting]
+        await script.order(*commands)
+        for index in range(2):
+            await script.execute(index)
+        await script.order(*(b"again %d" % number for number in range(fitting + 1)))  # the rest waits for these
+        assert list(map(len, script.sent[:2])) == [1, fitting]
+        assert sorted(script.sent[1] + script.sent[2][: count - fitting]) == commands
 
 
 async def test_a_transaction_has_at_most_the_quota_of_its_account():
