@@ -15,6 +15,7 @@ from typing import NamedTuple
 from benchmarks import variants
 from benchmarks.networks import caveats, freeze, markdown, measured, network, puts, rounded, thawed
 from benchmarks.publishing import origin, report, series_parser
+from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import Run
 from bftkit.ops import Home
 
@@ -53,11 +54,12 @@ def rows_of(names: list[str], runs: list[Run]) -> list[list[str]]:
     """Return the table for rounds of the named variants, with a baseline run before and after each round."""
     step, figures = len(names) + 1, FIGURES.values()
     baselines = runs[::step]
-    rows = [[f"baseline{caveats(*baselines)}", *(rounded(median(map(each, baselines))) for each in figures)]]
+    rows = [[f"baseline{caveats(median_run(baselines))}", *(rounded(median(map(each, baselines))) for each in figures)]]
     for at, name in enumerate(names, 1):
         rounds = [*zip(runs[at::step], pairwise(baselines), strict=True)]
         ratios = (median(of(run) / fmean(map(of, around)) for run, around in rounds) for of in figures)
-        rows.append([CHANGES[name].description + caveats(*runs[at::step]), *(f"{each:.2f} times" for each in ratios)])
+        label = CHANGES[name].description + caveats(median_run(runs[at::step]))
+        rows.append([label, *(f"{each:.2f} times" for each in ratios)])
     noise = (max(max(pair) / min(pair) for pair in pairwise(map(each, baselines))) for each in figures)
     return [*rows, ["noise", *(f"{ratio:.2f} times" for ratio in noise)]]
 

@@ -203,7 +203,7 @@ class Run(CheckedResult, frozen=True, kw_only=True):
     """The number of answered payloads, including those of the warm-up."""
     throughput_tx_s: float
     throughput_error: float | None = None
-    """The share of the throughput that may depend on where the measurement began and ended, in the worst repeat."""
+    """The share of the throughput that is due to where the measurement began and ended; the median of the repeats."""
     blocks_per_s: float | None = None
     outcomes: Outcomes | None = None
     """With a `workload`, the sum over all repeats."""
@@ -212,7 +212,7 @@ class Run(CheckedResult, frozen=True, kw_only=True):
     timeline: list[Sample] = []
     events: list[RunEvent] = []
     warnings: list[Caveat] = []
-    """The conditions that affected any repeat."""
+    """The conditions that affected any repeat, and `BURSTS` if the median is affected."""
     other_cpu_share: float | None = None
     """The share of the machine's CPU time that other processes or the hypervisor took, in the worst repeat."""
     latency_ms: Latency

@@ -114,10 +114,18 @@ def test_the_edges_of_the_window_cause_no_shortfall(rate):
 
 @pytest.mark.parametrize("offsets", [[0.0], [0.0, 0.01, 0.02, 0.03], [0.0, 0.1, 0.2]])
 @pytest.mark.parametrize("seconds", [1.0, 1.1, 2.95])
-def test_the_stated_error_covers_the_real_one_wherever_the_window_begins(offsets, seconds):
+def test_the_stated_error_is_the_real_one_wherever_the_window_begins(offsets, seconds):
     for step in range(30):
-        window = Window(step / 100 + 0.005, seconds, Batching(10, 1_000))
+        window = Window(1 + step / 100 + 0.005, seconds, Batching(10, 1_000))
         for now in (0.3 * period + offset for period in range(20) for offset in offsets):
-            window.record(now - 5, now)
+            window.record(now - 0.6, now)
         real = abs(10 * len(offsets) / 0.3 / window.throughput - 1)
-        assert real <= (window.throughput_error or 0) < 3 * 0.3 / seconds
+        assert window.throughput_error == pytest.approx(real, abs=0.001)
+
+
+def test_a_change_of_speed_is_not_a_burst():
+    window, now = Window(1.0, 2.0, Batching(1, 1)), 0.0
+    while now < 3.5:
+        due, now = now, now + (0.021 if now < 2 else 0.063)
+        window.record(due, now)
+    assert (window.throughput_error or 0) <= 1 / window.payloads

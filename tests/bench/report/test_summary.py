@@ -29,6 +29,13 @@ def test_the_median_hides_no_damage():
     assert median_run([run(1), run(2)]).throughput_tx_s == 1
 
 
+def test_bursts_are_reported_only_if_they_can_affect_the_median():
+    steady, bursty = (median_run([made_up(throughput_error=error)]) for error in (0.01, 0.3))
+    for repeats, warnings in (([steady, bursty, steady], []), ([steady, bursty], ["bursts"])):
+        middle = median_run(repeats)
+        assert (middle.warnings, middle.throughput_error) == (warnings, 0.3 if warnings else 0.01)
+
+
 def test_unknown_outcomes_are_reported_and_are_no_damage():
     middle = median_run([made_up(unknown=100), made_up(unknown=300)])
     assert middle.unknown == 400

@@ -57,6 +57,8 @@ class Window:
         self._late_s = self._waited_s = 0.0
         self._arrivals = Counter[int]()
         """The payloads that were answered in each millisecond of the window, in chronological order."""
+        self._progress = 0.0
+        """The number of payloads if each counts by the share of its latency that lies inside the window."""
         self.payloads: int = 0
         """The number of payloads whose reply arrived inside the window."""
         self.unanswered: int = 0
@@ -68,6 +70,7 @@ class Window:
 
     def record(self, due: float, now: float) -> None:
         """Record the reply to a call that was due at `due`."""
+        self._add_progress(due, now)
         if self.began <= now < self._ends:
             self.payloads += self._batching.payloads_per_call
             self._arrivals[int((now - self.began) * 1000)] += self._batching.payloads_per_call
@@ -80,7 +83,11 @@ class Window:
 
         `in_flight` holds the due times of the calls that were sent. Omitting any of these calls would hide a stall.
         """
-        waiting = [(due, 1) for due in in_flight if self.began <= due < self._ends]
+        waiting = []
+        for due in in_flight:
+            self._add_progress(due, now)
+            if self.began <= due < self._ends:
+                waiting.append((due, 1))
         if self._schedule is not None:
             waiting += (missed := [*self._schedule.missed(self.began, self._ends)])
             self._late_s += sum((now - due) * calls for due, calls in missed)
@@ -88,6 +95,11 @@ class Window:
             self._waited_s += (now - due) * calls
             self._latency_us.record(round((now - due) * 1e6), calls)
             self.unanswered += calls
+
+    def _add_progress(self, due: float, now: float) -> None:
+        if due < self._ends and self.began <= now:
+            share = (min(now, self._ends) - max(due, self.began)) / (now - due) if due < now else 1
+            self._progress += share * self._batching.payloads_per_call
 
     def warnings(self, streams: int) -> list[Caveat]:
         """Return what has distorted the figures of a closed window, given the load's number of streams."""
@@ -113,10 +125,15 @@ class Window:
 
     @property
     def throughput_error(self) -> float | None:
-        """The share of `throughput` that may depend on the position of the window, or None without replies.
+        """The share of `throughput` that is due to the position of the window, or None without replies.
 
-        The replies run ahead of a constant rate after a burst, and behind it before one. The window's two edges may
-        fall on either extreme. An open loop that has kept up reports its offered rate, which has no such error.
+        A call that crosses an edge of the window counts either fully or not at all. The error is the difference from
+        counting such calls in proportion. A change of speed inside the window is therefore not an error.
+
+        That estimate is too high while a queue grows. It is thus limited to the distance between the replies' greatest
+        lead over a constant rate and their greatest lag, which is the most that any two edges can cause.
+
+        An open loop that has kept up reports its offered rate, which has no such error.
         """
         if not self.payloads:
             return None
@@ -129,7 +146,7 @@ class Window:
         for ms, payloads in self._arrivals.items():
             leads += total - per_ms * ms, total + payloads - per_ms * ms
             total += payloads
-        return (max(leads) - min(leads)) / self.payloads
+        return min(abs(self.payloads - self._progress), max(leads) - min(leads)) / self.payloads
 
     @property
     def latency(self) -> Latency:

@@ -1,6 +1,7 @@
 """Combine the repeated runs of one configuration, and find the conditions that make their figures unreliable."""
 
 from collections.abc import Sequence
+from statistics import median_high
 
 from msgspec.structs import astuple, replace
 
@@ -24,7 +25,8 @@ def median_run(repeats: Sequence[Run]) -> Run:
     """Combine repeated runs into one `Run` with the median and spread of each metric.
 
     The remaining fields come from the run with the median throughput. Lost, duplicated and unknown payloads are
-    summed over all runs, so that the median cannot hide a violation. The warnings of all runs are kept too.
+    summed over all runs, so that the median cannot hide a violation. The warnings of all runs are kept too, except
+    `BURSTS`: a minority of runs with a wrong throughput does not make the median wrong.
     """
     repeats = [
         replace(run, commit_gap_ms=max(filter(None, (each.commit_gap_ms for each in run.events)), default=None))
@@ -38,6 +40,11 @@ def median_run(repeats: Sequence[Run]) -> Run:
             middle = replace(middle, **{name: replace(getattr(middle, name), **{part: median}) if part else median})
     failures = [event for run in repeats for event in run.events if event.kind == FAILED_SWAP]
     throughputs = [run.throughput_tx_s for run in repeats]
+    errors = [run.throughput_error for run in repeats if run.throughput_error is not None]
+    error = median_high(errors) if errors else None
+    warnings = {each for run in repeats for each in _warnings(run)} - {Caveat.BURSTS}
+    if error is not None and error > ERROR_SHARE:
+        warnings.add(Caveat.BURSTS)
     return replace(
         middle,
         lost=sum(run.lost for run in repeats),
@@ -47,11 +54,9 @@ def median_run(repeats: Sequence[Run]) -> Run:
         outcomes=middle.outcomes and _total([run.outcomes for run in repeats if run.outcomes]),
         equal_state=middle.equal_state and all(run.equal_state for run in repeats),
         latency_ms=replace(middle.latency_ms, samples=min(run.latency_ms.samples for run in repeats)),
-        warnings=[each for each in Caveat if any(each in _warnings(run) for run in repeats)],
+        warnings=[each for each in Caveat if each in warnings],
         other_cpu_share=max((run.other_cpu_share for run in repeats if run.other_cpu_share is not None), default=None),
-        throughput_error=max(
-            (run.throughput_error for run in repeats if run.throughput_error is not None), default=None
-        ),
+        throughput_error=error,
         events=[*dict.fromkeys([*middle.events, *failures])],
         repeats=len(repeats),
         throughput_spread_tx_s=(min(throughputs), max(throughputs)),
@@ -75,7 +80,6 @@ def _warnings(run: Run) -> list[Caveat]:
         Caveat.STALLED: is_stalled,
         Caveat.LATE_RELAY: (run.relay_late_p99_ms or 0) > LATE_MS,
         Caveat.UNSUCCESSFUL: bool(run.outcomes and run.outcomes.rejected + run.outcomes.failed),
-        Caveat.BURSTS: (run.throughput_error or 0) > ERROR_SHARE,
         Caveat.TOO_SHORT: not run.throughput_tx_s and not run.faults,
         Caveat.FEW_CALLS: bool(run.faults) and call_interval_ms(run) > SPARSE_MS,
     }
