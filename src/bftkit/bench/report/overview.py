@@ -30,4 +30,6 @@ def overview_of(result: Runs) -> list[Block]:
     """Return that table, with all warnings and notes. A result that is not safe gets its whole summary."""
     *summary, settings = summary_of(result)
     opening = [overview_table(result.runs), *warnings_of(result.runs)] if result.is_safe else summary
-    return [*opening, settings, *notes_of(result), "with --engine, the report has more figures; see --help"]
+    engines = ",".join(run.engine for run in result.runs)
+    hint = f"for other settings and more figures, start with --engine {engines}"
+    return [*opening, settings, *notes_of(result), hint]
