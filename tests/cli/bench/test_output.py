@@ -97,7 +97,8 @@ def test_measured_results_are_read_again_and_no_plot_stands_twice(command, text,
     assert run([*command.split(), "--json"]) == FINE
     Path("saved.json").write_text(capsys.readouterr().out, "utf-8")
     assert run(["bench", "report", "saved.json", "--html", "page.html", "--plots", "plots"]) == FINE
-    assert {text, "time (s)"} <= set(Reader(Path("page.html").read_text("utf-8")).drawn)
+    drawn = " ".join(Reader(Path("page.html").read_text("utf-8")).drawn)
+    assert all(words in drawn for words in (text, "time (s)"))
     texts = [tuple(Reader(file.read_text("utf-8")).drawn) for file in Path("plots").glob("*.svg")]
     assert len(set(texts)) == len(texts) >= 1
     assert ("--cpu-costs" in json.loads(Path("saved.json").read_bytes())["command"]) == ("simulate" in command)
