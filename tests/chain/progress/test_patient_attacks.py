@@ -1,13 +1,16 @@
 """Attacks that combine a Byzantine validator with stake, clocks, collectors, a rollout or a long outage."""
 
+from functools import partial
 from hashlib import sha256
 from itertools import cycle, pairwise
 
 import pytest
+from msgspec.structs import replace
 
 from bftkit.chain import EngineChoice
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import SwapRequest, request_bytes
+from bftkit.chain.protocol.consensus.ordering import REQUESTS_PER_DEPTH, reference
 from bftkit.chain.protocol.messages import (
     CODEC,
     Blocks,
@@ -23,9 +26,11 @@ from bftkit.chain.protocol.messages import (
     Voucher,
 )
 from bftkit.chain.protocol.status import status_of
+from bftkit.core import statement_bytes
+from bftkit.core.ids import ZERO_DIGEST, canonical
 from bftkit.testing.simulator.strategies import Censor, Mute, Patient, forge
 from bftkit.testing.simulator.world import ChainWorld
-from bftkit_pbft.messages import Suspect
+from bftkit_pbft.messages import PrePrepare, Suspect
 from tests.chain.worlds import EXACT
 
 YEAR_MS = 365 * 86_400_000
@@ -54,6 +59,38 @@ def test_a_change_of_stake_does_not_cut_a_term_short_or_prolong_it():
     assert all(result.next_validators for result in world.checks.results.values())
     assert sum(proposers[index] != proposers[index - 1] for index in range(1, len(proposers))) == 3
     assert len(set(proposers)) == 4
+
+
+def test_a_primary_cannot_take_the_payload_out_of_a_block_while_it_is_validated():
+    """Otherwise the other validators would certify the result of an empty payload for a block that has one."""
+    world = idle()
+    machine = world.attack(0, Mute).machine
+    sign = partial(forge, machine, machine.proposals)
+    whole, dead = sign(b"payment"), sign(b"dead", parent_hash=ZERO_DIGEST)
+    undecided = sign(b"undecided", height=2, parent_hash=dead.block.hash)
+
+    def pre_prepare(position: int, proposal: Proposal) -> EngineMessage:
+        message = PrePrepare(0, position, reference(proposal.block.header))
+        signature = machine.context.sign(statement_bytes(machine.ordering.domain, message.statement()))
+        return EngineMessage(0, canonical(replace(message, signature=signature)))
+
+    for node in world.correct:
+        node.call_us["validate"] = 10_000
+    for messages in (
+        [whole, pre_prepare(REQUESTS_PER_DEPTH + 1, whole)],
+        [pre_prepare(position + 1, undecided) for position in range(REQUESTS_PER_DEPTH)],  # these come first
+        [sign(b"rival"), replace(whole, block=replace(whole.block, payload=b""))],
+    ):
+        for message in messages:
+            tell(world, 0, (1, 2, 3), message)
+        world.run(1)
+    world.run(20)
+    tell(world, 0, (1, 2, 3), sign(b"dead", parent_hash=ZERO_DIGEST))
+    world.run(200)
+    assert not world.checks.blocks
+    tell(world, 0, (1, 2, 3), whole)
+    world.expect_blocks(1)
+    assert world.checks.blocks[1] == whole.block
 
 
 def with_a_block_from_next_year() -> tuple[ChainWorld, bytes, Proposal]:

@@ -52,6 +52,8 @@ _RULES = {
     "protocol.consensus.proposals": [
         ("a detached block is not judged", "Proposals._unaccepted", "not is_detached(candidate.block)", "True",
          _PIECES),
+        ("a detached block is not accepted", "Proposals.judge", " or is_detached(candidate.block)", "",
+         proposals.test_a_verdict_does_not_apply_to_a_copy_of_the_block_without_its_payload),
         ("only a needed block is assembled", "Proposals._needed", "in self._targets()", "in self.candidates",
          fetching.test_a_block_that_nothing_needs_is_not_assembled_from_known_pieces),
         ("joined pieces match their header", "Proposals.attach", "fetcher.has_right_lengths(block)", "True",

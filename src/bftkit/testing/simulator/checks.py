@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Executed
-from bftkit.chain.protocol.block import Block, BlockResult, Certificate, EngineChoice, FinalBlock
+from bftkit.chain.protocol.block import Block, BlockResult, Certificate, EngineChoice, FinalBlock, is_detached
 from bftkit.chain.protocol.consensus.ordering import REQUESTS_PER_DEPTH
 from bftkit.chain.protocol.events import Report
 from bftkit.chain.protocol.genesis import Genesis
@@ -139,6 +139,8 @@ class ChainChecks:
 
     def in_order(self, call: events.Call, committed: int, executed: Executed | None, stored: int) -> None:
         """Check a call of the application against what it has committed and executed, and what is durable."""
+        if isinstance(call, events.Validate | events.Execute | events.Commit) and is_detached(call.block):
+            raise Violation(f"in_order: the application got block {call.block.height} without its payload")
         if isinstance(call, events.Execute):
             if executed is not None or call.block.height != committed + 1:
                 raise Violation(f"in_order: execute got block {call.block.height} out of turn, after block {committed}")

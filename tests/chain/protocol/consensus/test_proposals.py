@@ -3,9 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
+from bftkit.chain import Block
 from bftkit.chain.protocol.consensus.ordering import REQUESTS_PER_DEPTH
 from bftkit.chain.protocol.events import Execute, Validate
-from bftkit.chain.protocol.messages import FetchProposal, FetchVoucher, Missing, Proposal, Voucher
+from bftkit.chain.protocol.messages import FetchProposal, FetchVoucher, Missing, Proposal, Vote, Voucher
 from tests.chain.lone import MAJORITY, TICK, TIMEOUT, Lone
 
 
@@ -190,6 +191,34 @@ def test_a_verdict_that_comes_after_its_height_is_final_is_dropped():
     lone.grow()
     lone.release()
     assert (lone.height, lone.store.live.proposals) == (1, {})
+
+
+def accepted_while_detached() -> tuple[Lone, Block]:
+    """While `validate` runs, the leader displaces its block, and then sends it again without the payload."""
+    lone = Lone()
+    lone.slow = Validate
+    block = lone.block(b"payment")
+    assert not lone.allows(block)
+    lone.change_view(leader=1)
+    lone.propose(lone.block(b"rival"))
+    lone.propose(replace(block, payload=b""))
+    assert stored(lone) == {b""}
+    lone.release()
+    return lone, block
+
+
+def test_a_verdict_does_not_apply_to_a_copy_of_the_block_without_its_payload():
+    lone, block = accepted_while_detached()
+    lone.decide(block)
+    assert not lone.called(Execute)
+    lone.propose(block)
+    assert (lone.called(Execute), lone.sent(Vote)) == ([block], [lone.vote(0, block)])
+
+
+def test_a_copy_of_a_block_without_its_payload_is_not_logged():
+    lone, block = accepted_while_detached()
+    lone.restart()
+    assert lone.accepts(block)
 
 
 # --- Vouchers -------------------------------------------------------------------------------------------------------

@@ -377,8 +377,10 @@ class Proposals:
     def judge(self, block: Block, problem: str | None) -> None:
         """Record the verdict on a block. It is durable before any vote, so it survives the crash of all validators."""
         context, candidate = self._context, self.candidates.get(block.hash)
-        if candidate is None:
-            return  # its height has become final during the call, or nothing needs it any more
+        # During the call, the height may have become final, or the block may have been evicted. A peer may then have
+        # sent it again without its payload. An accepted block is executed and logged as it is, so it must be whole.
+        if candidate is None or is_detached(candidate.block):
+            return
         candidate.judged_at = context.now
         if problem is None:
             candidate.is_accepted, candidate.view = True, self.ordering.view
