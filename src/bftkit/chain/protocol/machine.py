@@ -208,6 +208,7 @@ class Machine:
                 self._handle(event)
             except EngineError as error:
                 self.engine_error, self.proposals = error, None
+                self.votes.resume()  # the input may have been its signature
                 self._tick()
                 self._settle()
         except BftkitError as error:
@@ -596,8 +597,7 @@ class Machine:
 
     def _extend(self, blocks: list[FinalBlock], state: ChainState) -> None:
         """Store certified blocks, and begin the height after them."""
-        context = self.context
-        context.outputs.append(events.Store(tuple(blocks), state))
+        self.context.outputs.append(events.Store(tuple(blocks), state))
         self.execution.on_stored(blocks)
         self.health.on_final(blocks, self.state, self.proposals)
         self._move_to(state)
@@ -611,7 +611,7 @@ class Machine:
         if self.swaps.advance(state):
             receivers += state.last_validators.keys
         if receivers:
-            context.send(receivers, self._status())
+            self.context.send(receivers, self._status())
 
     def _move_to(self, state: ChainState) -> None:
         before, self.state = self.state, state

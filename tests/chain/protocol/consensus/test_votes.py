@@ -4,6 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit import StateDiverged
+from bftkit.chain.protocol.consensus.ordering import MAX_STEPS
+from bftkit.chain.protocol.consensus.signing import Signing
+from bftkit.chain.protocol.events import Sign, Signed
 from bftkit.chain.protocol.messages import Accusation, Certified, Proposal, Vote
 from bftkit.chain.protocol.status import status_of
 from tests.chain.lone import MAJORITY, OTHER, TICK, TIMEOUT, Lone
@@ -202,6 +205,16 @@ def test_split_votes_are_reported_and_not_cast_again():
     assert "split-votes" in lone.codes and "genesis restart" in status_of(lone.machine).waiting_for
     assert "split-results" in [each.code for each in status_of(lone.machine).troubles if each.prevents_readiness]
     assert (lone.sent(Vote), lone.height) == ([lone.vote(0, block)], 0)
+
+
+def test_a_vote_is_sent_although_the_engine_fails_when_the_signature_arrives():
+    lone = Lone()
+    lone.machine.context.signing = Signing(TIMEOUT, is_guarded=False)
+    block = lone.block()
+    assert not lone.accepts(block)
+    lone.machine.ordering._steps_since_compaction, lone.engine.compact = MAX_STEPS, lambda: 1 // 0
+    lone.step(Signed(tuple(lone.sign(0, data) for data in lone.of_kind(Sign)[-1].statements)))
+    assert "engine-failed" in lone.codes and lone.has_voted_for(block)
 
 
 # --- Late votes -----------------------------------------------------------------------------------------------------
