@@ -2,7 +2,7 @@
 
 from bftkit.chain import StateSync
 from tests.chain import test_attacks as attacks
-from tests.chain.progress import test_open_blocks as blocks
+from tests.chain.progress import test_hostile_sources as hostile, test_open_blocks as blocks
 from tests.chain.protocol import (
     test_execution as execution,
     test_fetching as fetching,
@@ -31,6 +31,12 @@ _RULES = {
         ("a peer without power gets a turn", "Fetcher.draw", "int(period % 4 == 0)", "0",
          fetching.test_a_peer_without_power_gets_a_turn_although_a_validator_keeps_the_request_busy),
         ("the oldest peer gets a turn", "Fetcher.draw", "if period % 3:", "if True:", _STRANGERS, True, 500, 3),
+        ("a peer that has supplied nothing gets a turn", "Fetcher.draw", "if period % 5:", "if True:",
+         hostile.test_a_stranger_that_sends_each_block_just_in_time_does_not_hide_a_faster_peer),
+        ("an only source cannot fill the window of others", "Fetcher.fetch", "frozenset(sources)", "frozenset()",
+         hostile.test_a_secret_certificate_does_not_keep_a_validator_from_fetching_the_proposal, "pbft"),
+        ("a late reply says little about other peers", "Fetcher.on_reply", "<< MAX_DOUBLINGS", "<< 60",
+         hostile.test_a_very_late_reply_does_not_let_its_sender_keep_the_next_request),
         ("a request moves when it is late", "Fetcher.fetch", "not self._load(peer)", "False",
          fetching.test_a_faulty_source_costs_little_time, "is silent"),
         ("a request is with one peer", "Fetcher.fetch", "context.tick_ms << asked[1]", "0",

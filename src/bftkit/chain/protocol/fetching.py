@@ -9,13 +9,16 @@ and which peers may have it. Four rules decide what is requested:
 * A window bounds the requests in flight. It grows while replies wait in no queue, as in LEDBAT (RFC 6817), so that
   votes and heartbeats never wait behind many pieces. It shrinks when the queue has lasted for a round trip, as in CoDel
   (RFC 8289): the first requests for a block always queue, although they may not fill a long link.
+  Each set of sources has that many requests of its own. Otherwise a peer that alone claims to have something could fill
+  the window, and keep the node from fetching anything else.
 * A request moves only to an *idle* source, and only when it has waited much longer than that source takes for a reply.
-  On a slow link no source is idle, so nothing is sent twice. A slow peer cannot prolong the wait, because its own
-  speed does not count.
+  On a slow link no source is idle, so nothing is sent twice. A slow peer cannot prolong the wait at will, because its
+  own speed counts only as a bounded estimate for the sources that have never replied.
 * A peer that owes replies and has stopped sending them gets no further requests. They count as lost when a later
   message of that peer arrives, because a reply that is only slow would have delayed that message.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -31,7 +34,7 @@ from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.ids import DIGEST_BYTES
 
 MIN_WINDOW = 2
-"""The fewest requests that may be in flight. The most are `MAX_REQUESTS`."""
+"""The fewest requests that may be in flight to one set of sources. The most are `MAX_REQUESTS`."""
 
 QUEUE_MS = 50
 """How long a reply may queue before the window shrinks, in milliseconds. Votes wait in the same queue."""
@@ -77,7 +80,7 @@ class Fetcher:
         self._window, self._prompt_at = MIN_WINDOW, 0
         """The number of requests that may be in flight, and when a reply has last come without waiting in a queue."""
         self._reply_ms = 0
-        """The last peer's `reply_ms`, which stands for that of a peer that has not replied yet."""
+        """The last peer's `reply_ms`, which stands for that of a peer that has not replied yet, up to a bound."""
         self.is_fetching: bool = False
         """Whether anything is wanted. Any message of a peer may then make a request due."""
         self.pieces: dict[bytes, bytes] = {}
@@ -96,7 +99,8 @@ class Fetcher:
         # New keys cost nothing, so they follow the peers that have supplied something, and at times all older peers.
         if period % 3:
             others.sort(key=lambda key: sha256(period.to_bytes(8) + key).digest())
-        others.sort(key=self._has_supplied, reverse=True)
+        if period % 5:  # or a peer that replies just in time would keep all others from ever being asked
+            others.sort(key=self._has_supplied, reverse=True)
         early = int(period % 4 == 0)
         return others[:early] + [key for key in self._order[1] if key in able] + others[early:]
 
@@ -110,9 +114,13 @@ class Fetcher:
             return
         before, context = self._asked, self._context
         self._asked = {each: before[each] for each, _ in wants if each in before and each in before[each][0].owed}
+        lists = {id(sources): sources for _, sources in wants}  # most requests share one list
+        sets = {number: frozenset(sources) for number, sources in lists.items()}
+        in_flight = Counter(sets[id(sources)] for request, sources in wants if request in self._asked)
         for request, sources in wants:
             if (asked := self._asked.get(request)) is None:
-                if len(self._asked) < self._window and (able := self._able(request, sources)):
+                if in_flight[group := sets[id(sources)]] < self._window and (able := self._able(request, sources)):
+                    in_flight[group] += 1
                     self._ask(min(able, key=self._load), request, 0)
             elif context.has_come((since := asked[0].owed[request]) + (context.tick_ms << asked[1])):
                 for peer in self._able(request, sources):
@@ -168,7 +176,8 @@ class Fetcher:
         # After a loss the time may be that of an outage, so it raises the estimate only by a step.
         took_ms = context.now - asked_at if lost_at is None else min(context.now - lost_at, self._patience_ms(link))
         link.progress_at = context.now
-        self._reply_ms = link.reply_ms = max(took_ms, before_ms // 2)
+        link.reply_ms = max(took_ms, before_ms // 2)
+        self._reply_ms = min(link.reply_ms, (context.tick_ms << MAX_DOUBLINGS) // 3)
         link.fastest_ms = min(link.fastest_ms, took_ms)
         if took_ms <= link.fastest_ms + QUEUE_MS and lost_at is None:
             self._prompt_at = context.now

@@ -40,7 +40,7 @@ INLINE_BYTES = 1 << 20
 """The longest payload that a proposal contains, which saves a round trip. A longer one is fetched in pieces."""
 
 MAX_REQUESTS = 32
-"""Maximum number of requests that a node has in flight, and that it queues for one peer."""
+"""Maximum number of requests that a node has in flight to one peer, and that it queues for one."""
 
 MAX_MANIFEST_PIECES = 128
 """Maximum number of pieces in a snapshot's manifest, which can then list about a million chunks."""

@@ -1,0 +1,115 @@
+"""A peer gets itself asked for something, and then uses the open requests against the node."""
+
+from itertools import count
+
+import pytest
+from hypothesis import given, strategies as st
+from msgspec.structs import replace
+
+from bftkit.chain.protocol import events
+from bftkit.chain.protocol.block import PIECE_BYTES, Certificate, FinalBlock
+from bftkit.chain.protocol.messages import CODEC, Blocks, FetchBlocks, FetchPiece, Piece, Proposal, Status, Vote
+from bftkit.testing.simulator.world import ChainWorld
+from tests.chain.lone import TICK, TIMEOUT, Lone
+from tests.chain.progress.scripts import byzantine_engines
+from tests.chain.progress.test_patient_attacks import tell
+from tests.chain.protocol import test_state_sync as sync
+from tests.chain.protocol.test_fetching import detached, numbered
+from tests.chain.worlds import EXACT
+
+
+def without_payloads(blocks) -> Blocks:
+    return Blocks(tuple(replace(final, block=detached(final.block)) for final in blocks))
+
+
+@byzantine_engines
+def test_a_secret_certificate_does_not_keep_a_validator_from_fetching_the_proposal(engine):
+    """The leader alone has the certificate, so it is the only source of the final block's pieces."""
+    world, votes, blocks = ChainWorld((1, 1, 1, 1), engine, EXACT), {}, {}
+
+    def drops(sender, receiver, message) -> bool:
+        if isinstance(message, Proposal) and sender == 0:
+            blocks[message.block.hash] = message.block
+        if isinstance(message, Vote) and len(votes) < 3:
+            votes[world.keys[sender]] = message
+        if len(votes) == 3 or isinstance(message, Vote):
+            return sender == 0
+        return receiver == 3 and isinstance(message, Proposal)
+
+    for node in world.nodes:
+        node.has_small_limits = False
+    world.corrupt(0)
+    world.start()
+    world.run(600)
+    world.drops = drops
+    world.submit(numbered(2 * PIECE_BYTES), 0)
+    world.expect("the votes", lambda: len(votes) == 3)
+    result = votes[world.keys[0]].result
+    certificate = Certificate(result, tuple((key, vote.signature) for key, vote in sorted(votes.items())))
+    tell(world, 0, [3], Status(100))
+    world.run(5)
+    tell(world, 0, [3], without_payloads([FinalBlock(blocks[result.block_hash], certificate)]))
+    world.expect("the block", lambda: all(node.height for node in world.correct), within_ms=10_000)
+
+
+@pytest.mark.full
+def test_the_only_source_of_pruned_blocks_does_not_keep_a_node_from_a_snapshot():
+    def changes(world):
+        world.corrupt(sync.LIAR, behaviour).ledger.retained = None
+        return world.changes
+
+    def behaviour(machine, random, message):
+        if isinstance(message, Blocks):
+            return [without_payloads(message.blocks)]
+        return [] if isinstance(message, Piece) else [message]
+
+    world, node = sync.stranded(changes=changes)
+    node.start()
+    sync.expect_level(world, node, 5_000)
+
+
+@pytest.mark.full
+@given(st.lists(st.tuples(st.sampled_from([(1,), (2,), (1, 2), (1, 3), (3, 2, 1), (3,)]), st.integers(1, 5))))
+def test_whatever_a_correct_peer_has_is_fetched_while_the_others_keep_their_requests(lists):
+    """Peer 3 is correct. The others never reply, but their messages make their requests count as lost."""
+    lone, numbers = Lone(), count(1)
+    context, fetcher = lone.machine.context, lone.machine.fetcher
+    wants = {
+        FetchPiece(next(numbers), bytes(32)): [lone.keys[peer] for peer in peers]
+        for peers, length in lists[:5]
+        for _ in range(length)
+    }
+    for _ in range(200):
+        context.now += TICK
+        fetcher.on_heard(lone.keys[1])
+        fetcher.fetch([*wants.items()])
+        for request in [each for each in wants if fetcher.is_asked(lone.keys[3], each)]:
+            fetcher.on_reply(lone.keys[3], request, has_supplied=True)
+            del wants[request]
+        if not any(lone.keys[3] in sources for sources in wants.values()):
+            return
+    pytest.fail(f"{len(wants)} requests are left")
+
+
+def test_a_very_late_reply_does_not_let_its_sender_keep_the_next_request():
+    """A peer that has not replied yet is expected to be as slow as the last one that has."""
+    lone = Lone()
+    lone.hear(1, Status(100))
+    lone.now += 3_600_000
+    lone.hear(1, Blocks((FinalBlock(block := lone.block(b""), lone.certificate(block)),)))
+    for _ in range(40):
+        lone.now += TICK
+        lone.hear(2, Status(100))
+    assert lone.receivers(FetchBlocks(2)) == [1, 2]
+
+
+def test_a_stranger_that_sends_each_block_just_in_time_does_not_hide_a_faster_peer():
+    lone, slow, fast = Lone(), b"\1" * 32, b"\2" * 32
+    fetcher = lone.machine.fetcher
+    while not fetcher.is_asked(fast):
+        for key in (slow, fast)[: 1 + lone.height]:
+            lone.step(events.Received(key, CODEC.encode(Status(1_000))))
+        lone.now += TICK - 1
+        final = FinalBlock(block := lone.block(b""), lone.certificate(block))
+        lone.step(events.Received(slow, CODEC.encode(Blocks((final,)))))
+        assert lone.now <= 60 * TIMEOUT
