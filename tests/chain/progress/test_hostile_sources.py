@@ -113,3 +113,18 @@ def test_a_stranger_that_sends_each_block_just_in_time_does_not_hide_a_faster_pe
         final = FinalBlock(block := lone.block(b""), lone.certificate(block))
         lone.step(events.Received(slow, CODEC.encode(Blocks((final,)))))
         assert lone.now <= 60 * TIMEOUT
+
+
+def test_blocks_that_repeat_one_piece_are_not_all_assembled_at_once():
+    lone, piece = Lone(max_payload_bytes=16 << 20), bytes(PIECE_BYTES)
+    ahead, blocks = Lone(signatures=lone.signatures, max_payload_bytes=16 << 20), []
+    for _ in range(5):
+        block = ahead.block(64 * piece)
+        blocks.append(final := FinalBlock(detached(block), ahead.certificate(block)))
+        ahead.machine.state = ahead.state.after(final, ahead.genesis)
+    lone.hear(1, Status(100))
+    lone.hear(1, Blocks(tuple(blocks)))
+    outputs = lone.machine.step(
+        events.Received(lone.keys[1], CODEC.encode(Piece(lone.sent(FetchPiece)[0], piece))), 0, 0
+    )
+    assert 1 <= sum(len(each.blocks) for each in outputs if isinstance(each, events.Store)) <= 2

@@ -91,6 +91,8 @@ _RULES = {
         ("a piece has its hash", "CatchUp.on_reply", ".digest() == reply.request.digest", "", _PIECES),
         ("few pieces are in memory", "CatchUp.detached", "room > 0", "True",
          fetching.test_the_pieces_of_final_blocks_in_memory_are_bounded),
+        ("few payloads are assembled at once", "CatchUp.take", " and room > 0", "",
+         hostile.test_blocks_that_repeat_one_piece_are_not_all_assembled_at_once),
         ("blocks are fetched no faster than they are executed", "CatchUp.wants", "committed + 1 >= state.height",
          "True", execution.test_blocks_do_not_pile_up_in_memory_for_a_slow_application),
         ("a validator fetches the one block that it lacks", "CatchUp.wants",

@@ -10,7 +10,14 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from bftkit.chain.protocol.block import Block, FinalBlock, certificate_problem, is_consistent, is_detached
+from bftkit.chain.protocol.block import (
+    MAX_PAYLOAD_BYTES,
+    Block,
+    FinalBlock,
+    certificate_problem,
+    is_consistent,
+    is_detached,
+)
 from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.context import TICKS_PER_TIMEOUT, Context
 from bftkit.chain.protocol.events import DropChunks, Export, Gather, Report, Restore
@@ -133,13 +140,20 @@ class CatchUp:
             state = state.after(final, context.genesis)
         self._fetcher.on_reply(peer, FetchBlocks(blocks[0].block.height), has_supplied=problem is None)
 
-    def take(self, height: int) -> list[FinalBlock]:
-        """Remove and return the complete blocks that follow a height."""
+    def take(self, height: int, committed: int) -> list[FinalBlock]:
+        """Remove and return the complete blocks that follow a height, once the application has nearly reached it.
+
+        Blocks may repeat their pieces, so the few pieces in memory can complete many long payloads at once.
+        """
         waiting, taken = self.waiting, list[FinalBlock]()
+        room = MAX_PAYLOAD_BYTES if committed + 1 >= height else 0
         while waiting and waiting[0].block.height <= height:
             waiting.popleft()
-        while waiting and (block := self._fetcher.attach(first) if is_detached(first := waiting[0].block) else first):
+        while waiting and room > 0:
+            if not (block := self._fetcher.attach(first) if is_detached(first := waiting[0].block) else first):
+                break
             taken.append(replace(waiting.popleft(), block=block))
+            room -= len(block.payload)
         return taken
 
     # --- Snapshots ---------------------------------------------------------------------------------------------------

@@ -362,7 +362,7 @@ class Machine:
     def _attach(self) -> bool:
         """Take the blocks that have become whole, and return whether there were any."""
         if self.proposals is None or not self.proposals.attach(self.fetcher):
-            if not (self.catch_up.waiting and (blocks := self.catch_up.take(self.state.height))):
+            if not (self.catch_up.waiting and (blocks := self.catch_up.take(self.state.height, self.execution.height))):
                 return False
             state = self.state
             for final in blocks:
