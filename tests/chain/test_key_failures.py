@@ -3,11 +3,17 @@
 from itertools import count, pairwise
 
 import pytest
+from msgspec.structs import replace
 
 from bftkit.chain.protocol.consensus import ordering
-from bftkit.chain.protocol.consensus.signing import MAX_BATCH
+from bftkit.chain.protocol.consensus.signing import MAX_BATCH, MAX_KEPT, Signing
+from bftkit.chain.protocol.events import Received, Signed
+from bftkit.chain.protocol.messages import CODEC, EngineMessage
 from bftkit.chain.protocol.status import status_of
+from bftkit.core.log import BlockRef
+from bftkit.core.statement import statement_bytes
 from bftkit.testing.simulator.world import ChainWorld, short_choice
+from bftkit_pbft.messages import PrePrepare
 from tests.chain.worlds import engines, running
 
 needed = pytest.mark.parametrize("validators", [1, 4])
@@ -105,6 +111,36 @@ def test_a_chain_of_slow_keys_keeps_its_leader_and_swaps_its_engine(engine, key_
     for node in world.nodes:
         node.configure(short_choice(world.find_engine(other := "pbft" if engine == "raft" else "raft")))
     world.expect("the swap", lambda: world.checks.engine.name == other)
+
+
+@pytest.mark.full
+def test_repeated_votes_do_not_keep_a_slow_key_from_the_oldest_one():
+    """The primary fills the window behind a gap, and falls silent. Later views must vote for all those positions."""
+    world = running("pbft", block_interval_ms=20, term_ms=600_000)
+    world.set_busy(is_busy=False)
+    world.run(world.timeout_ms // 2)
+    primary = world.corrupt(world.keys.index(world.nodes[0].machine.ordering.leader))
+    engine, sign = primary.machine.ordering, primary.machine.context.sign
+    primary.crash()
+    for node in world.correct:
+        node.key_us = 100_000
+    for position in range(engine.progress[0] + 2, 49):
+        void = PrePrepare(engine.view, position, BlockRef(1, bytes(32), bytes(32)))
+        data = engine.codec.encode(replace(void, signature=sign(statement_bytes(engine.domain, void.statement()))))
+        for node in world.correct:
+            node.submit(Received(primary.key, CODEC.encode(EngineMessage(engine.epoch, data))))
+    world.run(world.timeout_ms)
+    world.set_busy(is_busy=True)
+    world.expect_blocks(1, within_ms=20_000)
+
+
+def test_only_the_newest_signatures_are_kept():
+    signing, statements = Signing(1_000, is_guarded=False), [b"%d" % number for number in range(MAX_KEPT + 1)]
+    for data in statements:
+        signing.get(data)
+        signing.request(0)
+        signing.on_signed(Signed((data,)), 0)
+    assert [signing.get(data) for data in statements] == [None, *statements[1:]]
 
 
 def test_a_swap_request_is_signed_although_blocks_come_faster_than_signatures():

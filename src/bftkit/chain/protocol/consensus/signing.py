@@ -3,6 +3,9 @@
 A part that needs a signature calls `Context.try_sign`. If it gets None, it keeps what it wanted to sign. After each
 answer of the key, the machine lets all parts call `try_sign` again. So the parts alone know what is still needed, and a
 request that has become obsolete is not repeated.
+
+The newest bytes are signed first, and the signatures are kept. Otherwise the messages that an engine repeats could take
+all the time of a slow key, and an older message would never be signed.
 """
 
 from collections import deque
@@ -11,6 +14,9 @@ from bftkit.chain.protocol.events import Sign, Signed
 
 MAX_BATCH = 8
 """Number of signatures in one request. A vote waits for at most two requests, so a slow HSM needs them to be short."""
+
+MAX_KEPT = 512
+"""Number of signatures that are kept. It exceeds the number of messages that can wait for the key."""
 
 PAUSES_PER_TIMEOUT = 16
 """How often a key that fails is asked in one leader timeout."""
@@ -33,10 +39,10 @@ class Signing:
     def __init__(self, timeout_ms: int, *, is_guarded: bool) -> None:
         self._timeout_ms = timeout_ms
         self.is_guarded: bool = is_guarded
-        self.signatures: dict[bytes, bytes] = {}
-        """The last answer, by the signed bytes."""
+        self._signatures: dict[bytes, bytes] = {}
+        """The newest signatures by the signed bytes, oldest first."""
         self._wanted: deque[bytes] = deque(maxlen=MAX_BATCH)
-        """The newest bytes for which a part has asked since then."""
+        """The newest bytes for which a part has asked since the last answer."""
         self._questions: dict[bytes, bytes] = {}
         """The nonce of each node's last barrier that has arrived since the last request."""
         self._is_urgent = False
@@ -49,7 +55,7 @@ class Signing:
 
     def get(self, data: bytes) -> bytes | None:
         """Return the signature if it has arrived, or else note that it is wanted."""
-        if (signature := self.signatures.get(data)) is None and data not in self._wanted:
+        if (signature := self._signatures.get(data)) is None and data not in self._wanted:
             self._wanted.append(data)
         return signature
 
@@ -78,7 +84,9 @@ class Signing:
     def on_signed(self, answer: Signed, now: int) -> dict[bytes, bytes]:
         """Take the answer, and return the questions that its height answers. The parts must then ask again."""
         statements, questions = self._flight or ((), {})
-        self.signatures = {data: each for data, each in zip(statements, answer.signatures, strict=False) if each}
+        self._signatures |= {data: each for data, each in zip(statements, answer.signatures, strict=False) if each}
+        while len(self._signatures) > MAX_KEPT:
+            del self._signatures[next(iter(self._signatures))]
         self._flight, self._failure = None, (now, answer.problem) if answer.problem else None
         self._wanted.clear()
         return questions
