@@ -9,6 +9,7 @@ import pytest
 from bftkit.chain.protocol.block import proposal_bytes, vote_bytes
 from bftkit.chain.protocol.encoding import encode
 from bftkit.chain.signer.guard import MAX_GENESES, RECORD_FILE, Guard, write_record
+from bftkit.core.ids import ZERO_DIGEST
 from bftkit.errors import StorageError, StorageLocked
 from bftkit.signatures import verify
 from bftkit.testing.faults.disk import CrashMode, SimulatedCrash, SimulatedDisk
@@ -41,6 +42,14 @@ def test_a_vote_is_repeated_but_never_contradicted():
     assert votes(guard, 6, B)
     assert not votes(guard, 5, B), "the guard no longer knows what it has signed there"
     assert [guard.answer(genesis, ()).height for genesis in (CHAIN, RESTARTED)] == [6, 0]
+
+
+def test_nothing_is_signed_at_the_height_of_an_imported_vote_whose_result_is_unknown():
+    write_record(disk := new_disk(), KEY.public_key, {CHAIN: (5, ZERO_DIGEST)})
+    guard = Guard(disk, KEY)
+    assert not votes(guard, 5, ZERO_DIGEST), "with the lost vote, this signature would convict the key"
+    assert not votes(guard, 5, A)
+    assert votes(guard, 6, A)
 
 
 def test_one_request_cannot_have_two_results_signed():

@@ -23,7 +23,7 @@ from tests.chain.test_validator import GENESIS, KEY, Notary, height_of
 from tests.ports import choose_ports
 
 pytestmark = pytest.mark.anyio
-A, B = bytes(32), b"\1" * 32
+A, B = b"\1" * 32, b"\2" * 32
 
 
 @pytest.fixture(autouse=True)

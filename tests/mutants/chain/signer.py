@@ -17,6 +17,8 @@ MUTANTS = mutants_of("signer", "bftkit.chain", {
         ("a height has one result", "Guard._admit", "height == last[0]", "False", _ONCE),
         ("an earlier height is closed", "Guard._admit", "height < last[0]", "False", _ONCE),
         ("a vote is repeated", "Guard._admit", "last == (height, result_hash)", "False", _ONCE),
+        ("an unknown vote is not repeated", "Guard._admit", "result_hash != ZERO_DIGEST", "True",
+         guard.test_nothing_is_signed_at_the_height_of_an_imported_vote_whose_result_is_unknown),
         ("another genesis resets no record", "Guard._admit", "self._votes | {", "{} | {",
          guard.test_a_restarted_chain_has_its_own_record_and_resets_no_other),
         ("the record is bounded", "Guard._admit", "len(self._votes) >= MAX_GENESES", "False",

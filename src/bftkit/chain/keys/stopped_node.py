@@ -30,7 +30,7 @@ def last_vote(store: ChainStore) -> tuple[int, bytes]:
     """Return the height and the result's hash of the last vote that may have left a node.
 
     A late vote for a stored block is not in the log, so the last stored block counts as signed. If a lost log may
-    have had a later vote, the hash is one that no result has.
+    have had a later vote, the hash is `ZERO_DIGEST`, and the signer signs nothing at that height.
 
     Raises:
         StorageError: The node was restored from a backup, and has not yet learned how far its key may have voted.

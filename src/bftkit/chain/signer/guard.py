@@ -20,7 +20,7 @@ from bftkit.chain.protocol.events import Signed
 from bftkit.chain.storage.atomic_write import replace_file
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.bounds import Digest, Number
-from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER
+from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER, ZERO_DIGEST
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import KeyUnavailable, StorageError
 
@@ -31,7 +31,10 @@ MAX_GENESES: Final = 64
 """Number of geneses for which a key can vote. The guard forgets none, or a node could make it forget the real one."""
 
 LastVotes = Annotated[dict[Digest, tuple[Number, Digest]], msgspec.Meta(max_length=2 * MAX_GENESES)]
-"""The height and the result's hash of the last vote, by genesis hash. An operator may import further ones."""
+"""The height and the result's hash of the last vote, by genesis hash. An operator may import further ones.
+
+`ZERO_DIGEST` stands for a vote whose result is unknown. It is not repeated, because any two hashes make evidence.
+"""
 
 _VOTE: Final = encode("vote")
 _UNGUARDED: Final = (
@@ -117,7 +120,7 @@ class Guard:
             return None if data.startswith(_UNGUARDED) else "bytes of an unknown kind"
         genesis_hash, height, result_hash = vote
         last = self._votes.get(genesis_hash)
-        if last == (height, result_hash):
+        if last == (height, result_hash) and result_hash != ZERO_DIGEST:
             return None
         if last is None and len(self._votes) >= MAX_GENESES:
             return f"a vote for a new genesis, because this key has voted for {MAX_GENESES}; rotate the key"
