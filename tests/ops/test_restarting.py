@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from bftkit import ApplicationError, SigningKey
 from bftkit.apps.replicated import Node
 from bftkit.apps.replicated.batteries import Counter
-from bftkit.chain import Executed, Validator, read_genesis
+from bftkit.chain import Executed, Validator, read_genesis, stage_backup
 from bftkit.cli.applications.replicated import call_key_of
 from bftkit.errors import ConfigurationError
 from bftkit.ops import restarting
@@ -120,6 +120,23 @@ async def test_a_block_that_crashes_the_application_is_dropped(tmp_path):
         chain.applications[0].limit = 2
         validator.wake()
         assert (await validator.block(2))[0].header.parent_hash == validator.config.genesis.hash
+
+
+async def test_restored_validators_never_return_to_a_genesis_under_which_they_have_voted(tmp_path):
+    chain, backup, hashes = Chain(tmp_path, 2), tmp_path / "backup", set()
+    async with chain.running(1) as validators:
+        await validators[0].wait_for_height(1)
+        backup.write_bytes(b"".join([each async for each in validators[0].backup()]))
+    old = chain.homes[0].genesis_file.read_bytes()
+    for _ in range(2):
+        for home in chain.homes:
+            shutil.rmtree(home.data_dir)
+            home.genesis_file.write_bytes(old)
+            stage_backup(backup, home.config(), home.public_key())
+        assert "agree on a later time" in chain.restart(node=0, code=1)["error"]
+        assert "agree on a later time" in chain.restart("--time=2020-01-01T00:00:00Z", code=1)["error"]
+        hashes.add(chain.restart()["hash"])
+    assert len(hashes) == 2
 
 
 async def test_organizations_with_split_results_each_restart_alone(tmp_path):

@@ -13,6 +13,7 @@ from bftkit.chain.protocol.block import EngineChoice
 from bftkit.chain.protocol.consensus.engines import check_usable, schedule_problem
 from bftkit.chain.protocol.genesis import Genesis, ScheduledSwap
 from bftkit.chain.protocol.state import ChainState
+from bftkit.chain.storage.signers import restored_ms
 from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.errors import ConfigurationError, EngineError
@@ -54,6 +55,9 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
     cover another genesis, so validators whose votes for that height were split can vote again. Nodes that have the same
     last block get the same genesis from the same arguments.
 
+    A key that was restored from a backup after the new genesis's time may already have voted under that genesis, so it
+    waits for a quorum of the others. If too few of them have kept their data, give the present time as `time_ms`.
+
     Args:
         config: The configuration of the halted chain.
         public_key: The key of the node that has run in the data directory.
@@ -66,7 +70,7 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
             those of the next block.
         time_ms: The time after which the first block lies, in Unix milliseconds; by default, that of the last block.
             Give the true time if wrong clocks have moved the chain's time into the future. The application then sees
-            the time go back.
+            the time go back. For a sole validator, the default is not before its restore.
         swaps: The scheduled swaps; by default, those that no block has reached.
 
     Returns:
@@ -92,12 +96,15 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
         )
     choice = state.engine if engine is None else EngineChoice.of(engine, engine_options)
     powers = state.validators.powers if validators is None else validators
+    powers = {key: power for key, power in powers.items() if key not in without}
+    if time_ms is None and [*powers] == [public_key]:
+        time_ms = max(state.time_ms, restored_ms(storage_at(config.data_dir)) + 1)
     # If a restarted chain has halted before its first block, the application is still at the earlier chain's last one.
     parent_hash = old.parent_hash if state.height < old.initial_height else b""
     genesis = replace(
         old,
         chain_id=old.chain_id if chain_id is None else chain_id,
-        validators={key: power for key, power in powers.items() if key not in without},
+        validators=powers,
         engine=choice.name,
         engine_options=loads(choice.options),
         **asdict(state.parameters),

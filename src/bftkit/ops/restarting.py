@@ -29,6 +29,8 @@ class Restart:
 
     genesis: Genesis
     homes: list[Home]
+    abstaining: Sequence[Home] = ()
+    """The restored validators among them, which may have voted under this genesis and so wait for the others."""
 
 
 def restart(
@@ -49,18 +51,22 @@ def restart(
         **changes: The other arguments of `restart_genesis`.
 
     Raises:
-        BftkitError: A node is running, the nodes have different last blocks, or the result is not the expected one.
-            Nothing was written.
+        BftkitError: A node is running, the nodes have different last blocks, too many are restored for the time of the
+            genesis, or the result is not the expected one. Nothing was written.
     """
     if len(homes) > 1:
         homes = [home for home in homes if home.public_key() not in without] or homes
     with _stopped(homes):
         olds = {home: _last_started(home) for home in homes}
-        made = {
-            home: restart_genesis(replace(home.config(), genesis=old), home.public_key(), without=without, **changes)
-            for home, old in olds.items()
-        }
-        genesis = _common(made)
+        genesis = _common(olds, changes | {"without": without})
+        if not _can_start(genesis, homes):
+            if changes.get("time_ms") is not None or genesis.validators.keys() - map(Home.public_key, homes):
+                raise BftkitError(
+                    "too few validators could vote, because a restored key may already have voted under a genesis "
+                    "whose time is before its restore; once all nodes are restored, agree on a later time such as "
+                    f"--time {datetime.fromtimestamp(time.time() + 1, UTC):%Y-%m-%dT%H:%M:%SZ}; nothing was written"
+                )
+            genesis = _common(olds, changes | {"without": without, "time_ms": max(map(_restored_ms, homes)) + 1})
         _check_time(genesis, has_time=changes.get("time_ms") is not None)
         if expected not in (None, genesis.hash.hex()):
             raise BftkitError(
@@ -73,7 +79,7 @@ def restart(
             _write(genesis, home.genesis_file)
             text = f"the chain continues after block {genesis.initial_height - 1} with {genesis.engine_choice}"
             _record(home, genesis, text + "".join(f", without {key.hex()[:12]}" for key in without))
-    return Restart(genesis, list(homes))
+    return Restart(genesis, list(homes), _abstaining(genesis, homes))
 
 
 def undo(homes: Sequence[Home]) -> Restart:
@@ -137,7 +143,29 @@ def _last_started(home: Home) -> Genesis:
     return genesis
 
 
-def _common(made: dict[Home, Genesis]) -> Genesis:
+def _restored_ms(home: Home) -> int:
+    """Return the Unix time in milliseconds that `stage_backup` has noted in a home's data, or -1."""
+    times = [each.name.rpartition("-")[2] for each in home.data_dir.glob("restored-at-*")]
+    return max((int(each) for each in times if each.isdecimal()), default=-1)
+
+
+def _abstaining(genesis: Genesis, homes: Sequence[Home]) -> list[Home]:
+    return [home for home in homes if home.public_key() in genesis.validators and genesis.time_ms <= _restored_ms(home)]
+
+
+def _can_start(genesis: Genesis, homes: Sequence[Home]) -> bool:
+    """Return whether the validators that are not known to abstain are a quorum."""
+    return genesis.validator_set.is_quorum(
+        genesis.validators.keys() - map(Home.public_key, _abstaining(genesis, homes))
+    )
+
+
+def _common(olds: dict[Home, Genesis], changes: dict[str, Any]) -> Genesis:
+    """Return the genesis that follows the last block of each home."""
+    made = {
+        home: restart_genesis(replace(home.config(), genesis=old), home.public_key(), **changes)
+        for home, old in olds.items()
+    }
     if len({genesis.hash for genesis in made.values()}) > 1:
         stops = ", ".join(
             f"{home.name} at height {each.initial_height - 1} with {each.restarts - 1} restarts"

@@ -138,6 +138,33 @@ async def test_a_restored_validator_signs_nothing_until_a_later_epoch(tmp_path):
         assert verify_backup(await nodes.save(4), nodes.genesis).header.height == 10
 
 
+async def test_a_restored_validator_that_repeats_a_restart_does_not_vote_again(tmp_path):
+    async with running(tmp_path, [Counting() for _ in range(4)], term_ms=0) as nodes:
+        await nodes.grow(2)
+        path, old = await nodes.save(1), nodes.config(4, "new")
+        await nodes.stop()
+        nodes.genesis = restart_genesis(nodes.config(4), public_key(4))
+        for number in (1, 2, 3, 4):
+            await nodes.start(number, nodes.applications[number])
+        await nodes.grow(3)
+        await nodes.stop()
+
+        stage_backup(path, old, public_key(4))
+        restarted, nodes.genesis = nodes.genesis, old.genesis
+        async with nodes.opened(4, application := Counting(), "new") as validator:
+            await validator.wait_for_height(2)
+        nodes.genesis = restart_genesis(old, public_key(4))
+        assert nodes.genesis == restarted
+        for _ in range(2):
+            async with nodes.opened(4, application, "new") as validator:
+                assert "was restored" in validator.status().waiting_for, "it would sign a second block 3"
+        for number in (1, 2, 3):
+            await nodes.start(number, nodes.applications[number])
+        await nodes.start(4, application, "new")
+        await nodes.grow(4)
+        assert (await nodes.validators[4].block(3))[1].result.signed_bytes() not in nodes.signed[4]
+
+
 async def test_a_restored_node_that_changes_over_again_does_not_vote_with_its_next_key(tmp_path):
     powers, old, new = {1: {public_key(2): 1}}, public_key(1), public_key(2)
     async with running(tmp_path, [application := Counting(powers=powers)]) as nodes:

@@ -64,6 +64,8 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
     "storage.store": [
         ("a lost log holds for the next key", "ChainStore._replay", "live.lost or self", "live.lost and self",
          _NEXT_KEY, True),
+        ("a lost log holds for an earlier restart", "ChainStore.__init__", "restored_ms(storage)", "-1",
+         _in_a_directory(restoring.test_a_restored_validator_that_repeats_a_restart_does_not_vote_again)),
     ],
     "tools.staging": [
         ("a restore overwrites no state", "require_empty", "tip >= genesis.initial_height", "False",

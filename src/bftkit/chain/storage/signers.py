@@ -18,6 +18,9 @@ LOG_DIRECTORY = "log"
 STAGING_DIRECTORY = "restoring"
 """Exists in a data directory from the start of a restore until one has succeeded."""
 
+RESTORED_PREFIX = "restored-at-"
+"""Begins the name of an empty file in a restored data directory. The rest is the Unix time in milliseconds."""
+
 Signers = dict[bytes, tuple[int, int]]
 """For each key that has run here with power, its log's last index and the chain's height when it last stored blocks."""
 
@@ -32,6 +35,15 @@ def require_no_failed_restore(storage: Storage) -> None:
             f"or remove {STAGING_DIRECTORY}/ if the key has never voted ({_RULE})",
             STAGING_DIRECTORY,
         )
+
+
+def restored_ms(storage: Storage) -> int:
+    """Return when a data directory was restored from a backup, in Unix milliseconds, or -1 if it never was.
+
+    The lost directory may have run any restart of the chain whose genesis does not have a later time.
+    """
+    times = [name.removeprefix(RESTORED_PREFIX) for name in storage.list("") if name.startswith(RESTORED_PREFIX)]
+    return max((int(each) for each in times if each.isdecimal()), default=-1)
 
 
 def has_lapsed(storage: Storage, directory: str, key: bytes, signers: Signers, settled_height: int) -> bool:

@@ -61,6 +61,7 @@ from bftkit.chain.storage.signers import (
     has_lapsed,
     open_log,
     require_no_failed_restore,
+    restored_ms,
     signers_after,
 )
 from bftkit.chain.storage.snapshot_files import ChunkFiles, Shelf
@@ -184,6 +185,8 @@ class ChainStore:
             """The state after the last stored block."""
             if self.state.certificate.result.genesis_hash != genesis.hash:
                 raise StorageError(f"{self.directory} belongs to another genesis; never edit a genesis", self.directory)
+            if stored is None and genesis.restarts and genesis.time_ms <= restored_ms(storage):
+                self._database.commit({_LOST_LOG: _encoded(LostLog(None))})  # it is synced with the first state
             self._signers = self._load_signers(storage, create=create)
             self._log = opened.enter_context(
                 open_log(storage, self.directory, key, self.state, self._signers, create=create)

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import time
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from bftkit.chain.protocol.records import LostLog
 from bftkit.chain.runtime.driver import Caller
 from bftkit.chain.storage.atomic_write import make_durable_directory
 from bftkit.chain.storage.files import FileStorage
-from bftkit.chain.storage.signers import STAGING_DIRECTORY
+from bftkit.chain.storage.signers import RESTORED_PREFIX, STAGING_DIRECTORY
 from bftkit.chain.storage.store import MIN_BLOCK_BYTES, ChainStore, directory_of
 from bftkit.chain.tools.backup_file import BackupReader, BackupSummary
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
@@ -34,7 +35,8 @@ def stage_backup(
     still has a state.
 
     The directory records that the key's log was lost. The node therefore signs no vote until a quorum of the other
-    validators has told it their heights, and a later epoch has begun. The old node must never run again.
+    validators has told it their heights, and a later epoch has begun. The same holds after a restart of the chain,
+    unless the new genesis has a later `time_ms` than the restore. The old node must never run again.
 
     After a failure or a crash, the directory keeps the subdirectory `restoring`. No node starts there until a restore
     has succeeded.
@@ -57,7 +59,7 @@ def stage_backup(
     if not isinstance(config.data_dir, str | os.PathLike):
         raise ConfigurationError("a backup can be restored only into a directory")
     root, name = Path(config.data_dir), directory_of(config.genesis)
-    if root.exists() and {each.name for each in root.iterdir()} - _NO_DATA:
+    if root.exists() and {each.name for each in root.iterdir() if not each.name.startswith(RESTORED_PREFIX)} - _NO_DATA:
         raise ConfigurationError(
             f"{root} is not empty, and a restore overwrites nothing; stop the node, and move that directory aside"
         )
@@ -74,6 +76,8 @@ def stage_backup(
             raise ConfigurationError("state_sync has a later trusted_height than the backup's; remove one of them")
         if storage.exists(name):
             raise StorageError(f"a node has started in {root} during the restore", name)
+        (root / f"{RESTORED_PREFIX}{time.time_ns() // 1_000_000}").touch(0o600)
+        storage.sync_directory("")
         storage.rename(f"{STAGING_DIRECTORY}/{name}", name)
         storage.sync_directory("")
         shutil.rmtree(staging)

@@ -17,6 +17,10 @@ if TYPE_CHECKING:
 
 _CHANGES = ("without", "validator", "engine", "engine-option", "time", "swap", "no-swaps", "expect", "dry-run")
 _OLD_BACKUPS = "earlier backups belong to the old genesis, and restore no node of the new chain; save a new one"
+_RESTORED = (
+    "was restored after the time of this genesis, so it votes only once a quorum of the others runs the new chain; if "
+    "too few of them have kept their data, all repeat the command with the present time as --time"
+)
 _NO_SNAPSHOTS = (
     "unless the application has the methods `export` and `restore`, the new chain cannot be backed up, and a node with "
     "empty data cannot rebuild its state from the blocks; copy the application's state before you start the node, and "
@@ -72,7 +76,7 @@ def _powers(texts: Sequence[str], homes: Sequence["Home"]) -> dict[bytes, int]:
     callback=toml_values,
     help="An option of --engine. May be repeated.",
 )
-@click.option("--time", help="Set the chain's time back to the true one, such as 2030-01-31T12:00:00Z.")
+@click.option("--time", help="The true time, such as 2030-01-31T12:00:00Z, after wrong clocks or a restore.")
 @click.option(
     "--swap",
     "swaps",
@@ -119,6 +123,9 @@ def restart(path: Path, undo: bool, dry_run: bool, as_json: bool, **options: Any
             expected=options["expect"],
             is_dry_run=dry_run,
         )
+        for home in done.abstaining:
+            warnings.append(f"{home.name} {_RESTORED}")
+            print_progress(f"warning: {warnings[-1]}")
     genesis, names = done.genesis, [home.name for home in done.homes]
     powers = {key.hex(): power for key, power in genesis.validator_set.stakes}
     lines = (
