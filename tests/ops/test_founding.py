@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit import ApplicationError, SigningKey
-from bftkit.chain import StateSync, write_private_key
+from bftkit.chain import Genesis, StateSync, write_genesis, write_private_key
 from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.cli.applications import kind_of
 from bftkit.cli.applications.replicated import account_of, call_key_of, node_of
@@ -48,6 +48,18 @@ def refusal(homes, hostile: Identity | bytes) -> str:
     error = found(homes[0], homes, code=2)["error"]
     assert not homes[0].genesis_file.exists()
     return error
+
+
+def test_a_hostile_genesis_cannot_control_the_terminal(homes, tmp_path, capsys):
+    forged = "\x1b[2J\ngenesis hash: forged"
+    write_genesis(Genesis("trap", {homes[1].public_key(): 1}, majority_engines=[forged]), file := tmp_path / "a.toml")
+    run(["genesis", "show", str(file)])
+    write_genesis(Genesis("trap", {homes[1].public_key(): 1}, app_state={forged: 1}), file := tmp_path / "b.toml")
+    run(["genesis", "join", str(homes[0].path), str(file), "--seed=192.0.2.2:26656"])
+    run(["config", "check", str(homes[0].path)])
+    output = capsys.readouterr().out
+    assert output.count("unknown field") == 2
+    assert "\x1b" not in output and "\ngenesis hash: forged" not in output
 
 
 def test_each_organization_gets_the_same_genesis_from_any_order(homes):

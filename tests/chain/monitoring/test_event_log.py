@@ -29,11 +29,14 @@ async def test_a_follower_gets_every_event_from_the_start_to_the_stop():
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(follow)
         async with validator:
-            await anyio.to_thread.run_sync(lambda: validator.record("upgrade", "a\udc80", level="warning", to=(1, 2)))
+            await anyio.to_thread.run_sync(
+                lambda: validator.record("upgrade", "a\udc80\n\x9b", level="warning", to=(1, 2))
+            )
             with pytest.raises(ValueError, match="at most 4,096 bytes"):
                 validator.record("upgrade", "", to="a" * 5_000)
     assert [each.number for each in seen] == list(range(1, len(seen) + 1))
     assert [each async for each in validator.events(2)] == seen[2:]
     kinds = {each.kind: each for each in seen}
     assert (seen[0].kind, seen[-1].kind, kinds["epoch"].details["first_height"]) == ("start", "stop", 1)
+    assert kinds["upgrade"].text == r"a\udc80\n\x9b"
     assert (kinds["upgrade"].level, kinds["upgrade"].details) == ("warning", {"to": [1, 2]})

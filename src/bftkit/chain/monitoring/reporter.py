@@ -134,7 +134,8 @@ class Reporter:
         self, level: int, kind: str, text: str, peer: bytes | None = None, details: dict[str, Any] | None = None
     ) -> None:
         """Log an event, and keep it for `follow`."""
-        text = text.encode(errors="backslashreplace").decode()  # UTF-8 has no form for a lone surrogate
+        if not text.isprintable():  # another party's string must neither forge a line nor control a terminal
+            text = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
         log_event(_logger, level, short(self._key), kind, text)
         height, now_ms = self._machine.state.height if self._machine else 0, int(self._clock() * 1_000)
         key = peer.hex() if peer else None

@@ -11,7 +11,7 @@ import rich_click as click
 
 from bftkit.cli.home.options import DIRECTORY, path_argument, toml_values
 from bftkit.cli.main import CHECK_FAILED, FINE, LazyGroup
-from bftkit.cli.options import emit, json_option
+from bftkit.cli.options import emit, json_option, printable
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def check(path: Path, as_json: bool) -> int:
 
     problems = problems_of(homes := homes_at(path))
     errors = sum(each.level == "error" for each in problems)
-    lines = [f"{each.node}: {each.level}: {each.text}" for each in problems]
+    lines = [printable(f"{each.node}: {each.level}: {each.text}") for each in problems]
     lines.append(f"nodes: {len(homes)}, errors: {errors}, warnings: {len(problems) - errors}")
     document = {"ok": not errors, "problems": [each._asdict() for each in problems]}
     emit(document, "\n".join(lines), as_json=as_json)

@@ -11,7 +11,7 @@ import rich_click as click
 from bftkit.cli.home.config import problems_of
 from bftkit.cli.home.options import DIRECTORY, genesis_options, genesis_values, one_home
 from bftkit.cli.main import CHECK_FAILED, FINE, LazyGroup
-from bftkit.cli.options import Decorator, Integer, emit, json_option
+from bftkit.cli.options import Decorator, Integer, emit, json_option, printable
 from bftkit.errors import BftkitError
 
 if TYPE_CHECKING:
@@ -79,7 +79,8 @@ def _report(home: "Home", founders: Sequence["Identity"], warnings: list[str], *
 
     document, lines = _describe(read_genesis(home.genesis_file), founders, warnings)
     errors = [each.text for each in problems_of([home]) if each.level == "error"]
-    emit(document | {"errors": errors}, "\n".join([*lines, *(f"error: {each}" for each in errors)]), as_json=as_json)
+    lines += [f"error: {each}" for each in errors]
+    emit(document | {"errors": errors}, "\n".join(map(printable, lines)), as_json=as_json)
     return CHECK_FAILED if errors else FINE
 
 
@@ -179,4 +180,4 @@ def show(path: Path, as_json: bool) -> None:
 
     shown = read_genesis(homes_at(path)[0].genesis_file if path.is_dir() else path)
     document, lines = _describe(shown, [], risks_of(shown))
-    emit(document, "\n".join(lines), as_json=as_json)
+    emit(document, "\n".join(map(printable, lines)), as_json=as_json)
