@@ -1,5 +1,6 @@
 """A backup of a running node is restored, and the restored key does not sign where it may have signed."""
 
+import shutil
 from hashlib import sha256
 
 import anyio
@@ -163,6 +164,16 @@ async def test_a_restored_validator_that_repeats_a_restart_does_not_vote_again(t
         await nodes.start(4, application, "new")
         await nodes.grow(4)
         assert (await nodes.validators[4].block(3))[1].result.signed_bytes() not in nodes.signed[4]
+
+
+async def test_a_sole_validator_without_its_log_says_that_it_needs_a_restart(tmp_path):
+    async with running(tmp_path, [application := Counting()], term_ms=3_600_000) as nodes:
+        await nodes.start(2, Counting())
+        await nodes.grow(3)
+        await nodes.stop()
+        shutil.rmtree(next((tmp_path / "n2").glob("*/log")))
+        await nodes.start(1, application, "n2")
+        assert "genesis restart" in nodes.validators[1].status().waiting_for
 
 
 async def test_a_restored_node_that_changes_over_again_does_not_vote_with_its_next_key(tmp_path):

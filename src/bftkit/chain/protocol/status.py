@@ -242,6 +242,8 @@ def _what_consensus_lacks(machine: Machine, proposals: Proposals) -> tuple[str, 
     height, leader = machine.state.height + 1, [ordering.leader] if ordering.leader else []
     if votes.next.is_split:
         return f"a new genesis from `bftkit genesis restart`, because the results for block {height} differ", []
+    if ordering.is_behind and len(keys) == 1:
+        return "a new genesis from `bftkit genesis restart`, because the log lacks the decisions of final blocks", []
     if (result := machine.execution.result) is not None:
         voters = votes.next.of(result.hash)
         return f"votes for block {height}", [key for key in keys if key not in voters]

@@ -178,6 +178,11 @@ class Ordering:
         return self._tip.position, self._stable.position
 
     @property
+    def is_behind(self) -> bool:
+        """Whether a block is final that the log has not decided."""
+        return self._tip.height < self._final[0]
+
+    @property
     def parent_hash(self) -> bytes:
         """The block on which this validator would build: its own last one of this view, or else the last ordered one.
 
