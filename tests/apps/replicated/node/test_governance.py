@@ -1,5 +1,6 @@
 """A change needs the approvals of accounts, and takes effect only when the validators that it needs can run it."""
 
+import threading
 from dataclasses import replace
 
 import anyio
@@ -18,6 +19,7 @@ from bftkit import (
 )
 from bftkit.apps.replicated import Change, ErrorCode, Governance, encode_call, govern, governance, migration
 from bftkit.apps.replicated.model import governance as governance_module
+from bftkit.apps.replicated.node.application import ClassApplication
 from bftkit.apps.replicated.node.transaction import decode
 from bftkit.testing import Sandbox
 from tests.apps.replicated.node.blocks import ACCOUNTS, SECOND, SIGNERS, STRANGER, Blocks, genesis_with
@@ -407,6 +409,28 @@ async def test_a_consortium_replaces_a_dead_member_swaps_its_engine_and_upgrades
             while "cannot confirm the pending change" not in caplog.text:
                 await anyio.sleep(0.02)
         assert await call(cluster, Diary.write, "b") == 5 and not (await call(cluster, Governance.status)).ready
+
+
+@pytest.mark.anyio
+@pytest.mark.full
+async def test_a_node_confirms_only_the_change_that_it_has_checked(monkeypatch, caplog):
+    confirmation, is_asked, is_replaced = ClassApplication.confirmation, threading.Event(), threading.Event()
+
+    def late(application, key):
+        is_asked.set()
+        is_replaced.wait(PATIENCE_S)
+        return confirmation(application, key)
+
+    monkeypatch.setattr(ClassApplication, "confirmation", late)
+    with anyio.fail_after(PATIENCE_S):
+        async with Cluster.in_memory(1, Diary) as cluster:
+            await call(cluster, Governance.approve, Change(engine="hotstuff"))
+            await anyio.to_thread.run_sync(is_asked.wait, PATIENCE_S)
+            await call(cluster, Governance.approve, Change(engine="missing"))
+            is_replaced.set()
+            while "cannot confirm the pending change" not in caplog.text:
+                await call(cluster, Diary.write, "a")
+            assert (await call(cluster, Governance.status)).pending == Change(engine="missing")
 
 
 @pytest.mark.anyio

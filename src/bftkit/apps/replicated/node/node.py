@@ -628,7 +628,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                             f"change {charter.serial}", f"cannot confirm the pending change: {error}"
                         )
                         command = self._application.withdrawal(key)
-                    if command:
+                    if command and self._state.committed.charter.serial == charter.serial:  # the one it has checked
                         await sender.order(lanes.new_call(command, self.now_ms(), 0), CONFIRMATION_S)
                 except (ClientError, TransactionRejected):  # no quorum has ordered it, or the change has ended
                     await anyio.sleep(TIMER_POLL_S[0])
