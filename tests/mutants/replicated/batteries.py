@@ -164,7 +164,7 @@ MUTANTS = (
         "dictionary:Dict.expire_key",
         "return\n",
         "self.entries.pop(key, None); return\n",
-        _SCHEDULES,
+        *fails(test_dictionary.test_a_timer_spares_a_value_that_a_subclass_has_assigned),
     ),
     _mutant(
         "a job is delivered before it is due",

@@ -77,8 +77,16 @@ def test_a_new_value_outlasts_the_time_of_the_old_one():
         store.call(Dict.put_for, key, "old", 5)
     store.call(Dict.put, "a", "new")
     assert store.call(Dict.swap, "b", "old", "new") == "old"
+    assert store.runner.next_due_ms() is None
     store.idle_until(5)
     assert store.call(Dict.scan) == {"a": "new", "b": "new"}
+
+
+def test_a_timer_spares_a_value_that_a_subclass_has_assigned():
+    store = Dict()
+    store.entries["a"] = "new"
+    store.expire_key("a")
+    assert store.get("a") == "new"
 
 
 def test_a_key_is_missing_at_its_end_although_its_timer_is_late():

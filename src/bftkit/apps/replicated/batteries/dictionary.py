@@ -40,7 +40,7 @@ class Dict(Replicated):
             key: The key to set.
             value: The new value.
         """
-        self.entries[key] = value
+        self._overwrite(key, value)
 
     @command
     def put_for(self, key: str, value: str, ttl: float, grace: float = 0.0) -> datetime:
@@ -92,7 +92,7 @@ class Dict(Replicated):
         """
         present = _value_in(self.entries.get(key))
         if present == expected:
-            self.entries[key] = value
+            self._overwrite(key, value)
         return present
 
     @command(internal=True)
@@ -161,6 +161,12 @@ class Dict(Replicated):
             The number of keys. If many keys expire together, some are still counted for a few blocks.
         """
         return len(self.entries)
+
+    def _overwrite(self, key: str, value: str) -> None:
+        """Set a key's value, and cancel the timer of its previous value."""
+        if isinstance(row := self.entries.get(key), Expiring):
+            row.expiry.cancel()
+        self.entries[key] = value
 
 
 def _value_in(row: str | Expiring | None) -> str | None:
