@@ -108,6 +108,7 @@ def calls_and_state(found: dict[str, Any]) -> None:
 def batteries(found: dict[str, Any]) -> None:
     replica, key = Replica(found), SigningKey(bytes([1]) * 32).public_key
     replica.calls(Queue.take, ("q", -1.0), ("q", 1.0, -1.0), ("q", 1.0, 0.0, "w", 2.0), ("q", 1.0, 0.0, "", 1.0))
+    replica.calls(Queue.take, ("q", 1.0, 0.0, "w" * 256))
     store = Replica(found, Dict())
     store.calls(Dict.put, ("a", "x" * 3_000), ("b", "x" * 3_000))
     for limit in (-1, 2):

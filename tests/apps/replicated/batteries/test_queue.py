@@ -1,10 +1,14 @@
 """Queues: in order, to one worker at a time, and until a job is acknowledged."""
 
+import contextlib
+
 import pytest
 from hypothesis import given, strategies as st
 
-from bftkit.apps.replicated.batteries.queue import Job, Queue
+from bftkit import Rejected
+from bftkit.apps.replicated.batteries.queue import MAX_WORKER_BYTES, Job, Queue
 from tests.apps.replicated.batteries.timed import Timed, at
+from tests.apps.replicated.node.blocks import Blocks
 
 
 def test_each_queue_delivers_its_own_jobs_in_order():
@@ -44,3 +48,20 @@ def test_no_job_is_lost_and_none_comes_back_after_its_acknowledgement(steps):
     while job := queues.call(Queue.take, "a", 2):
         done.append(job.number)
     assert sorted(done) == pushed
+
+
+@pytest.mark.parametrize("limit", ["max_row_bytes", "max_result_bytes"])
+def test_the_longest_job_that_can_be_pushed_can_be_taken_and_redelivered(limit):
+    chain, payload = Blocks(Queue, **{limit: 2_000}), "a" * 2_000
+    while not chain.call(Queue.unfinished):
+        with contextlib.suppress(Rejected):
+            chain.call(Queue.push, "a", payload := payload[10:])
+    for deliveries in (1, 2):
+        job = chain.call(Queue.take, "a", 0.1, 0.1, str(deliveries) * MAX_WORKER_BYTES)
+        assert (job.payload, job.deliveries) == (payload, deliveries)
+        chain.now_ms += 100
+
+
+def test_a_waiter_cannot_make_the_jobs_of_its_queue_too_long():
+    with pytest.raises(Rejected, match="at most 255 bytes, got 256"):
+        Timed(Queue).call(Queue.take, "a", 5, 0, "\u00e4" * 128, 1)

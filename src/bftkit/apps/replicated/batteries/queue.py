@@ -16,9 +16,15 @@ from bftkit import Index, Replicated, Table, command, now, query
 from bftkit.apps.replicated.batteries._expiry import Expiry
 from bftkit.apps.replicated.batteries._waiters import Waiters, WaiterTable, require_claim
 from bftkit.apps.replicated.batteries._waiting import RepeatedCalls, give_up, require_seconds, wait_for_turn
-from bftkit.apps.replicated.execution.blocks import next_number
+from bftkit.apps.replicated.execution.blocks import active_limits, next_number
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.model.calls import TypedCalls
+
+MAX_WORKER_BYTES = 255
+"""Maximum length of a worker's name in UTF-8."""
+
+JOB_OVERHEAD_BYTES = 256 + MAX_WORKER_BYTES
+"""An upper bound on the size of a job's row, apart from its queue name and its payload."""
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -66,7 +72,16 @@ class Queue(Replicated):
 
         Returns:
             The job number.
+
+        Raises:
+            Rejected: The job would exceed `max_row_bytes` or `max_result_bytes` when a worker takes it.
         """
+        # A job that no worker can take would block its queue.
+        size, limits = len(queue.encode()) + len(payload.encode()) + JOB_OVERHEAD_BYTES, active_limits()
+        if size > limits.max_row_bytes:
+            raise rejection(ErrorCode.ROW_TOO_LARGE, size, limits.max_row_bytes, "jobs")
+        if size > limits.max_result_bytes:
+            raise rejection(ErrorCode.RESULT_TOO_LARGE, size, limits.max_result_bytes, "take")
         number = self.last_number = next_number(self.last_number)
         self._offer_job(JobRow(number, queue, payload, now()))
         return number
@@ -79,8 +94,8 @@ class Queue(Replicated):
             queue: The queue name.
             ttl: The visibility timeout: seconds until the job is redelivered unless it is acknowledged.
             grace: Extra seconds to acknowledge the job if the chain has an outage before the timeout.
-            worker: A string that uniquely identifies the worker. While the worker has a job, repeating the call
-                returns that job and renews its timeout.
+            worker: A string of up to 255 bytes that uniquely identifies the worker. While the worker has a job,
+                repeating the call returns that job and renews its timeout.
             claim: If positive, join the waiting workers when no job is available. Once `awaits_job` returns False,
                 repeat this call within `claim` seconds, which must not exceed `ttl`.
 
@@ -88,12 +103,14 @@ class Queue(Replicated):
             The job, or None if no job is due or all due jobs are reserved for other workers.
 
         Raises:
-            Rejected: `ttl`, `grace` or `claim` is out of range, or `claim` is given without `worker`.
+            Rejected: `ttl`, `grace` or `claim` is out of range, `worker` is too long, or `claim` is given without it.
         """
         expiry, waiters = Expiry.after(ttl, grace), self._job_waiters(queue)
         require_claim(claim, ttl)
         if claim and not worker:
             raise rejection(ErrorCode.MISSING_WORKER)
+        if (length := len(worker.encode())) > MAX_WORKER_BYTES:
+            raise rejection(ErrorCode.WORKER_TOO_LONG, MAX_WORKER_BYTES, length)
         # A block runs a bounded number of scheduled commands, so a job's timer may be late.
         if (late := self._earliest(queue, "taken")) is not None and late.due <= now():
             self.expire_job(late.number)

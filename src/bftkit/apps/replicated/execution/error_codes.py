@@ -105,6 +105,7 @@ class ErrorCode(StrEnum):
     INVALID_GRACE = "invalid_grace", "grace must be between 0 and {0} seconds, got {1}"
     INVALID_CLAIM = "invalid_claim", "claim must be between 0 and ttl ({0} s), got {1}"
     MISSING_WORKER = "missing_worker", "missing worker: a call with a claim time must name its worker"
+    WORKER_TOO_LONG = "worker_too_long", "a worker's name may have at most {0} bytes, got {1}"
     INVALID_SCAN_LIMIT = "invalid_scan_limit", "scan limit must be between 0 and {0}, got {1}"
     SCAN_TOO_LARGE = "scan_too_large", "the scan exceeds max_answer_bytes after {0:,} entries: use a lower limit"
     TOO_MANY_EXPIRED = (
