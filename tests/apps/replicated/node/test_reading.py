@@ -219,3 +219,26 @@ async def test_equal_watches_share_one_query_for_each_block():
         assert ([await anext(each) for each in watches], runs) == ([2] * 20, ["counted"])
         for each in watches:
             await each.aclose()
+
+
+@pytest.mark.anyio
+async def test_a_watch_never_gets_a_shared_answer_that_is_older_than_its_last_one(monkeypatch):
+    async def write(text):
+        await call(node, Diary.write, text)
+        await anyio.wait_all_tasks_blocked()
+
+    async def read_late(*arguments):
+        monkeypatch.undo()
+        await write("a")
+        assert await anext(other) == 1
+        # The next block is committed, but the node has not woken its watches yet.
+        kept = dict(node._answers)
+        await write("b")
+        node._answers.update(kept)
+        return await node._read(*arguments)
+
+    async with Group(1).node(0, Slow()) as node, aclosing(node.watch(Slow.counted)) as other:
+        assert await anext(other) == 0
+        monkeypatch.setattr(node, "_read", read_late)
+        async with aclosing(node.answers(encode_call(Slow.counted))) as answers:
+            assert await anext(answers) == await anext(answers)

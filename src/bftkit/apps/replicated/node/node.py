@@ -44,6 +44,7 @@ from bftkit.apps.replicated.node.transaction import (
 from bftkit.apps.replicated.proofs.proof import Proof
 from bftkit.apps.replicated.proofs.prover import Prover
 from bftkit.apps.replicated.proofs.requests import ProofRequest, TypedProofs
+from bftkit.apps.replicated.state.stream import Trees
 from bftkit.chain import Block, Mempool, ProposalContext, StateSync, Transport, Validator, ValidatorConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
@@ -376,7 +377,9 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                 del answer
             await has_changed.wait()
             has_changed = self._has_changed
-            answer = self._answers.get(request) or self._answers.setdefault(request, _Answer())
+            # An answer for an earlier state could be older than this reader's last one.
+            key = request, self._state.committed.trees
+            answer = self._answers.get(key) or self._answers.setdefault(key, _Answer())
 
     async def prove(self, request: ProofRequest, *, timeout: float = 5.0, name: str = "") -> Proof:
         """Prove a row or a result in the committed state, after the barrier. `prove_row` makes the request for you.
@@ -538,8 +541,8 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         """Is set and replaced after each committed block that changes the state."""
         self._has_duties = anyio.Event()
         """Likewise, but only if the charter has changed, or there is a timer or garbage."""
-        self._answers = WeakValueDictionary[bytes, _Answer]()
-        """The watched queries, since then."""
+        self._answers = WeakValueDictionary[tuple[bytes, Trees], _Answer]()
+        """The answers to the watched queries. Each is for the state in its key, or for a later one."""
         self._chain = chain = Chain(
             validator.config.genesis,
             mempool,
@@ -593,7 +596,6 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             while events:
                 self._feed.add(events.popleft())
             if seen is None or state.trees != seen.trees:
-                self._answers.clear()
                 self._has_changed.set()
                 self._has_changed = anyio.Event()
             if seen is None or state.charter is not seen.charter or state.due_ms is not None or self._state.has_garbage:
