@@ -10,13 +10,14 @@ import anyio
 import pytest
 
 from bftkit import NotReady, query
-from bftkit.apps.replicated import EventBlock, encode_call
+from bftkit.apps.replicated import Call, EventBlock, encode_call
 from bftkit.apps.replicated.node import events, readers as readers_module, state
 from bftkit.apps.replicated.node.events import EventFeed
 from bftkit.apps.replicated.node.readers import Readers
+from bftkit.apps.replicated.node.transaction import decode_payload
 from bftkit.errors import BlockPruned
-from tests.apps.replicated.node.blocks import Blocks
-from tests.apps.replicated.node.parts import PATIENCE_S, Diary, Group, call
+from tests.apps.replicated.node.blocks import WRITE, Blocks
+from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call
 
 runs: list[str] = []
 
@@ -242,3 +243,15 @@ async def test_a_watch_never_gets_a_shared_answer_that_is_older_than_its_last_on
         monkeypatch.setattr(node, "_read", read_late)
         async with aclosing(node.answers(encode_call(Slow.counted))) as answers:
             assert await anext(answers) == await anext(answers)
+
+
+@pytest.mark.anyio
+async def test_repeating_a_transaction_of_the_node_takes_a_turn_among_the_readers(monkeypatch):
+    async with Group(1, app_state={"accounts": {"acme": [KEYS[0].public_key.hex()]}}).node() as node:
+        await call(node, Diary.write, "a")
+        (data,) = decode_payload((await node.validator.block(node.validator.status().height))[0].payload)
+        await node.submit_call(Call("", "other", 1, node.now_ms() + 600_000, WRITE), timeout=PATIENCE_S)
+        run = node._readers.run
+        monkeypatch.setattr(node._readers, "run", lambda name, read: runs.append(name) or run(name, read))
+        assert await node.submit_transaction(data, timeout=PATIENCE_S) == [b"\x01"]
+        assert set(runs) == {"\0acme"}

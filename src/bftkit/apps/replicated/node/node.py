@@ -290,7 +290,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             OutcomeUnknown: The timeout has expired, the node has stopped, or only some of the calls are refused.
             NotReady: The node is not running.
         """
-        sender = self._running()
+        self._running()
         if len(data) > longest_transaction(self.validator.config.genesis):
             raise TransactionRejected(f"the transaction has {len(data):,} bytes, which is too long for this chain")
         (transaction,) = await self._application.mempool.check([data])  # it keeps the verdict for the submission
@@ -303,22 +303,22 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                         await self.validator.barrier()  # this node may lack the block that has added the key
                     if not self._has_signer(transaction):
                         raise TransactionRejected(not_a_signer(transaction))
-                return await sender.relay(data, transaction, measured.link)
+                return await self._relayer.relay(data, transaction, measured.link)
             raise OutcomeUnknown("the transaction has no result yet; its calls may still be executed, at most once")
 
     def _has_signer(self, transaction: Transaction) -> bool:
         return transaction.account in ("", self._state.committed.share_of(transaction))
 
-    async def _outcomes(self, transaction: Transaction) -> list[Outcome]:
+    async def _outcomes(self, transaction: Transaction, *, is_relayed: bool = False) -> list[Outcome]:
         def look_up() -> tuple[list[Outcome], int]:
             return self._state.outcomes(transaction, self.now_ms()), self._state.committed.position.height
 
         outcomes: list[Outcome]
         if results := self._state.last_results.get(transaction):
             outcomes, height = [*results], self._state.committed.position.height
-        elif transaction.key == self._call_key.public_key:
+        elif not is_relayed:
             outcomes, height = await _once_restored(partial(_in_thread, look_up))
-        else:  # a stranger's transaction may need a check
+        else:  # it may need a check, and any caller can repeat a transaction from a block, even one of this node
             reader = "\0" + self._state.committed.share_of(transaction)
             outcomes, height = await _once_restored(partial(self._readers.run, reader, look_up))
         with suppress(NotReady):  # the results are final even if the validator stops now
@@ -550,6 +550,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             validator.barrier,
             lambda: self.limits.max_calls_per_block,
         )
+        self._relayer = Sender(replace(chain, outcomes=partial(self._outcomes, is_relayed=True)), self._call_key, "")
         try:
             with single_error():
                 async with validator, anyio.create_task_group() as tasks:
