@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from bftkit.chain import EngineChoice
 from bftkit.chain.protocol import events
-from bftkit.chain.protocol.block import SwapRequest, request_bytes
+from bftkit.chain.protocol.block import FinalBlock, SwapRequest, request_bytes
 from bftkit.chain.protocol.consensus.ordering import REQUESTS_PER_DEPTH, reference
 from bftkit.chain.protocol.messages import (
     CODEC,
@@ -19,6 +19,7 @@ from bftkit.chain.protocol.messages import (
     EngineMessage,
     FetchVoucher,
     Granted,
+    Missing,
     Proposal,
     Status,
     Transactions,
@@ -381,6 +382,64 @@ def test_a_leader_cannot_prolong_its_term_by_reconnecting():
             world.nodes[node].submit(events.Connected((world.keys[other],)))
             world.nodes[node].submit(events.Connected((world.keys[0], world.keys[other])))
     assert is_final(world)
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+@pytest.mark.parametrize(("collect_above", "held_ms"), [(16, 100), (2, 600)])
+def test_a_leader_cannot_prolong_its_term_with_late_blocks_that_move_stake(engine, collect_above, held_ms):
+    """Each block is ordered just after the grace, which raises the timeout. Its new epoch erases the suspicions."""
+    world = idle(engine, (1_000,) * 4, collect_above=collect_above)
+    world.changes = lambda height: (world.stakes((999 + height % 2 * 2, 1_000, 1_000, 1_000)), None)
+    machine = world.attack(0, Mute).machine
+    hidden = {3: Proposal | EngineMessage} if collect_above > 4 else {}  # so that the votes need the leader's
+    world.drops = lambda sender, receiver, message: (
+        sender == 0 and isinstance(message, (Vote, Certified, Status, Blocks, Missing, hidden.get(receiver, ())))
+    )
+    for second in (1, 3, 4, 5, 6):
+        world.run(1_000 * second - 15 - world.now_ms)
+        if second == 3:
+            world.submit(b"censored", 1, 2, 3)
+        proposal = forge(machine, machine.proposals, b"%d" % second)
+        machine.proposals.add(world.keys[0], proposal)
+        machine.proposals.candidates[proposal.block.hash].is_accepted = True
+        machine.context.send(world.keys, proposal)
+        offer(world, proposal)
+        world.run(held_ms)
+        if machine.state.certificate.block_hash == proposal.block.hash:  # the others are made to fetch it
+            tell(world, 0, (1, 2, 3), Status(machine.state.height + 5))
+            world.run(1)
+            tell(world, 0, (1, 2, 3), Blocks((FinalBlock(proposal.block, machine.state.certificate),)))
+    assert [block.payload for block in world.checks.blocks.values()][:3] == [b"1", b"3", b"censored"]
+
+
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_a_validator_that_serves_each_certificate_first_does_not_keep_the_timeouts_long(engine):
+    """It withholds its vote, and validator 3 is far away. Each of its silent turns would cost more than the last."""
+    world = idle(engine, term_ms=0)
+    liar = world.attack(0, Mute).machine
+    send, blocks = world.network.send, {}
+
+    def race(sender, receiver, data):
+        message = CODEC.decode(data)
+        if isinstance(message, Proposal):
+            blocks[message.block.hash] = message.block
+        if sender == 0 and isinstance(message, Status):
+            data = CODEC.encode(replace(message, height=message.height + 5))
+        if sender != 0 or not isinstance(message, Vote | Missing):
+            delay_us = 60_000 * (sender == 3 and isinstance(message, Vote))
+            world.environment.events.after(delay_us, send, sender, receiver, data)
+
+    def serve(height):
+        if liar.state.height > height:
+            certificate = liar.state.certificate
+            tell(world, 0, (1, 2), Blocks((FinalBlock(blocks[certificate.block_hash], certificate),)))
+        world.environment.events.after(5_000, serve, liar.state.height)
+
+    world.network.send = race
+    serve(0)
+    world.set_busy(is_busy=True)
+    world.expect_blocks(20)
+    assert max(node.machine.watchdog.timeout_ms for node in world.correct) <= 2_000
 
 
 def test_a_leader_of_a_majority_with_a_wrong_clock_waits_for_the_clocks_of_the_others():

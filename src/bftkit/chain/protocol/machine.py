@@ -309,7 +309,6 @@ class Machine:
             return False
         if candidate.block.proposer == context.key and context.is_large(self.state.validators):
             context.send(self.state.validators.keys, Certified(certificate))
-        self.watchdog.on_final(context.now - candidate.arrived_at)
         self.proposer.on_final(context.now - candidate.arrived_at)
         final = FinalBlock(candidate.block, certificate)
         self.proposer.is_resuming &= not final.block.header.ends_term
@@ -325,8 +324,7 @@ class Machine:
             due_at = None
         has_work = due_at is not None or (self.proposer.may_have_work and ordering.ordered[0] == self.state.height)
         is_absent = ordering.leader is not None and self.peers.is_absent(ordering.leader, self.state, has_work=has_work)
-        timeout_ms = self.watchdog.timeout_ms
-        is_overtime = proposals.is_overtime(self._grace_ms())
+        timeout_ms, is_overtime = self.watchdog.timeout_ms, proposals.is_overtime(self._grace_ms())
         is_suspected = self.watchdog.watch(ordering, due_at, is_cut_off=is_absent, is_overtime=is_overtime)
         if self.watchdog.timeout_ms > timeout_ms:
             proposals.on_expired()
@@ -338,7 +336,7 @@ class Machine:
         """Return by how much a leader may exceed its term. A new chain's first term waits for a quorum to start."""
         is_new = self.state.height < self.context.genesis.initial_height
         isolated_ms = max(0, (self.peers.reconnected_at or self._term[1]) - self._term[1])
-        return self.watchdog.timeout_ms + isolated_ms * is_new
+        return self.watchdog.grace_ms + isolated_ms * is_new
 
     def _pass_barriers(self) -> bool:
         """Report the barriers that have passed, and return whether there were any."""
@@ -599,6 +597,8 @@ class Machine:
         """Store certified blocks, and begin the height after them."""
         self.context.outputs.append(events.Store(tuple(blocks), state))
         self.execution.on_stored(blocks)
+        if self.proposals is not None and (candidate := self.proposals.candidates.get(blocks[0].block.hash)):
+            self.watchdog.on_final(self.context.now - candidate.arrived_at)  # a peer may be faster than the votes
         self.health.on_final(blocks, self.state, self.proposals)
         self._move_to(state)
         early, self.early = self.early, {}
@@ -634,6 +634,7 @@ class Machine:
                 del counts[key]
         if self._term[0] != state.handoff.serial:
             self._term = state.handoff.serial, context.now
+            self.watchdog.on_new_term()
         self.proposals = self.engine_error = None
         if context.key in state.validators and self.syncing is None and not self.abstention.holds(state):
             saved = self._saved if self._saved.epoch == state.epoch else LiveRecords()
@@ -714,9 +715,8 @@ class Machine:
             return UNKNOWN_LEADER
         if not header.ends_term and proposals.is_term_over(self._grace_ms()):
             return "its leader's term is over, but it does not end the term"
-        return (
-            self.swaps.request_problem(block.swap_requests[0], self.state.validators) if block.swap_requests else None
-        )
+        requests = block.swap_requests
+        return self.swaps.request_problem(requests[0], self.state.validators) if requests else None
 
     def _on_answer(self, value: object, error: ApplicationError | None) -> None:
         call, self.call = self.call, None

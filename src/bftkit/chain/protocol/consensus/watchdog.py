@@ -23,6 +23,11 @@ class Watchdog:
         self._context = context
         self.timeout_ms: int = context.timeout_ms
         """It grows by the configured timeout whenever it has expired. Doubling would make recovery far slower."""
+        self.grace_ms: int = self.timeout_ms
+        """By how much a leader may exceed its term: the shortest timeout since the term began.
+
+        A leader can raise the timeout with late blocks, and must not gain time by that.
+        """
         self.suspected: Counter[bytes] = Counter()
         """The number of times that each validator has been suspected."""
         self._watched: tuple[int, int, bytes | None] | None = None
@@ -38,10 +43,15 @@ class Watchdog:
         """Whether a block is due from a leader."""
         return self._since is not None
 
+    def on_new_term(self) -> None:
+        """Give the new term the grace that the current timeout allows."""
+        self.grace_ms = self.timeout_ms
+
     def on_final(self, took_ms: int) -> None:
         """Note how long a block has taken from its arrival to its certificate."""
         if FAST_DIVISOR * took_ms < self.timeout_ms:
             self.timeout_ms = max(self._context.timeout_ms, self.timeout_ms // 2)
+            self.grace_ms = min(self.grace_ms, self.timeout_ms)
 
     def on_unfinished(self, pieces: int) -> None:
         """Let an expired timeout cover a block that was still arriving, since each further attempt wastes its bytes.
@@ -66,7 +76,8 @@ class Watchdog:
             has_block = self._watched is not None and self._watched[0] != watched[0]
             self.is_stalled &= not has_block
             is_late = has_block and is_overtime  # or the leader could release its accepted blocks slowly
-            self.timeout_ms += context.timeout_ms * is_late  # the grace may be too short for these links
+            # The grace may be too short for these links, so the next term gets a longer one.
+            self.timeout_ms = max(self.timeout_ms, self.grace_ms + context.timeout_ms * is_late)
             self._watched, self._since, self._suspected_at, self.is_overdue = watched, None, None, False
         if leader is None:
             return False  # a view that no quorum has reached cannot fail, or one validator could stay a view ahead
