@@ -442,6 +442,17 @@ def test_a_validator_that_serves_each_certificate_first_does_not_keep_the_timeou
     assert max(node.machine.watchdog.timeout_ms for node in world.correct) <= 2_000
 
 
+def test_a_validator_that_relays_a_proposal_first_cannot_displace_it():
+    """The engine would find the block missing, and the validator would fetch it only after a tick."""
+    world = idle()
+    leader, relay = world.nodes[0].machine, world.corrupt(3).machine
+    proposal = forge(leader, leader.proposals, b"payload")
+    for sender, message in ((3, proposal), (0, proposal), (3, forge(relay, relay.proposals, b"another"))):
+        tell(world, sender, [1], message)
+        world.run(1)
+    assert proposal.block.hash in world.nodes[1].machine.proposals.candidates
+
+
 def test_a_leader_of_a_majority_with_a_wrong_clock_waits_for_the_clocks_of_the_others():
     world = ChainWorld((1, 1, 1), "raft", EXACT, majority_engines=["raft"])
     world.nodes[0].skew_ms = YEAR_MS

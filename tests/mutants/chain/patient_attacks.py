@@ -37,6 +37,8 @@ MUTANTS = mutants_of("patient attacks", "bftkit.chain.protocol", {
          attacks.test_a_restarted_leader_ends_its_term_before_the_others_would_refuse_its_block),
     ],
     "consensus.proposals": [
+        ("a relay cannot displace a proposal", "Proposals.add", "known.sender = peer", "pass",
+         attacks.test_a_validator_that_relays_a_proposal_first_cannot_displace_it),
         ("a missing parent is fetched at once", "Proposals.add", "block.hash in self._missing", "False",
          attacks.test_a_validator_fetches_a_withheld_branch_without_a_tick_for_each_block),
         ("void positions make a block due", "Proposals.is_proposed", "> MAX_VOID_POSITIONS", "< 0",

@@ -168,6 +168,8 @@ class Proposals:
         """Store a signed proposal of this epoch. It must be at most twice the depth above the last final block."""
         context, block, state = self._context, proposal.block, self._state
         known = self.candidates.get(block.hash)
+        if known and peer == block.proposer:
+            known.sender = peer  # or a validator that has relayed the block first could displace it with another
         if (known and (is_detached(block) or not is_detached(known.block))) or block.height <= state.height:
             return
         data = proposal_bytes(context.genesis.hash, block.height, block.hash)
