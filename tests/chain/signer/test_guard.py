@@ -24,6 +24,10 @@ def new_disk(seed: int = 0) -> SimulatedDisk:
     return disk
 
 
+def open_guard(disk: SimulatedDisk, key=KEY) -> Guard:
+    return Guard(disk, key.public_key, key.sign)
+
+
 def signs(guard: Guard, data: bytes) -> bool:
     answer = guard.answer(CHAIN, [data])
     assert bool(answer.problem) != any(answer.signatures)
@@ -35,7 +39,7 @@ def votes(guard: Guard, height: int, result: bytes, genesis: bytes = CHAIN) -> b
 
 
 def test_a_vote_is_repeated_but_never_contradicted():
-    guard = Guard(new_disk(), KEY)
+    guard = open_guard(new_disk())
     assert votes(guard, 5, A)
     assert not votes(guard, 5, B)
     assert votes(guard, 5, A)
@@ -46,29 +50,29 @@ def test_a_vote_is_repeated_but_never_contradicted():
 
 def test_nothing_is_signed_at_the_height_of_an_imported_vote_whose_result_is_unknown():
     write_record(disk := new_disk(), KEY.public_key, {CHAIN: (5, ZERO_DIGEST)})
-    guard = Guard(disk, KEY)
+    guard = open_guard(disk)
     assert not votes(guard, 5, ZERO_DIGEST), "with the lost vote, this signature would convict the key"
     assert not votes(guard, 5, A)
     assert votes(guard, 6, A)
 
 
 def test_one_request_cannot_have_two_results_signed():
-    answer = Guard(new_disk(), KEY).answer(CHAIN, [vote_bytes(CHAIN, 1, result) for result in (A, B, A)])
+    answer = open_guard(new_disk()).answer(CHAIN, [vote_bytes(CHAIN, 1, result) for result in (A, B, A)])
     assert [bool(each) for each in answer.signatures] == [True, False, True]
 
 
 def test_a_restarted_chain_has_its_own_record_and_resets_no_other():
-    guard = Guard(disk := new_disk(), KEY)
+    guard = open_guard(disk := new_disk())
     assert votes(guard, 5, A)
     assert votes(guard, 3, B, RESTARTED)
     disk.crash()
-    guard = Guard(disk, KEY)
+    guard = open_guard(disk)
     assert not votes(guard, 5, B)
     assert not votes(guard, 3, A, RESTARTED)
 
 
 def test_a_flood_of_geneses_neither_grows_the_record_nor_displaces_the_real_one():
-    guard = Guard(new_disk(), KEY)
+    guard = open_guard(new_disk())
     assert votes(guard, 5, A)
     assert sum(votes(guard, 1, A, number.to_bytes(32)) for number in range(1, 200)) == MAX_GENESES - 1
     assert not votes(guard, 5, B)
@@ -76,7 +80,7 @@ def test_a_flood_of_geneses_neither_grows_the_record_nor_displaces_the_real_one(
 
 
 def test_only_known_kinds_are_signed_and_nothing_else_that_starts_like_a_vote():
-    guard, vote = Guard(new_disk(), KEY), vote_bytes(CHAIN, 1, A)
+    guard, vote = open_guard(new_disk()), vote_bytes(CHAIN, 1, A)
     unknown = b"", b"anything", encode("handshake", A), vote + b"\0", b"\0" + vote, vote_bytes(CHAIN, 2**64 - 1, A)
     assert not any(signs(guard, data) for data in (*unknown, *(vote[:end] for end in range(len(vote)))))
     assert signs(guard, proposal_bytes(CHAIN, 1, A)) and signs(guard, proposal_bytes(CHAIN, 1, B))
@@ -85,51 +89,51 @@ def test_only_known_kinds_are_signed_and_nothing_else_that_starts_like_a_vote():
 @pytest.mark.parametrize("mode", list(CrashMode))
 def test_a_signed_vote_survives_a_crash_at_any_point(mode):
     for operations in count():
-        guard, is_signed = Guard(disk := new_disk(operations), KEY), False
+        guard, is_signed = open_guard(disk := new_disk(operations)), False
         assert votes(guard, 1, A)
         disk.crash_after(operations + 1)
         with suppress(SimulatedCrash):
             is_signed = votes(guard, 2, A)
         disk.end_faults()
         disk.crash(mode)
-        guard = Guard(disk, KEY)
+        guard = open_guard(disk)
         assert not votes(guard, 1, B)
         is_repeated = votes(guard, 2, A)
         disk.crash()  # a record that a killed process has left must be durable before it is repeated
-        assert is_repeated and not votes(Guard(disk, KEY), 2, B)
+        assert is_repeated and not votes(open_guard(disk), 2, B)
         if is_signed:
             break
 
 
 def test_a_vote_that_cannot_be_recorded_is_not_signed_even_if_it_is_repeated():
-    guard = Guard(disk := new_disk(), KEY)
+    guard = open_guard(disk := new_disk())
     disk.fill()
     assert not votes(guard, 1, A) and not votes(guard, 1, A)
     disk.make_room()
     assert votes(guard, 1, A)
     disk.crash()
-    assert not votes(Guard(disk, KEY), 1, B)
+    assert not votes(open_guard(disk), 1, B)
 
 
 def test_a_second_signer_starts_only_when_the_first_can_no_longer_sign():
-    first = Guard(disk := new_disk(), KEY)
+    first = open_guard(disk := new_disk())
     with pytest.raises(StorageLocked):
-        Guard(disk, KEY)
+        open_guard(disk)
     first.close()
-    assert votes(Guard(disk, KEY), 1, A)
+    assert votes(open_guard(disk), 1, A)
     assert not votes(first, 1, B)
 
 
 def test_a_signer_does_not_start_with_a_lost_damaged_or_foreign_record():
-    guard = Guard(disk := new_disk(), KEY)
+    guard = open_guard(disk := new_disk())
     assert votes(guard, 5, A)
     guard.close()
     with pytest.raises(StorageError, match="another key"):
-        Guard(disk, signing_key(2))
+        open_guard(disk, signing_key(2))
     for offset in range(disk.size(RECORD_FILE)):
         (damaged := disk.copy(Random(0))).flip_bit(RECORD_FILE, offset)
         with pytest.raises(StorageError, match="damaged"):
-            Guard(damaged, KEY)
+            open_guard(damaged)
     disk.remove(RECORD_FILE)
     with pytest.raises(StorageError, match="lost the record"):
-        Guard(disk, KEY)
+        open_guard(disk)

@@ -3,18 +3,13 @@
 from random import Random
 
 import pytest
-from msgspec.structs import replace
 
 from bftkit.chain.keys import stopped_node
 from bftkit.chain.protocol.consensus.signing import QUESTIONS_PER_TIMEOUT, Signing
 from bftkit.chain.protocol.events import Barrier, Fresh, Sign, Signed, Tick
 from bftkit.chain.protocol.messages import FetchHeight, SignedHeight, Vote
 from bftkit.chain.protocol.records import LostLog
-from bftkit.chain.signer.guard import Guard, write_record
-from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.errors import StorageError
-from bftkit.signatures import SigningKey
-from bftkit.testing.simulator.signing import RealSignatures
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import MAJORITY, OTHER, TIMEOUT, Lone
 from tests.chain.worlds import EXACT, engines
@@ -68,16 +63,9 @@ def test_a_peer_without_power_cannot_keep_the_signer_busy():
 
 
 def with_signers(engine: str, powers, **rules) -> ChainWorld:
-    world = ChainWorld(powers, engine, replace(EXACT, real_signatures=True), block_interval_ms=20, **rules)
-    world.checks.byzantine.clear()  # twins are held to the invariants of a correct key
-    world.checks.engines = None
-    signatures, guards = RealSignatures(), {}
-    for number in range(len(powers)):
-        key: SigningKey = signatures._keys[signatures.public_key(f"v{number}")]
-        write_record(storage := MemoryStorage(), key.public_key, {})
-        guards[key.public_key] = Guard(storage, key)
+    world = ChainWorld(powers, engine, EXACT, block_interval_ms=20, **rules)
     for node in world.nodes:
-        node.signer = guards[node.key].answer
+        world.use_signer(node.instance)
     world.set_busy(is_busy=True)
     world.start()
     return world

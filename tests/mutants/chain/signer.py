@@ -25,7 +25,7 @@ MUTANTS = mutants_of("signer", "bftkit.chain", {
          guard.test_a_flood_of_geneses_neither_grows_the_record_nor_displaces_the_real_one),
         ("unknown bytes are refused", "Guard._admit", "data.startswith(_UNGUARDED)", "True", _KINDS),
         ("a vote is parsed exactly", "parse_vote", "data == vote_bytes(*vote)", "data.startswith(_VOTE)", _KINDS),
-        ("a vote is recorded", "Guard._admit", "write_record(self._storage, self._key.public_key, votes)", "pass",
+        ("a vote is recorded", "Guard._admit", "write_record(self._storage, self._public_key, votes)", "pass",
          _CRASH, CrashMode.NOTHING),
         ("a vote that is not recorded is refused", "Guard._admit", 'f"a vote that it cannot record: {error}"', "None",
          guard.test_a_vote_that_cannot_be_recorded_is_not_signed_even_if_it_is_repeated),

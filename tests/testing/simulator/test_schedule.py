@@ -51,6 +51,13 @@ def test_a_fault_that_lasts_minutes_costs_few_events():
     assert long.events < short.events + 20_000
 
 
+def test_some_schedules_have_signers():
+    schedules = (ChainSchedule(Choices(seed), Profile(crashes=3, duration_ms=500), "pbft", 1) for seed in range(64))
+    schedule = next(each for each in schedules if all(node.signer for node in each.world.nodes))
+    assert schedule.finish().ok
+    assert any(node.signer and node.signer(schedule.world.genesis.hash, ()).height for node in schedule.world.nodes)
+
+
 def test_an_unknown_option_is_refused():
     with pytest.raises(ConfigurationError, match="invalid options for pbft"):
         run_schedule(1, settings=(("colour", "blue"),))

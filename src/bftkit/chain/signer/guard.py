@@ -6,14 +6,13 @@ signed. The other kinds of signed bytes cannot fork a chain, and none of them st
 """
 
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from hashlib import sha256
 from typing import Annotated, Final
 
 import msgspec
 
-from bftkit.chain.key_calls import checked_signature
 from bftkit.chain.protocol.block import vote_bytes
 from bftkit.chain.protocol.encoding import encode
 from bftkit.chain.protocol.events import Signed
@@ -21,7 +20,6 @@ from bftkit.chain.storage.atomic_write import replace_file
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.bounds import Digest, Number
 from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER, ZERO_DIGEST
-from bftkit.core.statement import PrivateKey
 from bftkit.errors import KeyUnavailable, StorageError
 
 RECORD_FILE: Final = "votes"
@@ -81,17 +79,22 @@ def write_record(storage: Storage, public_key: bytes, votes: Mapping[bytes, tupl
 class Guard:
     """A key behind its record. Any thread may call the methods, which block.
 
+    Args:
+        storage: The directory with the record.
+        public_key: The key's public half.
+        sign: Returns the key's signature of some bytes, or raises `KeyUnavailable`.
+
     Raises:
         StorageError: Another signer uses the storage, or the record is missing or damaged.
     """
 
-    def __init__(self, storage: Storage, key: PrivateKey) -> None:
-        self._storage, self._key, self._mutex = storage, key, threading.Lock()
+    def __init__(self, storage: Storage, public_key: bytes, sign: Callable[[bytes], bytes]) -> None:
+        self._storage, self._public_key, self._sign, self._mutex = storage, public_key, sign, threading.Lock()
         self._is_closed = False
         with ExitStack() as opened:
             opened.callback(storage.lock(LOCK_FILE).release)
             storage.sync_directory("")  # after a killed process, the last record can be read but may not be durable
-            self._votes = read_record(storage, key.public_key)
+            self._votes = read_record(storage, public_key)
             self._opened = opened.pop_all()
 
     def close(self) -> None:
@@ -109,7 +112,7 @@ class Guard:
             height = self._votes.get(genesis_hash, (0, b""))[0]
         try:
             pairs = zip(statements, refusals, strict=True)
-            signatures = tuple([b"" if refusal else checked_signature(self._key, data) for data, refusal in pairs])
+            signatures = tuple([b"" if refusal else self._sign(data) for data, refusal in pairs])
         except KeyUnavailable as error:
             return Signed((), f"in the signer, {error}", height)
         return Signed(signatures, next((f"the signer refuses {each}" for each in refusals if each), ""), height)
@@ -130,7 +133,7 @@ class Guard:
             return f"a second result at height {height}: this node is faulty, restored from a backup, or one of two"
         votes = self._votes | {genesis_hash: (height, result_hash)}
         try:
-            write_record(self._storage, self._key.public_key, votes)
+            write_record(self._storage, self._public_key, votes)
         except StorageError as error:  # the vote is not signed, so it does not matter which record survives
             return f"a vote that it cannot record: {error}"
         self._votes = votes

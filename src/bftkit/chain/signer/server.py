@@ -19,6 +19,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from anyio.streams.tls import TLSStream
 
 from bftkit.addresses import split_address
+from bftkit.chain.key_calls import checked_signature
 from bftkit.chain.keys import link
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.listener import accept_knocks
@@ -61,7 +62,8 @@ async def run_signer(directory: str | os.PathLike[str], listen: str | None = Non
         StorageError: The signer is running already, or its record of votes is missing or damaged.
     """
     key, reference = read_keys(Path(directory))
-    with single_error(), closing(Guard(FileStorage(directory), key)) as guard, ExitStack() as stack:
+    sign = partial(checked_signature, key)
+    with single_error(), closing(Guard(FileStorage(directory), key.public_key, sign)) as guard, ExitStack() as stack:
         listener = await _listen(address := listen or reference.address, stack)
         async with anyio.create_task_group() as tasks:
             server = _Server(guard, reference, tasks)

@@ -73,6 +73,9 @@ _INTERVALS_MS = (40, 100, 200)
 _POWERS = ((1,), (1, 2, 3), (1, 10, 12, 30), (1, 2**50, 2**50 + 1))
 """The values from which one run draws its powers."""
 
+_SIGNER_SHARES = (0, 0, 0, 0, 0, 0, 0.5, 1)
+"""The values from which one run draws the share of the correct nodes whose keys are in signers."""
+
 ROLES = (*BEHAVIOURS, *STRATEGIES, "cheats", "runs ahead", "is silent")
 """What a Byzantine validator may do."""
 
@@ -218,6 +221,11 @@ class ChainSchedule:
         for node in self.world.nodes:
             node.may_halt, node.is_deferred, node.workers = may_halt, is_deferred, random.choice((0, 0, 1, 3))
             node.skew_ms += random.randint(-TIMEOUT_MS // 8, TIMEOUT_MS // 8)
+        signers = self.world.environment.choices.random("signers")
+        share = signers.choice(_SIGNER_SHARES)
+        for node in self.world.nodes:
+            if node.is_correct and signers.random() < share:
+                self.world.use_signer(node.instance)
 
     def _corrupt(self, instance: int, role: str) -> None:
         world = self.world

@@ -12,6 +12,8 @@ from bftkit.chain.protocol.events import Received, Submitted, Woken
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.messages import CODEC, Blocks, Piece, Proposal, has_type
 from bftkit.chain.protocol.status import status_of
+from bftkit.chain.signer.guard import Guard, write_record
+from bftkit.chain.storage.memory import MemoryStorage
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import canonical
 from bftkit.errors import MalformedMessage
@@ -74,6 +76,7 @@ class ChainWorld:
             journal.peek = _peek
         limits = {name: rules.pop(name) for name in _LIMITS if name in rules}
         signatures: Signatures = RealSignatures() if profile.real_signatures else self.registry_type()
+        self._sign = signatures.sign
         self.keys: list[bytes] = sorted(signatures.public_key(f"v{number}") for number in range(len(powers)))
         """The public key of each node, in ascending order."""
         self.genesis: Genesis = Genesis("simulated", dict(zip(self.keys, powers, strict=True)), engine=engine, **rules)
@@ -169,6 +172,12 @@ class ChainWorld:
         """Give each node a mempool from its next start on."""
         for node in self.nodes:
             node.mempool = MempoolRules(check, split, max_bytes, max_per_sender, **rules)
+
+    def use_signer(self, instance: int) -> None:
+        """Put the key of a node that has not started behind a signer's guard, whose record outlives the node."""
+        node = self.nodes[instance]
+        write_record(storage := MemoryStorage(), node.key, {})
+        node.signer = Guard(storage, node.key, partial(self._sign, node.key)).answer
 
     def join(self, instance: int, back: int = SNAPSHOT_INTERVAL) -> ChainNode:
         """Start a node, again if it is running, and let it trust the header `back` blocks before the last."""
