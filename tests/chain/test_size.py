@@ -73,7 +73,7 @@ def part_of(path: Path) -> str:
 
 @pytest.mark.parametrize(
     ("part", "bound"),
-    [("required", 7_500), ("optional", 1_750), ("infrastructure", 2_500), ("monitoring", 1_600), ("tools", 700)],
+    [("required", 7_500), ("optional", 1_800), ("infrastructure", 2_500), ("monitoring", 1_600), ("tools", 700)],
 )
 def test_each_part_of_the_package_has_a_bounded_number_of_code_lines(part, bound):
     assert 0 < code_lines(path for path in (ROOT / "src/bftkit/chain").rglob("*.py") if part_of(path) == part) <= bound

@@ -180,6 +180,8 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
     "protocol.mempool.pool": [
         ("a peer has a share", "Pool._enforce_limits", " // PEER_DIVISOR", "",
          pool.test_a_peer_evicts_only_its_own_transactions),
+        ("a peer evicts nothing that another has sent", "Pool._enforce_limits", "worst()).other_sources",
+         "worst()).other_sources[:0]", pool.test_a_peer_cannot_evict_what_another_has_sent_too),
         ("a sender has a share", "Pool._enforce_limits", "> self._max_per_sender", "< 0",
          pool.test_a_sender_is_limited_and_keeps_its_earliest_transactions),
         ("the pool is bounded", "Pool._enforce_limits", "self.size > self._max_bytes", "False",
@@ -317,6 +319,8 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
     "protocol.mempool.gossip": [
         ("what the leader omits goes to all", "Gossip._only_receiver", "None if is_late", "None if False",
          gossip.test_only_a_leader_that_stays_and_keeps_up_gets_a_transaction_alone, 60_000, True, [0, 1, 3]),
+        ("a validator's copy stops no relay", "Gossip._overdue", "entry.source, *entry.other_sources", "[entry.source]",
+         gossip.test_a_validator_that_sends_a_transaction_first_does_not_keep_it_from_the_leader, 4),
         ("the next leader gets a transaction", "Gossip._only_receiver", " or proposals.is_term_over()", "",
          gossip.test_only_a_leader_that_stays_and_keeps_up_gets_a_transaction_alone, 0, False, [0, 1, 3]),
         ("a lone caller is not paced", "Gossip.send", "self._next_batch = context.now  #", "#",

@@ -1,15 +1,18 @@
 """Transactions in a simulated chain."""
 
+from functools import partial
 from hashlib import sha256
 
 import pytest
 
+from bftkit.chain import Admission
 from bftkit.chain.protocol.events import Connected, Received, Tick
 from bftkit.chain.protocol.mempool.gossip import REPEAT_TIMEOUTS
 from bftkit.chain.protocol.mempool.intake import MAX_OTHER_BATCHES
 from bftkit.chain.protocol.messages import CODEC, Acknowledgement, Status, Transactions
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulator.checks import INVALID
+from bftkit.testing.simulator.ledger import OMITTED
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.worlds import EXACT
 
@@ -179,3 +182,49 @@ def test_a_node_that_has_forgotten_a_final_transaction_does_not_keep_it():
     world.run(100)
     assert world.nodes[4].outcomes[digest].reason == "it has been applied"
     assert not world.nodes[4].machine.intake.pool.entries
+
+
+def busy_with_a_byzantine_validator() -> ChainWorld:
+    """Return a chain whose leader is never silent, so that no other validator reminds it of a transaction."""
+    world = started((1, 1, 1, 1, 0), block_interval_ms=100, term_ms=60_000)
+    world.corrupt(3)
+    world.set_busy(is_busy=True)
+    return world
+
+
+def plant(world: ChainWorld, node: int, *transactions: bytes) -> None:
+    """Let the Byzantine validator send a batch."""
+    world.nodes[node].submit(Received(world.keys[3], CODEC.encode(Transactions(0, transactions))))
+
+
+@pytest.mark.parametrize("submitter", [1, 4], ids=["validator", "full node"])
+def test_a_validator_that_sends_a_transaction_first_does_not_keep_it_from_the_leader(submitter):
+    world = busy_with_a_byzantine_validator()
+    world.drops = lambda sender, receiver, _: 4 in (sender, receiver) and 1 not in (sender, receiver)
+    plant(world, 1, b"victim")
+    world.run(50)
+    world.submit(b"victim", submitter)
+    world.expect("its block", lambda: height_of(world, submitter, b"victim") > 0, within_ms=3_000)
+
+
+@pytest.mark.parametrize("submitter", [1, 4], ids=["validator", "full node"])
+def test_a_validator_that_is_ahead_of_each_copy_of_a_transaction_cannot_evict_it(submitter):
+    world, numbers, receivers = busy_with_a_byzantine_validator(), iter(range(1 << 30)), []
+    for node in world.nodes:
+        node.ledger.admit = lambda values: [Admission(priority=each[-1]) for each in values]
+
+    def evict(node: int) -> None:
+        plant(world, node, *((OMITTED + b"%d" % next(numbers)).ljust(15_860, b"\xff") for _ in range(2)))
+
+    def intercept(sender: int, receiver: int, message) -> bool:
+        if not (isinstance(message, Transactions) and b"victim" in message.transactions) or receiver == submitter:
+            return False
+        receivers.append(receiver)
+        world.environment.events.after(1_000, partial(evict, receiver))
+        plant(world, receiver, b"victim")
+        return False
+
+    world.drops = intercept
+    world.submit(b"victim", submitter)
+    world.expect("its block", lambda: height_of(world, submitter, b"victim") > 0, within_ms=1_000)
+    assert 0 in receivers

@@ -152,6 +152,14 @@ def test_a_pool_that_does_not_evict_keeps_all_that_it_has_checked():
     assert rig.outcome(own[-1]).reason == "the mempool is full"
 
 
+@pytest.mark.parametrize("evicts", [True, False])
+def test_a_copy_from_a_peer_whose_share_is_full_does_not_make_the_next_copy_fail(evicts):
+    rig = Rig(max_bytes=1 << 16, evicts=evicts)
+    rig.settle(rig.message(1, Transactions(0, tuple(b"%03d" % number for number in range(20)))))
+    rig.settle(*(rig.message(peer, Transactions(1, (b"one",))) for peer in (1, 2)))
+    assert rig.machine.intake.pool.entries[sha256(b"one").digest()].source == rig.keys[2]
+
+
 def test_peers_without_power_cannot_fill_a_pool_that_does_not_evict():
     rig = Rig(max_bytes=1 << 16, evicts=False)
     for peer in range(8):

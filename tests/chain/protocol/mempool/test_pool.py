@@ -96,6 +96,44 @@ def test_a_peer_evicts_only_its_own_transactions():
     assert rig.best() == ["8", "7", "poor"]
 
 
+def test_a_peer_cannot_evict_what_another_has_sent_too():
+    rig = Rig(room=2 * PEER_DIVISOR)
+    rig.pay("a", 0, source=b"flooder")
+    rig.pool.entries[b"a0"].note_copy(b"other", has_power=False)
+    rig.pay("a", 1, source=b"other")
+    for number in range(9):
+        rig.add(str(number), b"flooder", priority=number + 1)
+    assert rig.best() == ["8", "7", "a0", "a1"]
+
+
+def test_the_copies_of_a_transaction_take_bounded_memory_and_leave_room_for_validators():
+    entry = Entry(b"", b"", b"first")
+    for number in range(2 * MAX_SOURCES):
+        entry.note_copy(b"%d" % number, has_power=False)
+    for _ in range(2):
+        entry.note_copy(b"validator", has_power=True)
+    assert entry.other_sources[MAX_SOURCES:] == (b"validator",)
+
+
+@given(st.lists(st.tuples(st.integers(0, 9), st.sampled_from([b"a", b"b", b"correct"])), max_size=80))
+def test_colluding_peers_cannot_evict_what_a_peer_within_its_share_has_sent(steps):
+    rig, protected = Rig(room=2 * PEER_DIVISOR), set()
+    for number, key in steps:
+        name = str(number % 2 if key == b"correct" else number)
+        protected |= {name.encode()} if key == b"correct" else set()
+        if entry := rig.pool.entries.get(name.encode()):
+            entry.note_copy(key, has_power=False)
+        else:
+            rig.add(name, key, priority=int(name))
+        counts = Counter(each.source for each in rig.pool.entries.values())
+        assert protected <= set(rig.pool.entries) and max(counts.values()) <= 2
+        assert {key: (each.count, each.size) for key, each in rig.pool.sources.items()} == {
+            key: (count, count * SIZE) for key, count in counts.items()
+        }
+        assert rig.pool.size == len(rig.pool.entries) * SIZE
+        assert all(len(each.log) <= 2 * each.count for each in rig.pool.sources.values())
+
+
 def test_transactions_that_cannot_be_proposed_evict_none_that_can():
     rig = Rig(room=2)
     rig.pay("a", 0)

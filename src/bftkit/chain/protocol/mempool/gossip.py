@@ -1,8 +1,8 @@
 """Pass the pool's transactions on towards the validators.
 
 A node without power sends them to the validators among its peers, and to some others. A validator sends them to the
-leader, unless they have come from a validator. The other validators get them too as soon as one has waited for a while,
-or the leader's term is over. Each batch has a fair share from every source, so a flood delays no other source.
+leader, unless they have come only from validators. The other validators get them too as soon as one has waited for a
+while, or the leader's term is over. Each batch has a fair share from every source, so a flood delays no other source.
 """
 
 from bisect import bisect_right
@@ -105,7 +105,8 @@ class Gossip:
             interval = min(
                 max(entry.offered_at - entry.admitted_at, RESEND_TIMEOUTS * timeout), REPEAT_TIMEOUTS * timeout
             )
-            is_relayed = entry.source == self._context.key or entry.source not in self._informed
+            keys = entry.source, *entry.other_sources
+            is_relayed = any(key == self._context.key or key not in self._informed for key in keys)
             if is_relayed and now >= entry.offered_at + interval and len(entry.data) <= room:
                 entry.offered_at, room = now, room - len(entry.data)
                 overdue.append(entry)

@@ -171,16 +171,18 @@ class Intake:
             self._watched.add(digest)
         if digest in self._final:
             self._tell(digest, height=self._final[digest])
-        elif digest in self.pool.entries:
+        elif (entry := self.pool.entries.get(digest)) is not None:
             self._tell(digest)
+            entry.note_copy(inbox.key, has_power=inbox.has_power)
             if inbox.has_power:  # that validator may be waiting for a block with it
-                self.pool.forgive([self.pool.entries[digest].lane])
+                self.pool.forgive([entry.lane])
         elif reason := self._why_removed(digest):
             self._on_dropped(digest, reason)
         elif not 0 < len(data) <= self.max_length:
             self._on_dropped(digest, f"it has {len(data):,} bytes, but the limits are 1 and {self.max_length:,}")
         elif (entry := self._pending.get(digest)) is not None:
             entry.source = inbox.key if inbox.key == self._context.key else entry.source
+            entry.note_copy(inbox.key, has_power=inbox.has_power)
             entry.holders += 1
             inbox.taken.append(entry)
         else:
@@ -261,6 +263,8 @@ class Intake:
         own, most = self._context.key, self._max_bytes // PEER_DIVISOR
         fitting, size, shares = [], self.pool.size, {key: each.size for key, each in self.pool.sources.items()}
         for entry in entries:
+            if entry.source != own:  # a peer whose share is full may have been the first to send it
+                entry.source = min((entry.source, *entry.other_sources), key=lambda key: shares.get(key, 0))
             share = shares.get(entry.source, 0) + entry.size
             reserved = 0 if entry.source == own or entry.payer is None else most
             if (entry.source == own or share <= most) and size + entry.size <= self._max_bytes - reserved:

@@ -2,7 +2,8 @@
 
 A transaction is *ready* unless a lower sequence number of its sender is missing. The worst transaction is one that is
 not ready or that `propose` has refused, then one with the lowest priority up to it in its sender's order, then one from
-the largest source, and then the newest.
+the largest source, and then the newest. A source that exceeds its share loses its worst transaction, which then counts
+against the next peer that has sent it, if there is one. So a peer gains nothing by sending a transaction first.
 
 No work for a block is proportional to the size of the pool. The heaps keep outdated items, which are skipped, and are
 rebuilt when those are the majority.
@@ -14,6 +15,7 @@ from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, heapreplace
 from itertools import islice, takewhile
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -65,9 +67,11 @@ class Entry:
     hash: bytes
     data: bytes
     source: bytes
-    """The key of the peer that sent it first, or this node's."""
+    """The key of the peer against whose share it counts, or this node's."""
     verdict: tuple[Any, str] | None = None
     """The result of the stateless check, and why it has failed, if it has. It is None before the check."""
+    other_sources: tuple[bytes, ...] = ()
+    """The keys of the further peers that have sent it, or this node's, in the order of their copies."""
     payer: bytes | None = None
     """The source if it has no power, and so pays for the first stateful check."""
     is_released: bool = False
@@ -98,6 +102,11 @@ class Entry:
     def is_ready(self) -> bool:
         """Whether no earlier transaction of the sender is missing."""
         return self.lane.expected is None or self.position < self.lane.gap
+
+    def note_copy(self, key: bytes, *, has_power: bool) -> None:
+        """Note that a source has sent the transaction too."""
+        if key not in (self.source, *self.other_sources) and (has_power or len(self.other_sources) < MAX_SOURCES):
+            self.other_sources += (key,)
 
     def follow(self, previous: "Entry | None") -> None:
         """Find the floor, given the sender's previous transaction."""
@@ -163,6 +172,7 @@ class Lane:
 class Source:
     """The transactions that count against one peer. Both lists may still hold some that have left."""
 
+    key: bytes
     size: int = 0
     count: int = 0
     log: list[Entry] = field(default_factory=list)
@@ -173,7 +183,7 @@ class Source:
         """Return the entry to evict first."""
         while True:
             was_ready, floor, _, entry = self.heap[0]
-            if not entry.data:
+            if not entry.data or entry.source != self.key:
                 heappop(self.heap)
             elif entry.rank()[:2] != (was_ready, floor):
                 heapreplace(self.heap, entry.rank())
@@ -182,7 +192,7 @@ class Source:
 
     def rebuild(self) -> None:
         """Forget the entries that have left, and rank the others again."""
-        self.log = [entry for entry in self.log if entry.data]
+        self.log = [entry for entry in dict.fromkeys(self.log) if entry.data and entry.source == self.key]
         self.heap = [entry.rank() for entry in self.log]
         heapify(self.heap)
 
@@ -245,20 +255,39 @@ class Pool:
         if lane.order[0] == entry.position and not lane.problem:
             lane.held_until = None  # `propose` may take this one
         self._place(lane)
-        if entry.source not in self.sources and len(self.sources) >= MAX_SOURCES and not has_power:
-            entry.source = b""
-        source = self.sources.get(entry.source) or self.sources.setdefault(entry.source, Source())
-        self.entries[entry.hash], size = entry, entry.size
-        self.size, source.size, source.count = self.size + size, source.size + size, source.count + 1
-        source.log.append(entry)
+        self.entries[entry.hash] = entry
+        return self._enforce_limits(entry, self._charge(entry, entry.source, has_power=has_power))
+
+    def _charge(self, entry: Entry, key: bytes, *, has_power: bool) -> Source:
+        """Count an entry against a peer, and return that peer's source."""
+        entry.source = key if has_power or key in self.sources or len(self.sources) < MAX_SOURCES else b""
+        source = self.sources.get(entry.source) or self.sources.setdefault(entry.source, Source(entry.source))
+        self.size, source.size, source.count = self.size + entry.size, source.size + entry.size, source.count + 1
+        insort(source.log, entry, key=attrgetter("arrival"))
         heappush(source.heap, entry.rank())
-        return self._enforce_limits(entry, source)
+        return source
+
+    def _discharge(self, source: Source, size: int) -> None:
+        """Stop counting an entry that has left a source."""
+        self.size, source.size, source.count = self.size - size, source.size - size, source.count - 1
+        if not source.count:
+            del self.sources[source.key]
+        elif len(source.log) > 2 * source.count:
+            source.rebuild()
 
     def _enforce_limits(self, entry: Entry, source: Source) -> None:
         if len(entry.lane.entries) > self._max_per_sender:
             self.remove(entry.lane.entries[entry.lane.order[-1]], "its sender has too many pending transactions")
-        while source.size > self._max_bytes // PEER_DIVISOR and entry.source != self._own:
-            self._evict(source.worst())
+        grown = [source]
+        while grown:
+            if (source := grown[-1]).size <= self._max_bytes // PEER_DIVISOR or source.key == self._own:
+                grown.pop()
+            elif (worst := source.worst()).other_sources:
+                key, worst.other_sources = worst.other_sources[0], worst.other_sources[1:]
+                grown.append(self._charge(worst, key, has_power=key == self._own))
+                self._discharge(source, worst.size)
+            else:
+                self._evict(worst)
         while self.size > self._max_bytes:
             self._evict(min(self.sources.values(), key=lambda each: (each.worst().rank()[:2], -each.size)).worst())
 
@@ -272,9 +301,7 @@ class Pool:
 
     def remove(self, entry: Entry, reason: str = "") -> None:
         """Remove an entry. With a reason, it counts as dropped, and otherwise as final."""
-        source, size = self.sources[entry.source], entry.size
-        self.size, source.size, source.count = self.size - size, source.size - size, source.count - 1
-        lane = entry.lane
+        lane, size = entry.lane, entry.size
         del self.entries[entry.hash], self._checks[entry], lane.entries[entry.position]
         if lane.order[0] == entry.position:
             lane.refused_in, lane.hold_ms, lane.held_until, lane.problem = None, 0, None, ""
@@ -287,10 +314,7 @@ class Pool:
             del self._lanes[lane.key]
         self._place(lane)
         entry.data, entry.verdict = b"", None
-        if not source.count:
-            del self.sources[entry.source]
-        elif len(source.log) > 2 * source.count:
-            source.rebuild()
+        self._discharge(self.sources[entry.source], size)
         if reason:
             self._on_dropped(entry.hash, reason)
 
