@@ -323,6 +323,8 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          gossip.test_a_validator_that_sends_a_transaction_first_does_not_keep_it_from_the_leader, 4),
         ("the next leader gets a transaction", "Gossip._only_receiver", " or proposals.is_term_over()", "",
          gossip.test_only_a_leader_that_stays_and_keeps_up_gets_a_transaction_alone, 0, False, [0, 1, 3]),
+        ("repetitions starve no new transaction", "Gossip.send", "link.has_repeated or ", "",
+         gossip.test_repetitions_on_a_slow_link_leave_every_other_batch_to_new_transactions),
         ("a lone caller is not paced", "Gossip.send", "self._next_batch = context.now  #", "#",
          gossip.test_a_caller_that_waits_for_each_block_does_not_wait_for_the_pace_of_the_batches),
         ("a backlog is not offered again", "Gossip._overdue", "self._context.max_payload_bytes",

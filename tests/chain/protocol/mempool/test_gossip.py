@@ -228,3 +228,16 @@ def test_a_validator_that_is_ahead_of_each_copy_of_a_transaction_cannot_evict_it
     world.submit(b"victim", submitter)
     world.expect("its block", lambda: height_of(world, submitter, b"victim") > 0, within_ms=1_000)
     assert 0 in receivers
+
+
+def test_repetitions_on_a_slow_link_leave_every_other_batch_to_new_transactions():
+    world, batches = started((1, 0), max_payload_bytes=40), []
+    world.drops = lambda sender, receiver, message: isinstance(message, Transactions) and not batches.append(message)
+    for period in range(6):
+        for number in range(3):  # one of these is always due for a repetition
+            world.submit(bytes([3 * period + number, period + 1]), 1)
+            world.run_coarsely(500, 250)
+        if period == 2:
+            world.submit(b"victim\0", 1)
+        world.nodes[1].submit(Received(world.keys[0], CODEC.encode(Acknowledgement(batches[-1].number))))
+    assert any(b"victim\0" in each.transactions for each in batches)

@@ -58,7 +58,9 @@ class _Link:
     patience_ms: int = 0
     """Twice the time that the last batch has taken. After a repetition, twice the time that this one has."""
     again: list[Entry] = field(default_factory=list)
-    """What the next batch offers again."""
+    """What the next repetition offers again."""
+    has_repeated: bool = False
+    """Whether the last batch was one. New transactions come next, or on a slow link they might never get a batch."""
     complete: int = -1
     """The pool's number of arrivals when the peer last had everything."""
 
@@ -148,8 +150,11 @@ class Gossip:
         if not idle or not context.has_come(self._next_batch):
             return
         for peer, link in idle:
-            again, link.again = [entry.data for entry in link.again if entry.data], []
-            transactions, cursors = (again, link.cursors) if again else self._batch(peer, link)
+            again = [entry.data for entry in link.again if entry.data]
+            transactions, cursors = self._batch(peer, link) if link.has_repeated or not again else ([], link.cursors)
+            link.has_repeated = bool(again) and not transactions
+            if not transactions:
+                transactions, link.again = again, []
             if transactions:
                 self._number, self._next_batch = self._number + 1, context.now + context.timeout_ms // PACE_DIVISOR
                 link.sent = self._number, cursors, CODEC.encode(Transactions(self._number, tuple(transactions)))
