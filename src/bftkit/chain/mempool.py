@@ -117,6 +117,8 @@ class Mempool(Generic[T]):
         evicts: Whether a full pool drops its worst transaction. Otherwise it refuses new ones before `admit` sees them.
         searches: Whether to make further offers for a block if `propose` leaves transactions out. If False, the first
             payload counts unless it fails, so `propose` itself must keep what it omits from starving the rest.
+            A leader must also return a payload while `pending` lists a transaction, even if it is offered none. Only a
+            leader learns that `validate` refuses one, so the other validators would otherwise replace it.
 
     Raises:
         ConfigurationError: An argument is invalid.
