@@ -215,6 +215,13 @@ def test_a_false_snapshot_of_a_named_source_only_delays(is_deferred, content):
     assert codes(node).count("unusable-snapshot") == 1
 
 
+def test_a_named_source_that_withholds_its_snapshot_is_left_for_the_validators():
+    world = pruned()
+    world.corrupt(LIAR, lambda _, __, each: [] if isinstance(each, Piece) else [each]).ledger.cheats = True
+    only_the_liar_is_heard(world, 1_000)
+    expect_level(world, join(world, sources=[world.keys[LIAR]]), 2_000)
+
+
 def test_a_named_source_cannot_send_more_than_it_has_offered():
     world = pruned()
     world.corrupt(LIAR, lambda _, __, each: [replace(each, size=20) if isinstance(each, SnapshotOffer) else each])

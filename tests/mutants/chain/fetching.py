@@ -122,6 +122,8 @@ _RULES = {
          _NAMED, False, "garbage"),
         ("only a newer snapshot replaces the current one", "Download._choose", "> lowest", "> -1",
          sync.test_a_liar_that_withdraws_its_offers_does_not_switch_the_node_back_and_forth),
+        ("the validators' snapshot replaces a named source's", "Download._choose", "is_genuine > self._is_genuine",
+         "False", sync.test_a_named_source_that_withholds_its_snapshot_is_left_for_the_validators),
         ("a change has a certificate", "Download.on_changes", "or certificate_problem(", "or None and (",
          _CHANGE, "result"),
         ("a change's certificate is for its header", "Download.on_changes", "!= (header.height, header.hash)",

@@ -130,6 +130,8 @@ class Download:
         """The peers that have offered the current snapshot, and have not failed to send a piece of it."""
         self._is_settled = False
         """Whether they were last found to justify the download."""
+        self._is_genuine = False
+        """Whether a correct validator has been among them. Otherwise a named source may never send the snapshot."""
         self.is_calling: bool = False
         """Whether the store or the application is working on the current snapshot, which must then stay."""
         self._manifest: dict[bytes, bytes] = {}
@@ -281,22 +283,23 @@ class Download:
         )
 
     def _choose(self) -> None:
-        """Take the newest supported snapshot, preferably the validators', unless the current one is still supported."""
+        """Take the newest supported snapshot if the current one is not supported. The validators' is always better."""
         self._is_settled = self.is_calling or self._is_supported(self.current, self._sources)
-        if self._is_settled or self.is_expired or (validators := self.validators) is None:
+        if self.is_calling or self.is_expired or (validators := self.validators) is None:
             return
+        self._is_genuine |= validators.includes_correct(self._sources)
         offerers: dict[bytes, list[bytes]] = {}
         for key, snapshot in self._offers.items():
             offerers.setdefault(snapshot.name, []).append(key)
         # Only a newer one replaces it, or a source could switch the node back and forth by withdrawing its offers.
         has_source = any(key in self._sources for key in self._peers.heard())
         lowest = self.current.state.height if self.current and has_source else -1
-        by_height = sorted(offerers.values(), key=lambda keys: -self._offers[keys[0]].state.height)
-        for keys in sorted(by_height, key=validators.includes_correct, reverse=True):
-            snapshot = self._offers[keys[0]]
-            if snapshot.state.height > lowest and self._is_supported(snapshot, keys):
+        choices = [(validators.includes_correct(keys), self._offers[keys[0]], keys) for keys in offerers.values()]
+        for is_genuine, snapshot, keys in sorted(choices, key=lambda each: (not each[0], -each[1].state.height)):
+            is_better = is_genuine > self._is_genuine or (not self._is_settled and snapshot.state.height > lowest)
+            if is_better and self._is_supported(snapshot, keys):
                 self.current, self._sources, self._chunks, self._is_settled = snapshot, dict.fromkeys(keys), None, True
-                self._room = snapshot.offer.size
+                self._room, self._is_genuine = snapshot.offer.size, is_genuine
                 self._manifest, self._missing = {}, dict.fromkeys(split_hashes(snapshot.offer.manifest))
                 return
 
