@@ -11,7 +11,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from bftkit import ApplicationError
-from bftkit.chain import StateSync
+from bftkit.chain import Executed, StateSync
 from bftkit.chain.protocol.block import PIECE_BYTES, Certificate
 from bftkit.chain.protocol.events import Received, Shelve
 from bftkit.chain.protocol.messages import (
@@ -220,6 +220,18 @@ def test_a_named_source_that_withholds_its_snapshot_is_left_for_the_validators()
     world.corrupt(LIAR, lambda _, __, each: [] if isinstance(each, Piece) else [each]).ledger.cheats = True
     only_the_liar_is_heard(world, 1_000)
     expect_level(world, join(world, sources=[world.keys[LIAR]]), 2_000)
+
+
+def test_a_named_source_cannot_enlarge_its_snapshot_by_repeating_a_chunk():
+    world, sizes = pruned(), []
+    liar = world.corrupt(LIAR, lambda _, __, it: [replace(it, size=100) if isinstance(it, SnapshotOffer) else it])
+    liar.ledger.export = lambda highest: (12, BytesIO(bytes(640)))  # type: ignore[method-assign]
+    ledger: Any = world.nodes[NEW].ledger
+    ledger.restore = lambda height, file: Executed(sizes.append(len(file.read())) or height)
+    only_the_liar_is_heard(world, 9_000)
+    join(world, sources=[world.keys[LIAR]])
+    world.run(1_500)
+    assert sizes == [100]
 
 
 def test_a_named_source_cannot_send_more_than_it_has_offered():

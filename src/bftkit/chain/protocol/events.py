@@ -318,6 +318,8 @@ class Restore(msgspec.Struct, frozen=True, tag="restore"):
     """Call `Snapshots.restore`. The driver adds the stored chunks as a file."""
 
     height: int
+    size: int = 1 << 62
+    """The offered size, at which the file ends. A manifest that repeats its chunks could make it far longer."""
 
 
 class Cancel(msgspec.Struct, frozen=True):

@@ -347,7 +347,7 @@ class Download:
         if self._chunks is None:
             return Gather(b"".join([self._manifest[each] for each in split_hashes(self.current.offer.manifest)]))
         self.is_needed = True
-        return Restore(self.current.state.height)
+        return Restore(self.current.state.height, self.current.offer.size)
 
     def on_gathered(self, gathered: Gathered) -> None:
         """Take the answer to `Gather`."""

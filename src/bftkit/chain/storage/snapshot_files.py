@@ -5,7 +5,7 @@ import threading
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import cached_property
 from hashlib import sha256
 from itertools import accumulate
@@ -176,12 +176,9 @@ class ChunkFiles:
                 replace_file(self._storage, join(self._directory, _TRUSTED_FILE), [data])
 
     def _write(self, name: str, data: bytes) -> None:
-        file = self._storage.open_append(join(self._directory, name))
-        try:
+        with closing(self._storage.open_append(join(self._directory, name))) as file:
             file.truncate(0)
             file.write([data])
-        finally:
-            file.close()
 
     def gather(self, manifest: bytes, own: list[Exported]) -> Gathered:
         """Keep only the chunks of a manifest, add those that the node's own snapshots have, and list the others."""
@@ -211,21 +208,21 @@ class ChunkFiles:
         for name in sorted(set(self._list()).difference(kept)):
             self._storage.remove(join(self._directory, name))
 
-    def open(self) -> BinaryIO:
-        """Return the chunks of the last manifest as one seekable file."""
+    def open(self, size: int = 1 << 62) -> BinaryIO:
+        """Return the chunks of the last manifest as one seekable file of at most `size` bytes."""
         paths = [join(self._directory, name) for name in self._names]
-        return io.BufferedReader(_Joined(self._storage, paths), 1 << 18)
+        return io.BufferedReader(_Joined(self._storage, paths, size), 1 << 18)
 
 
 class _Joined(io.RawIOBase):
     """Reads files as one file."""
 
-    def __init__(self, storage: Storage, paths: list[str]) -> None:
-        self._storage, self._paths, self._position = storage, paths, 0
+    def __init__(self, storage: Storage, paths: list[str], size: int) -> None:
+        self._storage, self._paths, self._size, self._position = storage, paths, size, 0
 
     @cached_property
     def _starts(self) -> list[int]:
-        return [0, *accumulate(map(self._storage.size, self._paths))]
+        return [0, *(min(end, self._size) for end in accumulate(map(self._storage.size, self._paths)))]
 
     def readable(self) -> bool:
         return True

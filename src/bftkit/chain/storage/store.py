@@ -505,7 +505,7 @@ class ChainStore:
 
     def arguments_of(self, call: Call) -> tuple[Any, ...]:
         """Return the arguments for a call of the application."""
-        return (call.height, self.chunks.open()) if isinstance(call, Restore) else astuple(call)
+        return (call.height, self.chunks.open(call.size)) if isinstance(call, Restore) else astuple(call)
 
     def close(self) -> None:
         """Release the files. Writes that were not flushed are lost, as in a crash."""
