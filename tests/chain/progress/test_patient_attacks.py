@@ -3,6 +3,7 @@
 from functools import partial
 from hashlib import sha256
 from itertools import cycle, pairwise
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 from bftkit.chain import EngineChoice
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import FinalBlock, SwapRequest, request_bytes
+from bftkit.chain.protocol.consensus import watchdog
 from bftkit.chain.protocol.consensus.ordering import REQUESTS_PER_DEPTH, reference
 from bftkit.chain.protocol.messages import (
     CODEC,
@@ -31,6 +33,7 @@ from bftkit.core import statement_bytes
 from bftkit.core.ids import ZERO_DIGEST, canonical
 from bftkit.testing.simulator.strategies import Censor, Mute, Patient, forge
 from bftkit.testing.simulator.world import ChainWorld
+from bftkit_hotstuff.views import LAST_VIEW
 from bftkit_pbft.messages import PrePrepare, Suspect
 from tests.chain.worlds import EXACT
 
@@ -451,6 +454,22 @@ def test_a_validator_that_relays_a_proposal_first_cannot_displace_it():
         tell(world, sender, [1], message)
         world.run(1)
     assert proposal.block.hash in world.nodes[1].machine.proposals.candidates
+
+
+def test_cut_links_cannot_use_up_the_views_of_an_epoch():
+    """Each correct leader is cut off from one correct validator, and two Byzantine ones suspect every leader."""
+    assert 2 * watchdog.MAX_SKIPPED_VIEW < LAST_VIEW
+    world, cut = idle("hotstuff", (1,) * 7), {0: [1], 1: [0], 2: [3], 3: [2, 4], 4: [3]}
+    for instance, lost in cut.items():
+        peers = tuple(key for other, key in enumerate(world.keys) if other not in (instance, *lost))
+        world.nodes[instance].submit(events.Connected(peers))
+    for instance in (5, 6):
+        world.corrupt(instance).before_turn = lambda machine: machine.ordering.suspect()
+    world.drops = lambda sender, receiver, message: receiver in cut.get(sender, ()) or isinstance(message, Proposal)
+    world.set_busy(is_busy=True)
+    with patch.object(watchdog, "MAX_SKIPPED_VIEW", 5):
+        world.run(900)
+    assert all(5 <= node.machine.ordering.view <= 7 for node in world.correct)
 
 
 def test_a_leader_of_a_majority_with_a_wrong_clock_waits_for_the_clocks_of_the_others():

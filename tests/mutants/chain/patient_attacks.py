@@ -52,6 +52,8 @@ MUTANTS = mutants_of("patient attacks", "bftkit.chain.protocol", {
     "consensus.watchdog": [
         ("a block in overtime is a fault", "Watchdog.watch", "has_block and is_overtime", "False",
          attacks.test_a_leader_cannot_stretch_its_term_by_ordering_accepted_blocks_slowly),
+        ("views are not skipped without end", "Watchdog.watch", "ordering.view < MAX_SKIPPED_VIEW", "True",
+         attacks.test_cut_links_cannot_use_up_the_views_of_an_epoch),
         ("a suspicion is repeated", "Watchdog.watch", "elif not context.has_come(", "elif True or context.has_come(",
          watchdog.test_a_suspicion_is_repeated_with_each_tick),
         ("a new leader restarts the clock", "Watchdog.watch", "ordering.view, leader)", "ordering.view, None)",

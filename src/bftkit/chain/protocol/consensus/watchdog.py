@@ -15,6 +15,10 @@ FAST_DIVISOR = 4
 PIECES_PER_TIMEOUT = 16
 """The part of a block (4 MiB) for which a timeout that has expired during its transfer allows the configured one."""
 
+MAX_SKIPPED_VIEW = 1_000_000
+"""The view from which a disconnected leader gets the timeout too. Otherwise an attacker that cuts links could end one
+view in each round trip, until the engine has no numbers left and its last leader cannot be replaced."""
+
 
 class Watchdog:
     """A validator's timeout, which outlives the epoch."""
@@ -87,7 +91,7 @@ class Watchdog:
             self._since = context.now if self._since is None else self._since
             self.is_overdue = context.has_come(max(self._since, due_at) + self.timeout_ms)
             self.is_stalled |= self.is_overdue
-        if not (self.is_overdue or is_cut_off or is_late):
+        if not (self.is_overdue or is_late or (is_cut_off and ordering.view < MAX_SKIPPED_VIEW)):
             return False
         if self._suspected_at is None:
             self.suspected[leader] += 1
