@@ -19,6 +19,7 @@ from bftkit.chain.network.address_book import RECORD
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, HEADER, MESSAGE, WANTED, TlsStream
 from bftkit.chain.storage.memory import MemoryStorage
+from bftkit.core.ids import MAX_MEMBERS
 from bftkit.errors import ConfigurationError, HandshakeRefused
 from tests.chain.network.attacks import CLIENT_HELLO
 from tests.chain.network.peers import (
@@ -431,6 +432,37 @@ async def test_strangers_take_neither_the_place_of_a_listed_key_nor_many_file_de
             assert {PUBLIC[6], PUBLIC[7]} < set(node.peers())
             assert len(node.peers()) == 2 + 4
             assert sum(map(is_open, stalled)) <= 4 + 4
+
+
+async def test_stake_that_moves_through_many_keys_leaves_a_bounded_number_of_sockets():
+    with ExitStack() as stack:
+        patch = patched(stack)
+        patch.setattr(tls, "MAX_MEMBERS", 2)
+        patch.setattr(tls, "TICK_S", 3_600)
+        patch.setattr(tls, "MIN_BACKOFF_S", 0.001)
+        patch.setattr(tls, "HANDSHAKE_TIMEOUT_S", 3_600)
+        silent, inbound, outbound = stack.enter_context(socket.create_server(("127.0.0.1", 0))), [], []
+        async with Node(0, validators=1) as node:
+            for who in [identity(address=f"127.0.0.1:{silent.getsockname()[1]}") for _ in range(6)]:
+                node.set_validators({PUBLIC[0]: 100, who.record.key: 1})
+                node._learn(who.record)
+                await anyio.wait_readable(silent)
+                outbound.append(stack.enter_context(silent.accept()[0]))
+                outbound[-1].setblocking(False)
+                inbound += [dial(stack, node, who.knock()) for _ in range(tls.HANDSHAKES_PER_KEY)]
+                await until(lambda who=who: len(node._budgets[who.record.key].handshakes) == tls.HANDSHAKES_PER_KEY)
+            assert len(node._admitted) == 1 + 1 + 2
+            for client in inbound[: 3 * tls.HANDSHAKES_PER_KEY] + outbound[:-1]:
+                await rest_of(client)
+            assert all(map(is_open, inbound[3 * tls.HANDSHAKES_PER_KEY :]))
+
+
+def test_the_transport_asks_for_more_open_files_than_its_peers_can_occupy():
+    with ExitStack() as stack:
+        patched(stack).setattr(tls, "raise_open_file_limit", (limits := []).append)
+        Node(0)
+    keys, sockets = 3 * MAX_MEMBERS, 2 + tls.HANDSHAKES_PER_KEY
+    assert keys * sockets + 3 * tls.MAX_STRANGERS < max(limits, default=1_024) / 2
 
 
 def is_open(client) -> bool:

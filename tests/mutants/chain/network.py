@@ -16,6 +16,7 @@ _FORWARDER = network.test_a_seed_that_forwards_to_a_validator_does_not_keep_or_d
 _CHARGED = chain.test_the_work_for_a_peers_message_is_charged_to_its_budget
 _LIGHT = budget.test_light_validators_share_a_bounded_time_and_a_correct_one_is_still_heard
 _SERIAL = network.test_a_serial_from_a_fast_clock_does_not_outrank_a_later_run
+_MOVING = network.test_stake_that_moves_through_many_keys_leaves_a_bounded_number_of_sockets
 _NO_TIME = network.test_a_listed_key_gets_in_while_the_strangers_have_no_time_left
 
 # fmt: off
@@ -84,6 +85,10 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          network.test_a_listed_key_is_admitted_until_it_is_removed),
         ("a former validator is admitted for a while", "TlsTransport._review", "self._former, [", "[",
          network.test_a_former_validator_stays_connected_for_a_while),
+        ("former validators are bounded", "TlsTransport.set_validators", "[-MAX_MEMBERS:]", "", _MOVING),
+        ("a key that is no longer admitted loses its handshakes", "TlsTransport._review", "old.keys() - known", "()",
+         _MOVING),
+        ("a former validator is no longer dialled", "TlsTransport._review", "target not in targets", "False", _MOVING),
         ("a node talks to the nodes at its seeds", "TlsTransport._review",
          " | dialled.intersection(self._seeds.values())", "",
          network.test_a_node_that_knows_only_old_validators_reaches_the_new_ones_through_its_seed),

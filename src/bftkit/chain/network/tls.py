@@ -34,7 +34,7 @@ from bftkit.chain.protocol.health.trouble import Trouble, TroubleCode
 from bftkit.chain.protocol.validator_set import short
 from bftkit.chain.storage.atomic_write import join, replace_file
 from bftkit.chain.storage.interface import Storage
-from bftkit.core.ids import PUBLIC_KEY_BYTES
+from bftkit.core.ids import MAX_MEMBERS, PUBLIC_KEY_BYTES
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
     ConfigurationError,
@@ -45,7 +45,7 @@ from bftkit.errors import (
     WireError,
     single_error,
 )
-from bftkit.platform import open_file_limits
+from bftkit.platform import open_file_limits, raise_open_file_limit
 from bftkit.signatures import SigningKey
 
 BOOK_FILE: Final = "addresses"
@@ -66,6 +66,13 @@ Each stage also gets at most an eighth of the process's limit on open files.
 
 HANDSHAKES_PER_KEY: Final = 2
 """Number of inbound handshakes that an admitted key has for itself."""
+
+OPEN_FILES: Final = 8_192
+"""The soft limit on open files that the transport asks for. Peers can occupy less than half of it.
+
+Each current, coming and former validator can hold a connection, a dial and its handshakes. That exceeds the usual limit
+of 1,024, and a node stops if it cannot open a file in its data directory.
+"""
 
 TICK_S: Final = 1.0
 """Interval of heartbeats, in seconds."""
@@ -143,9 +150,11 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """Each validator's fraction of the power."""
         self._allowed = self._admitted = frozenset(config.allowed_peers)
         self._former: dict[bytes, int] = {}
-        """The tick until which each former validator is admitted."""
+        """The tick until which each of the last `MAX_MEMBERS` former validators is admitted, oldest first."""
         self._records: dict[bytes, NodeRecord] = {}
         """The newest record of each other validator."""
+        with suppress(OSError, ValueError):  # a sandbox may forbid it
+            raise_open_file_limit(OPEN_FILES)
         self._strangers = Budget(SHARE, min(MAX_STRANGERS, open_file_limits()[0] // 8))
         self._lender = Budget(SHARE)
         self._budgets: dict[_Target, Budget] = {}
@@ -154,6 +163,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """At most one connection for each key, in the order of `peers`."""
         self._backoff: dict[_Target, tuple[float, float]] = {}
         """When a target may be dialled again, which is never during a dial, and its last delay."""
+        self._dials: dict[CancelScope, _Target] = {}
+        """The dials that have not finished their handshakes."""
         self._failures: dict[_Target, tuple[int, Trouble]] = {}
         """The tick since which the dials of a target have failed, and the last reason."""
         self._has_started = False
@@ -172,7 +183,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """
         before, total = self._validators.keys(), sum(powers.values())
         self._validators = {key: power / total for key, power in powers.items()}
-        self._former |= dict.fromkeys(before - powers.keys(), self._ticks + FORMER_TICKS)
+        former = self._former | dict.fromkeys(before, self._ticks + FORMER_TICKS)
+        self._former = dict([(key, tick) for key, tick in former.items() if key not in powers][-MAX_MEMBERS:])
         if self._own in powers.keys() - before:
             self._backoff.clear()  # the validators that have refused this node now admit it
         self._review()
@@ -338,7 +350,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     # --- Admission ---------------------------------------------------------------------------------------------------
 
     def _review(self) -> None:
-        """Derive who is admitted and who is known, give each connection its budget, and close those without a place."""
+        """Derive who is admitted and who is known, give each connection its budget, and close what has no place."""
         self._former = {key: tick for key, tick in self._former.items() if tick > self._ticks}
         self._admitted = self._allowed.union(self._validators, self._former, [self._own])
         dialled = {key for key, connection in self._connections.items() if connection.session.is_outbound}
@@ -354,8 +366,12 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             connection.window = max(SHORT_READ_BYTES, int(WINDOW_BYTES * min(1, budget.share / SHARE)) * (key in known))
             self._records[key] = connection.session.record  # a handshake outranks any serial
         self._records = {key: record for key, record in self._records.items() if key in self._validators}
-        self._backoff = {key: each for key, each in self._backoff.items() if key in self._records or key in self._seeds}
+        targets = self._records.keys() | self._seeds.keys()
+        self._backoff = {key: each for key, each in self._backoff.items() if key in targets}
         self._failures = {key: self._failures[key] for key in self._backoff if key in self._failures}
+        places = [place for key in old.keys() - known for place in old[key].handshakes]
+        for scope in places + [dial for dial, target in self._dials.items() if target not in targets]:
+            scope.cancel()
         strangers = [key for key in reversed(self._connections) if key not in known]
         for key in strangers[self._strangers.places if self._is_public else 0 :]:
             self._connections.pop(key).close()
@@ -413,7 +429,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         is_needed = not expected or self._own in self._validators or is_alone
         # A seed has no key yet. Its backoff and the length of a handshake bound what its new budgets can cost.
         budget, longest_s = self._budgets.get(target) or Budget(SHARE), MAX_BACKOFF_S
-        with self._reporting(address, is_needed=is_needed), ExitStack() as stack:
+        with self._reporting(address, is_needed=is_needed), CancelScope() as scope, ExitStack() as stack:
+            self._dials[scope] = target
             try:
                 with self._noting_failure(target, address, is_needed=is_needed):
                     host, port = split_address(address)
@@ -427,6 +444,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 longest_s = longest_s if is_needed or self._own in self._validators else REFUSED_BACKOFF_S
                 raise
             finally:
+                del self._dials[scope]
                 delay_s = min(delay_s, longest_s)
                 self._backoff[target] = anyio.current_time() + delay_s * random.uniform(0.5, 1), delay_s
             if session.record.key != self._own:  # all nodes may share their seeds
