@@ -4,6 +4,7 @@ import gc
 import math
 import socket
 import time
+from collections import Counter
 from contextlib import ExitStack, asynccontextmanager, suppress
 from itertools import pairwise
 
@@ -11,7 +12,8 @@ import anyio
 import pytest
 
 from bftkit.addresses import split_address
-from bftkit.chain.network import budget, connection, tls
+from bftkit.chain.network import budget, connection, listener, tls
+from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK_BYTES
 from bftkit.chain.network.tls_stream import MESSAGE, WANTED
 from tests.chain.network import attacks
 from tests.chain.network.peers import PUBLIC, Node, at, dial, equal, identity, join, rest_of, until
@@ -77,11 +79,34 @@ async def test_forged_knocks_take_only_a_share_and_a_validator_behind_them_gets_
     forger.record = honest.record
     knock = forger.knock()
     with ExitStack() as stack:
+        stack.enter_context(pytest.MonkeyPatch.context()).setattr(tls, "KNOCK_BACKLOG", 1_024)
         async with Node(0) as node:
             for _ in range(900):
                 dial(stack, node, knock).close()
             async with within_share():
                 await join(stack, node, honest)
+
+
+async def test_a_busy_node_refuses_a_full_backlog_before_a_client_behind_it_gives_up():
+    def refuse(*_):
+        clock[0] += 0.000_5
+        refused.append(turns[0])
+        return False
+
+    clock, turns, refused, backlogs, create_server = [0.0], [0], [], [], socket.create_server
+    with ExitStack() as stack:
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr(listener, "perf_counter", lambda: clock[0])
+        patch.setattr(socket, "create_server", lambda *a, **k: backlogs.append(k["backlog"]) or create_server(*a, **k))
+        (node := Node(0))._on_knock = refuse
+        async with node:
+            for _ in range(110):
+                dial(stack, node, bytes(KNOCK_BYTES)).close()
+            while len(refused) < 110:
+                clock[0], turns[0] = clock[0] + budget.BURST_S, turns[0] + 1
+                await anyio.sleep(0)
+    # Assume that the listener gets a slice every half second.
+    assert backlogs[0] / max(Counter(refused).values()) * 0.5 < HANDSHAKE_TIMEOUT_S / 2
 
 
 async def test_requests_for_records_take_only_a_share():

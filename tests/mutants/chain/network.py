@@ -55,8 +55,10 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
     ],
     "network.listener": [
         ("silent sockets are bounded", "accept_knocks", "len(waiting) > budget.places", "False", _PLACES),
-        ("accepting takes only a share", "accept_knocks", "spent / (budget.share / 2) - spent", "0",
+        ("accepting takes only a share", "accept_knocks", "spent / share - spent", "0",
          budget.test_forged_knocks_take_only_a_share_and_a_validator_behind_them_gets_in),
+        ("accepting gets its share of a busy event loop", "accept_knocks", "began - behind_since", "0",
+         budget.test_a_busy_node_refuses_a_full_backlog_before_a_client_behind_it_gives_up),
     ],
     "network.connection": [
         ("unread messages are bounded", "Connection._read", "self.unread_bytes < window", "True",

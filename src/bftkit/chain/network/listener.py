@@ -6,14 +6,22 @@ during a flood, and a listed key reaches the front.
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from socket import socket
 from time import perf_counter
 from typing import Final, NoReturn
 
 import anyio
 
-from bftkit.chain.network.budget import SLICE_S, SWITCH_S, Budget
+from bftkit.chain.network.budget import BURST_S, SLICE_S, SWITCH_S, Budget
 from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK_BYTES
+
+KNOCK_BACKLOG: Final = 256
+"""Number of connections that the kernel queues for the transport.
+
+A client gives up after `HANDSHAKE_TIMEOUT_S`. If a busy node needed longer than that to refuse a full backlog, a slow
+flood would keep every client out.
+"""
 
 POLL_S: Final = 0.02
 """Interval at which sockets with an incomplete knock are read again, in seconds."""
@@ -27,6 +35,7 @@ async def accept_knocks(
     The work is charged to the strangers' budget. It does not wait in that queue, but takes at most half of the share.
     """
     waiting: deque[tuple[socket, str, float, bytes]] = deque()
+    share, behind_since = budget.share / 2, inf  # since when connections have been left in the backlog
 
     def read(client: socket, host: str, deadline: float, knock: bytes) -> None:
         try:
@@ -48,7 +57,9 @@ async def accept_knocks(
                 read(*waiting.popleft())
                 if perf_counter() > began + SLICE_S:
                     break
-            end = perf_counter() + SLICE_S
+            # A busy event loop returns here late, so a fixed slice would get only a part of the share.
+            end = perf_counter() + max(SLICE_S, min(began - behind_since, BURST_S) * share)
+            behind_since = inf
             try:
                 while perf_counter() < end:
                     client, address = listener.accept()
@@ -61,12 +72,13 @@ async def accept_knocks(
                     )
                     if len(waiting) > budget.places:
                         waiting.popleft()[0].close()
+                behind_since = perf_counter()
             except (BlockingIOError, ConnectionError):
                 pass  # the backlog is empty, or a client has left it
             except OSError as error:
                 report("accept-failed", f"cannot accept a connection: {error}")
             budget.spend(spent := perf_counter() - began + SWITCH_S)
-            await anyio.sleep(min(spent / (budget.share / 2) - spent, 1))
+            await anyio.sleep(min(spent / share - spent, 1))
     finally:
         for client, *_ in waiting:
             client.close()

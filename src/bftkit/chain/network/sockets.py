@@ -38,11 +38,11 @@ def _family(ip: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in ip else socket.AF_INET
 
 
-async def open_listener(host: str, port: int) -> socket.socket:
+async def open_listener(host: str, port: int, backlog: int = BACKLOG) -> socket.socket:
     """Listen on a host's first address, or on all interfaces if the host is "*"."""
     is_dual = host == "*" and socket.has_dualstack_ipv6()
     ip = "::" if is_dual else "" if host == "*" else (await resolve(host))[0]
-    listener = socket.create_server((ip, port), family=_family(ip), backlog=BACKLOG, dualstack_ipv6=is_dual)
+    listener = socket.create_server((ip, port), family=_family(ip), backlog=backlog, dualstack_ipv6=is_dual)
     listener.setblocking(False)
     return listener
 

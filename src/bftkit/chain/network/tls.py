@@ -27,7 +27,7 @@ from bftkit.chain.network.address_book import BOOK, RECORD, NodeRecord, read_rec
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.connection import WINDOW_BYTES, Connection, Inbox
 from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK, Identity, Session
-from bftkit.chain.network.listener import accept_knocks
+from bftkit.chain.network.listener import KNOCK_BACKLOG, accept_knocks
 from bftkit.chain.network.sockets import connect, join_address, open_listener, resolve
 from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, MAX_CONTROL_BYTES, MESSAGE, SHORT_READ_BYTES, WANTED
 from bftkit.chain.protocol.health.trouble import Trouble, TroubleCode
@@ -287,7 +287,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     async def _open(self, listen: str, stack: ExitStack) -> tuple[socket, str]:
         """Return the listener, and the IP address and port for this node's record."""
         try:
-            listener = await open_listener(*split_address(listen))
+            listener = await open_listener(*split_address(listen), KNOCK_BACKLOG)
         except (OSError, UnicodeError) as error:
             raise ConfigurationError(f"cannot listen on {listen}: {error}") from error
         stack.enter_context(_owned(listener))
