@@ -449,19 +449,19 @@ async def test_stake_that_moves_through_many_keys_leaves_a_bounded_number_of_soc
                 await anyio.wait_readable(silent)
                 outbound.append(stack.enter_context(silent.accept()[0]))
                 outbound[-1].setblocking(False)
-                inbound += [dial(stack, node, who.knock()) for _ in range(tls.HANDSHAKES_PER_KEY)]
-                await until(lambda who=who: len(node._budgets[who.record.key].handshakes) == tls.HANDSHAKES_PER_KEY)
+                inbound += [dial(stack, node, who.knock(server)) for server in (b"", PUBLIC[0])]
+                await until(lambda who=who: len(node._budgets[who.record.key].handshakes) == 2)
             assert len(node._admitted) == 1 + 1 + 2
-            for client in inbound[: 3 * tls.HANDSHAKES_PER_KEY] + outbound[:-1]:
+            for client in inbound[:6] + outbound[:-1]:
                 await rest_of(client)
-            assert all(map(is_open, inbound[3 * tls.HANDSHAKES_PER_KEY :]))
+            assert all(map(is_open, inbound[6:]))
 
 
 def test_the_transport_asks_for_more_open_files_than_its_peers_can_occupy():
     with ExitStack() as stack:
         patched(stack).setattr(tls, "raise_open_file_limit", (limits := []).append)
         Node(0)
-    keys, sockets = 3 * MAX_MEMBERS, 2 + tls.HANDSHAKES_PER_KEY
+    keys, sockets = 3 * MAX_MEMBERS, 1 + 1 + 2
     assert keys * sockets + 3 * tls.MAX_STRANGERS < max(limits, default=1_024) / 2
 
 
@@ -489,10 +489,34 @@ async def test_copies_of_a_knock_do_not_keep_its_key_out():
         patched(stack).setattr(tls, "MAX_STRANGERS", 2)
         patched(stack).setattr(budget, "MIN_HANDSHAKE_S", math.inf)
         async with Node(0) as node:
-            for knock in [victim.knock()] * 10:
+            with dial(stack, node, knock := victim.knock(PUBLIC[0])):
+                await until(lambda: node._budgets[PUBLIC[1]].handshakes)
+            await until(lambda: not node._budgets[PUBLIC[1]].handshakes)
+            for _ in range(10):
                 dial(stack, node, knock)
             (await join(stack, node, victim)).write(MESSAGE, b"")
             assert await node.receive() == (PUBLIC[1], b"")
+
+
+@pytest.mark.parametrize("server", [PUBLIC[0], b""], ids=["by its record", "as a seed"])
+async def test_new_knocks_that_the_seeds_of_a_key_pass_on_do_not_keep_it_out(server):
+    victim = identity(1)
+    with ExitStack() as stack:
+        patched(stack).setattr(tls, "MAX_STRANGERS", 2)
+        patched(stack).setattr(budget, "MIN_HANDSHAKE_S", math.inf)
+        async with Node(0) as node:
+            knock = victim.knock(server, node.address)
+            for number in range(10):
+                dial(stack, node, victim.knock(b"", f"192.0.2.{number}:1"))
+            assert await is_answered(dial(stack, node, knock + CLIENT_HELLO))
+
+
+async def test_a_seed_cannot_change_the_address_in_a_knock():
+    with ExitStack() as stack:
+        async with Node(0) as node:
+            knock = identity(1).knock(b"", other := node.address.replace("127", "128"))
+            changed = knock.replace(other.encode(), node.address.encode())
+            assert not await is_answered(dial(stack, node, changed + CLIENT_HELLO))
 
 
 async def test_a_listed_key_gets_in_while_the_strangers_have_no_time_left():

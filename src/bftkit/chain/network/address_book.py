@@ -12,6 +12,8 @@ from bftkit.core.ids import MAX_MEMBERS
 from bftkit.errors import MalformedMessage
 from bftkit.signatures import verify
 
+Address = Annotated[str, Meta(max_length=64, pattern=r"\A[!-~]*\Z")]
+
 
 class NodeRecord(WireStruct, frozen=True):
     """What a node's long-term key signs once in each run: its temporary credentials, and its address."""
@@ -23,7 +25,7 @@ class NodeRecord(WireStruct, frozen=True):
     """The key with which the node signs its handshakes in this run."""
     certificate: Digest
     """The SHA-256 digest of the node's TLS certificate in this run."""
-    address: Annotated[str, Meta(max_length=64, pattern=r"\A[!-~]*\Z")]
+    address: Address
     """The IP address and the port at which the node listens, or an empty string. Peers dial no host name."""
     signature: Signature = b""
 

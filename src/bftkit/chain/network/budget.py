@@ -27,7 +27,7 @@ class Budget:
 
     Args:
         share: The fraction of the event loop's time that the bucket earns.
-        places: The maximum number of inbound handshakes.
+        places: The maximum number of inbound handshakes in each of two groups, which cannot displace each other.
         lender: The budget from which this one borrows when its own time is spent. Borrowers take turns.
     """
 
@@ -35,10 +35,10 @@ class Budget:
         self.share: float = share
         self.places: int = places
         self._lender = lender
-        self.knock: tuple[int, int] = 0, 0
-        """The run and the attempt in the newest knock that has taken a place."""
-        self.handshakes: dict[anyio.CancelScope, float] = {}
-        """The start time of each inbound handshake, oldest first."""
+        self.knocks: dict[bool, tuple[int, int]] = {False: (0, 0), True: (0, 0)}
+        """The run and the attempt in the newest knock of each group."""
+        self.handshakes: dict[anyio.CancelScope, tuple[float, bool]] = {}
+        """The start time and the group of each inbound handshake, oldest first."""
         self.queue: anyio.Lock = anyio.Lock(fast_acquire=True)
         self._clock = thread_time if lender else perf_counter  # one key must not pay for other threads and processes
         self._began, self._balance, self._updated_at = list[float](), 0.0, perf_counter() - BURST_S
@@ -75,13 +75,13 @@ class Budget:
                         self._lender.spend(SLICE_S)
                         self.spend(-SLICE_S)
 
-    def take_place(self) -> anyio.CancelScope | None:
+    def take_place(self, *, group: bool = False) -> anyio.CancelScope | None:
         """Return the scope for another handshake, or None if there is no place. A slow handshake loses its place."""
-        if len(self.handshakes) >= self.places:
-            oldest = next(iter(self.handshakes))
-            if perf_counter() < self.handshakes[oldest] + MIN_HANDSHAKE_S:
+        rivals = [scope for scope, (_, each) in self.handshakes.items() if each == group]
+        if len(rivals) >= self.places:
+            if perf_counter() < self.handshakes[oldest := rivals[0]][0] + MIN_HANDSHAKE_S:
                 return None
             del self.handshakes[oldest]
             oldest.cancel()
-        self.handshakes[scope := anyio.CancelScope()] = perf_counter()
+        self.handshakes[scope := anyio.CancelScope()] = perf_counter(), group
         return scope

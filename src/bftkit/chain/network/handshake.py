@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from msgspec.structs import replace
 
 from bftkit.chain.key_calls import checked_signature
-from bftkit.chain.network.address_book import RECORD, NodeRecord
+from bftkit.chain.network.address_book import RECORD, Address, NodeRecord
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.tls_stream import HANDSHAKE, TlsStream
 from bftkit.chain.protocol.encoding import encode
@@ -53,6 +53,8 @@ class Knock(WireStruct, frozen=True):
     """Counts the client's dials in this run, so that the server recognizes a copy."""
     is_addressed: bool
     """Whether the signature covers the server's key. A client does not know who will answer at a seed."""
+    address: Address
+    """The IP address and the port that the client has dialled. A seed can pass the knock on, but not change this."""
     signature: Signature
     """The signature of the client's node key."""
 
@@ -85,17 +87,17 @@ class Identity:
         self.record: NodeRecord = replace(record, signature=checked_signature(key, record.statement(network)))
         self._attempts = 0
 
-    def knock(self, server: bytes = b"") -> bytes:
-        """Return a new knock for the server with this key, or for any server."""
+    def knock(self, server: bytes = b"", address: str = "") -> bytes:
+        """Return a new knock for the server with this key, or for any server, which the client dials at an address."""
         self._attempts += 1
-        signature = self.node_key.sign(encode("knock", self._attempts, server))
-        data = KNOCK.encode(Knock(self.record, self._attempts, bool(server), signature))
+        signature = self.node_key.sign(encode("knock", self._attempts, server, address))
+        data = KNOCK.encode(Knock(self.record, self._attempts, bool(server), address, signature))
         return (len(data).to_bytes(2) + data).ljust(KNOCK_BYTES, b"\0")
 
     def check(self, knock: Knock) -> None:
         """Raise `HandshakeRefused` unless a knock's key has made it for this network and this server."""
         self._check_record(knock.record)
-        statement = encode("knock", knock.attempt, self.record.key if knock.is_addressed else b"")
+        statement = encode("knock", knock.attempt, self.record.key if knock.is_addressed else b"", knock.address)
         if not verify(knock.record.node_key, statement, knock.signature):
             raise HandshakeRefused("its knock is forged, or is meant for a node with another key", "other-key")
 
@@ -106,7 +108,7 @@ class Identity:
             WireError: The server is not authentic, or belongs to another network.
         """
         with budget:
-            stream = TlsStream(client, self.client_context, budget, self.knock(expected))
+            stream = TlsStream(client, self.client_context, budget, self.knock(expected, address))
         nonce = await stream.receive()
         with budget:
             certificate = sha256(stream.tls.getpeercert(True) or b"").digest()

@@ -64,13 +64,10 @@ MAX_STRANGERS: Final = 128
 Each stage also gets at most an eighth of the process's limit on open files.
 """
 
-HANDSHAKES_PER_KEY: Final = 2
-"""Number of inbound handshakes that an admitted key has for itself."""
-
 OPEN_FILES: Final = 8_192
 """The soft limit on open files that the transport asks for. Peers can occupy less than half of it.
 
-Each current, coming and former validator can hold a connection, a dial and its handshakes. That exceeds the usual limit
+Each current, coming and former validator can hold a connection, a dial and two handshakes. That exceeds the usual limit
 of 1,024, and a node stops if it cannot open a file in its data directory.
 """
 
@@ -356,7 +353,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         dialled = {key for key, connection in self._connections.items() if connection.session.is_outbound}
         named = self._allowed | dialled.intersection(self._seeds.values())
         known, old = self._admitted | named, self._budgets
-        self._budgets = {key: old.get(key) or Budget(0, HANDSHAKES_PER_KEY, self._lender) for key in known}
+        self._budgets = {key: old.get(key) or Budget(0, 1, self._lender) for key in known}
         for key in known:
             self._budgets[key].share = max(self._validators.get(key, 0), SHARE / len(named) if key in named else 0)
         order = sorted(self._connections, key=lambda key: (key not in dialled, key not in known))
@@ -380,20 +377,23 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """Start a handshake and return True, or return False to have the socket closed without a reply."""
         with self._reporting(host, is_needed=False), suppress(MalformedMessage):  # a port scanner is not worth a line
             knock = KNOCK.decode(data[2 : 2 + int.from_bytes(data[:2])])
-            key, budgets = knock.record.key, [self._strangers]
+            key, budgets = knock.record.key, [(self._strangers, False)]
             if key in self._admitted:
                 self._identity.check(knock)
+                # Each of the key's seeds can pass on new knocks, so those for this node have a place of their own.
+                own = self._budgets[key]
+                is_direct = knock.is_addressed or knock.address == self._identity.record.address
                 # A copied knock cannot take the key's own places. It may also be a late one, so it is not refused.
-                if (number := (knock.record.serial, knock.attempt)) > self._budgets[key].knock:
-                    self._budgets[key].knock, budgets = number, [self._budgets[key], self._strangers]
+                if (number := (knock.record.serial, knock.attempt)) > own.knocks[is_direct]:
+                    own.knocks[is_direct], budgets = number, [(own, is_direct), *budgets]
             elif not self._is_public:
                 power = sum(self._validators.get(each, 0) for each in (self._own, *self._connections))
                 hint = _SEED_HINT if power <= 2 / 3 and self._ticks > ALONE_TICKS else ""
                 if knock.is_addressed and not hint:  # every full node dials every validator, so that is normal
                     return False
                 raise HandshakeRefused(f"it claims the key {key.hex()}, not in allowed_peers{hint}", "unlisted-key")
-            for budget in budgets:
-                if (place := budget.take_place()) is not None:
+            for budget, group in budgets:
+                if (place := budget.take_place(group=group)) is not None:
                     self._tasks.start_soon(self._accept, client, host, knock.record, budget, place)
                     return True
         return False
