@@ -82,6 +82,12 @@ def test_a_turnover_of_light_keys_neither_inflates_the_state_nor_hides_a_heavy_o
     assert state.admits_evidence(Evidence(key("heavy"), 1, (b"a", b""), (b"b", b"")), genesis)
 
 
+def test_a_validator_cannot_report_itself_for_a_height_before_the_genesis():
+    state = ChainState.at(genesis := Genesis("a", {key("core"): 1}, initial_height=10))
+    offences = [Evidence(key("core"), height, (b"a", b""), (b"b", b"")) for height in (9, 10)]
+    assert [state.admits_evidence(each, genesis) for each in offences] == [False, True]
+
+
 def test_a_forgotten_key_that_returns_cannot_be_reported_for_the_same_offence():
     core, evidence = {key("core"): 10**6}, Evidence(key("light"), 1, (b"a", b""), (b"b", b""))
     state = ChainState.at(genesis := Genesis("a", core | {key("light"): 1}))

@@ -12,6 +12,8 @@ import pytest
 from bftkit import SigningKey, StorageError
 from bftkit.apps.abci import Response, client
 from bftkit.apps.abci.client import frame
+from bftkit.chain import Evidence
+from bftkit.chain.protocol.block import vote_bytes
 from bftkit.ops import Home
 from bftkit.ops.restarting import restart
 from tests.apps.abci.parts import Recorded, example, members, until
@@ -395,3 +397,13 @@ async def test_a_restarted_chain_continues_without_a_lost_validator_and_serves_s
         await lost.start()
         await lost.validator.wait_for_height(node.validator.status().height)
         assert lost.application.state["values"] == node.application.state["values"]
+
+        # Only the first node has the headers from before the restart, so an offence there must not reach either.
+        signer = node.home.key()
+        for at in (height, genesis.initial_height):
+            signed = [(each, signer.sign(vote_bytes(genesis.hash, at, each))) for each in (bytes(32), b"1" * 32)]
+            node.validator._machine.evidence.add(Evidence(signer.public_key, at, *signed))
+            await lost.validator.wait_for_height(await node.commit(b"c=%d" % at))
+        blocks = [each.application.calls("finalize_block") for each in (node, lost)]
+        reported = [[one.height for block in listed for one in block.misbehavior] for listed in blocks]
+        assert reported == [[genesis.initial_height]] * 2

@@ -62,6 +62,8 @@ _REWRITTEN = mutants_of("validator", "bftkit.chain", {
          _INVALID, "old evidence"),
         ("evidence is not from the future", "ChainState.admits_evidence", "evidence.height <= height",
          "evidence.height", _INVALID, "future evidence"),
+        ("evidence is not from before the genesis", "ChainState.admits_evidence", ">= genesis.initial_height", ">= 0",
+         attacks.test_a_validator_cannot_report_itself_for_a_height_before_the_genesis),
         ("evidence is reported once", "ChainState.admits_evidence", "self.offenders.get(key, 0)", "0",
          _INVALID, "reported evidence"),
         ("evidence in a pending block is not reported again", "ChainState.admits_evidence", ", *reported]", "]",

@@ -224,6 +224,7 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True, dict=True):
         reported = [each.height for block in ancestors for each in block.evidence if each.validator == key]
         return (
             height - genesis.evidence_max_age <= evidence.height <= height
+            and evidence.height >= genesis.initial_height  # only some nodes know the heights before a restart
             and evidence.height > max([self.offenders.get(key, 0), *reported])
             and (key in self.validators or evidence.height <= self.departed.get(key, (0, 0))[1])
         )
