@@ -31,6 +31,11 @@ def test_the_page_on_upgrades_runs(page: Page) -> None:
     run_on_free_ports(page)
 
 
+@pytest.mark.page("docs/library/use-a-client.md")
+def test_the_page_on_clients_runs(page: Page) -> None:
+    run_on_free_ports(page)
+
+
 @pytest.mark.page("docs/operate/call.md")
 def test_the_page_on_calls_runs(page: Page) -> None:
     run_on_free_ports(page)

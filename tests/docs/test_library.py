@@ -38,13 +38,10 @@ def test_the_database_holds_the_sum(page: Page) -> None:
 @pytest.mark.page("docs/library/serve-http.md")
 def test_the_http_guide_runs(page: Page) -> None:
     first = int(base_port())
-    page.replacements |= {":26657": f":{first + 1}", ":26661": f":{first + 5}", ":8080": f":{first + 8}"}
-    page.replacements["--base-port 26656"] = f"--base-port {first}"
+    page.replacements |= {":26657": f":{first + 1}", "--base-port 26656": f"--base-port {first}"}
     page.run(before="bftkit down")
     (outsider,) = (each for each in blocks_of(text_of("docs/library/proofs.md"), "python") if "# outsider.py" in each)
     (page.directory / "outsider.py").write_text(outsider.replace("genesis.toml", "net/n0/genesis.toml"))
-    ask = (
-        """curl -s --oauth2-bearer $(cat net/n0/tokens.secret) $ACME/proofs -d '{"table": "accounts", "key": "eve"}'"""
-    )
-    assert "eve: None" in page.shell(f"{ask} | python outsider.py")
+    ask = """curl -s -H "$TELLER" $URL/proofs -d '{"table": "accounts", "key": "eve"}'"""
+    assert "eve: 15" in page.shell(f"{ask} | python outsider.py")
     page.run()
