@@ -233,6 +233,19 @@ async def members(directory: Path, count: int = 1, version: str = "0.38", *, emp
         yield [Member(home, tasks, http) for home in homes]
 
 
+def hold(application, method):
+    """Delay the responses to a method, and return the events of its call and of its release."""
+    called, released = anyio.Event(), anyio.Event()
+
+    async def wait(_, fields):
+        called.set()
+        await released.wait()
+        return fields
+
+    application.edits[method] = wait
+    return called, released
+
+
 async def until(condition: Callable[[], object]) -> None:
     while not condition():
         await anyio.sleep(0.01)

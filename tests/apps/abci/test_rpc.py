@@ -5,6 +5,7 @@ import socket
 import threading
 from base64 import b64decode
 from contextlib import ExitStack
+from functools import partial
 from hashlib import sha256
 
 import anyio
@@ -21,7 +22,7 @@ from bftkit.apps.abci.rpc.methods import PARAMETERS
 from bftkit.apps.abci.rpc.query import Query
 from bftkit.apps.abci.rpc.server import MAX_REQUEST_BYTES, MAX_SUBSCRIPTIONS
 from bftkit.apps.abci.store import Database
-from tests.apps.abci.parts import members, until
+from tests.apps.abci.parts import hold, members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -242,6 +243,48 @@ async def test_the_calls_of_clients_that_have_left_still_count(node, monkeypatch
         await until(lambda: node.application.calls("query"))
     assert (await node.get("/health")).status_code == 503
     released.set()
+
+
+async def test_waiting_requests_hold_a_bounded_number_of_bytes(node, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_HELD_BYTES", 150_000, raising=False)
+    (called, released), long = hold(node.application, "query"), "61" * 50_000
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(partial(node.rpc, "abci_query", data=long))
+        await called.wait()
+        assert "too many long requests" in (await node.reply("health", unused=long))["error"]["data"]
+        assert (await node.get(f"/health?unused={long[:60_000]}")).status_code == 503
+        async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+            await websocket.send(json.dumps({"id": 1, "method": "health", "params": {"unused": long}}))
+            assert "too many long requests" in await websocket.recv()
+        assert await node.rpc("health") == {}
+        released.set()
+    await node.rpc("health")
+    assert await node.rpc("health", unused=long) == {}
+
+
+async def test_the_longest_incomplete_request_gives_way(node, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_INCOMPLETE_BYTES", 150_000, raising=False)
+    place, head = host_and_port(node.home.settings().rpc), b"POST /health HTTP/1.1\r\ncontent-length: 60001\r\n"
+    async with await anyio.connect_tcp(*place) as longest, await anyio.connect_tcp(*place) as other:
+        await longest.send(head + b"a: %b\r\n\r\n" % (b"a" * 60_000) + b"a" * 60_000)
+        await other.send(head + b"\r\n" + b"a" * 60_000)
+        with pytest.raises((anyio.EndOfStream, anyio.BrokenResourceError)):
+            await longest.receive()
+        await other.send(b"a")
+        assert (await other.receive()).startswith(b"HTTP/1.1 200")
+
+
+async def test_json_with_many_values_is_not_decoded(node):
+    assert "commas and brackets" in (await node.reply("health", unused=[[]] * 5_000))["error"]["data"]
+
+
+async def test_a_flood_of_frames_is_not_parsed_to_its_end(node, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_FRAMES", 200, raising=False)
+    async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+        websocket.transport.write(b"\x8a\x80\0\0\0\0" * 2_000)  # empty pongs
+        with pytest.raises(ConnectionClosed):
+            await websocket.send('{"id": 1, "method": "health"}')
+            await websocket.recv()
 
 
 async def test_subscribers_share_one_reading_of_a_block(node, monkeypatch):

@@ -12,7 +12,7 @@ import pytest
 from bftkit.apps.abci import client
 from bftkit.chain.runtime import driver
 from bftkit.ops import Home, LocalNetwork, local_network
-from tests.apps.abci.parts import example, members, until
+from tests.apps.abci.parts import example, hold, members, until
 from tests.ops.commands import bftkit
 from tests.ops.networks import eventually
 from tests.ports import choose_ports
@@ -21,19 +21,6 @@ pytestmark = pytest.mark.network
 
 BLOCK = {"0.34": ["begin_block", "deliver_tx", "end_block", "commit"], "0.38": ["finalize_block", "commit"]}
 OTHERS = ["info", "init_chain", "check_tx", "query", "prepare_proposal", "process_proposal"]
-
-
-def hold(application, method):
-    """Delay the responses to a method, and return the events of its call and of its release."""
-    called, released = anyio.Event(), anyio.Event()
-
-    async def wait(_, fields):
-        called.set()
-        await released.wait()
-        return fields
-
-    application.edits[method] = wait
-    return called, released
 
 
 @pytest.mark.anyio

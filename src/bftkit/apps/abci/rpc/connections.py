@@ -1,4 +1,4 @@
-"""Bounds on what the RPC's clients can make a node hold: sockets, and replies that they do not read.
+"""Bounds on what the RPC's clients can make a node hold: sockets, requests, and replies that they do not read.
 
 Uvicorn has none of these bounds, and a node without a free file descriptor would fail at its next write.
 """
@@ -16,6 +16,7 @@ import uvicorn
 from starlette.types import Scope
 
 from bftkit import ConfigurationError
+from bftkit.apps.abci.rpc.arguments import RpcError
 
 MAX_CONNECTIONS = 500
 BACKLOG = 128
@@ -26,6 +27,21 @@ MAX_UNSENT_BYTES = 64 << 20
 
 MAX_RECEIVED_BYTES = 4 << 20
 """What a client may send without completing a request, which bounds a WebSocket's pings and empty fragments."""
+
+MAX_INCOMPLETE_BYTES = 64 << 20
+"""The size of all incomplete requests above which the connection with the longest one is aborted."""
+
+MAX_HELD_BYTES = 32 << 20
+"""The size of the requests in progress, and of their batches' replies so far, above which further ones are refused."""
+
+SHORT_BYTES = 16 << 10
+"""The size up to which these two limits spare a request. The number of connections bounds such requests."""
+
+MAX_FRAMES, FEW_FRAMES = 10_000, 128
+"""Number of WebSocket frames between two sweeps after which a connection is aborted if one read has more than few."""
+
+_SLICE_BYTES = 1 << 10
+"""How much of a WebSocket's data is parsed before its frames are counted."""
 
 _TO_SPACES = bytes.maketrans(b"\t\r\n", b"   ")
 _TOO_BLANK = b" " * 1_024
@@ -71,10 +87,10 @@ class _Client:
     unread: int = 0
     """The size of its buffer when `read_by` was set."""
     received: int = 0
-    """The bytes since its last request began, or its last WebSocket message."""
+    """The bytes since its last complete request or WebSocket message, and the last head, which uvicorn keeps."""
     lines: int = 0
     separators: int = 0
-    """The line ends among those bytes, and the blanks, escapes and commas."""
+    """The line ends since its last request began, and the blanks, escapes and commas."""
     tail: bytes = b""
     """Its last bytes, in which a run of white space may have begun."""
 
@@ -90,15 +106,15 @@ def _ends(remote: Any, local: Any) -> tuple[object, ...]:
 
 
 class Clients:
-    """The connections by their addresses, and the replies that wait for a socket or are in its buffer."""
+    """The connections by their addresses, their requests, and the replies that have not been sent."""
 
     def __init__(self) -> None:
         self._clients: dict[tuple[object, ...], _Client] = {}
-        self._waiting = self._buffered = 0
+        self._waiting = self._buffered = self._held = self._frames = 0
 
     def bounded(self, protocol: Any, *, is_http: bool = False) -> Any:
         """Return a subclass of an asyncio protocol, whose connections count towards the bounds."""
-        clients = self._clients
+        clients, trim = self._clients, self._trim
 
         class Bounded(protocol):  # type: ignore[misc]
             def connection_made(self, transport: Any) -> None:
@@ -121,6 +137,8 @@ class Clients:
                     self.__client.transport.abort()
                 else:
                     super().data_received(data)
+                    if self.__client.received > SHORT_BYTES:
+                        trim()
 
             def connection_lost(self, error: Exception | None) -> None:
                 for address in [key for key, each in clients.items() if each is self.__client]:
@@ -129,12 +147,63 @@ class Clients:
 
         return Bounded
 
+    def _trim(self) -> None:
+        clients = self._clients.values()
+        if sum(each.received for each in clients) > MAX_INCOMPLETE_BYTES:
+            longest = max(clients, key=lambda each: each.received)
+            longest.received = 0
+            longest.transport.abort()
+
+    def with_few_frames(self, protocol: Any) -> Any:
+        """Return a subclass of uvicorn's WebSocket protocol that stops parsing a flood of frames.
+
+        A read may have 40,000 frames, and the event loop reads from all sockets before it runs anything else.
+        """
+
+        def is_flood(count: int, in_this_read: int) -> bool:
+            self._frames += count
+            return self._frames > MAX_FRAMES and in_this_read > FEW_FRAMES
+
+        class Counting(protocol):  # type: ignore[misc]
+            def data_received(self, data: bytes) -> None:
+                self.__frames = 0
+                for start in range(0, len(data), _SLICE_BYTES):
+                    if not self.transport.is_closing():
+                        super().data_received(data[start : start + _SLICE_BYTES])
+
+            def handle_events(self) -> None:
+                self.__frames += (count := len(self.conn.events))
+                if is_flood(count, self.__frames):
+                    self.transport.abort()
+                else:
+                    super().handle_events()
+
+        return Counting
+
     def on_request(self, scope: Scope) -> None:
         """Note that a request has begun, or a WebSocket has delivered a message. A WebSocket may stay idle."""
         if client := self._clients.get(_ends(scope["client"], scope["server"])):
             timeout = REQUEST_TIMEOUT_S if scope["type"] == "http" else math.inf
-            client.received = client.lines = client.separators = 0
+            client.lines = client.separators = 0
             client.next_request_by = time.monotonic() + timeout
+
+    def on_complete(self, scope: Scope) -> int:
+        """Note that a request or a WebSocket's message has been read, and return the size of its head."""
+        size = len(scope["raw_path"]) + len(scope["query_string"]) + sum(len(a) + len(b) for a, b in scope["headers"])
+        if client := self._clients.get(_ends(scope["client"], scope["server"])):
+            client.received = size
+        return size
+
+    @contextmanager
+    def holding(self, size: int) -> Iterator[None]:
+        """Count the bytes that a call keeps, also after its client has left, or raise RpcError if there is no room."""
+        if size > SHORT_BYTES and self._held + size > MAX_HELD_BYTES:
+            raise RpcError("too many long requests are waiting; try again later")
+        self._held += size
+        try:
+            yield
+        finally:
+            self._held -= size
 
     async def room(self) -> None:
         """Wait until another reply may be built."""
@@ -155,7 +224,7 @@ class Clients:
         """Abort the connections that are too slow or hold too much, until cancelled."""
         while True:
             await anyio.sleep(SWEEP_S)
-            now, self._buffered = time.monotonic(), 0
+            now, self._buffered, self._frames = time.monotonic(), 0, 0
             for client in sorted(self._clients.values(), key=lambda each: each.transport.get_write_buffer_size()):
                 size = client.transport.get_write_buffer_size()
                 if not size or not client.unread or size <= client.unread - MIN_READ_BYTES:

@@ -2,7 +2,7 @@
 
 import re
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
@@ -21,7 +21,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 from bftkit import BftkitError
 from bftkit.apps.abci.rpc import arguments
 from bftkit.apps.abci.rpc.arguments import RpcError, parse_arguments
-from bftkit.apps.abci.rpc.connections import BACKLOG, MAX_CONNECTIONS, Clients, EmbeddedServer
+from bftkit.apps.abci.rpc.connections import BACKLOG, MAX_CONNECTIONS, SHORT_BYTES, Clients, EmbeddedServer
 from bftkit.apps.abci.rpc.documents import Document
 from bftkit.apps.abci.rpc.http_protocol import adapted
 from bftkit.apps.abci.rpc.methods import NO_LIGHT_CLIENTS, PARAMETERS, READ_FROM_DISK, SHORT_REPLIES, Methods
@@ -33,6 +33,9 @@ MAX_REQUEST_BYTES = 3 << 19
 
 MAX_ESCAPES = 100_000
 """Number of percent signs in a URL or a form, which are slow to decode."""
+
+MAX_VALUES = 4_096
+"""Number of commas and opening brackets in JSON. Decoding 1 MB of empty lists would stall the event loop."""
 
 MAX_ID_LENGTH = 1_024
 """The length of a request's identifier. A subscription keeps it, and repeats it in each event."""
@@ -66,9 +69,11 @@ def _reply(identifier: object, outcome: Document | RpcError) -> bytes:
     return msgspec.json.encode({"jsonrpc": "2.0", "id": identifier, **content})
 
 
-async def _answer(body: bytes | str, call: Call) -> tuple[bytes, int]:
+async def _answer(body: bytes, call: Call, clients: Clients) -> tuple[bytes, int]:
     """Answer a JSON-RPC request or a batch, with an HTTP status. Notifications are ignored, as in CometBFT."""
     try:
+        if sum(map(body.count, b",[{")) > MAX_VALUES:
+            raise msgspec.ValidationError(f"the request has more than {MAX_VALUES:,} commas and brackets")
         parsed = msgspec.json.decode(body, type=_Request | list[_Request])
         if isinstance(parsed, list) and not 0 < len(parsed) <= MAX_BATCH:
             raise msgspec.ValidationError(f"a batch must have 1 to {MAX_BATCH} requests")
@@ -78,10 +83,11 @@ async def _answer(body: bytes | str, call: Call) -> tuple[bytes, int]:
     replies: list[bytes] = []
     for request in [each for each in (parsed if isinstance(parsed, list) else [parsed]) if each.id is not None]:
         try:
-            if sum(map(len, replies)) > MAX_BATCH_BYTES:
+            if (size := sum(map(len, replies))) > MAX_BATCH_BYTES:
                 raise RpcError("the batch's replies are too long; send this request separately")
-            if (result := await call(request.method, request.params, request.id)) is not None:
-                replies.append(_reply(request.id, result))
+            with clients.holding(size):
+                if (result := await call(request.method, request.params, request.id)) is not None:
+                    replies.append(_reply(request.id, result))
         except RpcError as error:
             replies.append(_reply(request.id, error))
     return b"[%b]" % b",".join(replies) if isinstance(parsed, list) and replies else b"".join(replies), 200
@@ -89,11 +95,11 @@ async def _answer(body: bytes | str, call: Call) -> tuple[bytes, int]:
 
 async def _body(receive: Receive) -> bytes | None:
     """Read a request's body until it is complete or too long, or return None if the client has left."""
-    body = b""
+    body = bytearray()
     while (message := await receive())["type"] == "http.request":
-        body += bytes(message["body"])
+        body += message["body"]
         if not message["more_body"] or len(body) > MAX_REQUEST_BYTES:
-            return body
+            return bytes(body)
     return None
 
 
@@ -106,6 +112,7 @@ class Rpc:
         self._events = Events(methods)
         self._reading, self._matching = anyio.Lock(), anyio.Lock()
         """One call and one subscriber at a time may hold blocks in memory. Calls never queue behind subscribers."""
+        self._parsing = anyio.Lock()
         self._in_progress = {"http": 0, "websocket": 0}
         """A call outlives its connection, so the limit on connections does not bound the calls."""
 
@@ -116,16 +123,35 @@ class Rpc:
         self._in_progress[kind] += 1
         try:
             if kind == "http" and self._in_progress[kind] > MAX_CONNECTIONS:
+                self.clients.on_complete(scope)
                 await self._send(send, b"", 503)
             elif kind == "http":
                 if (body := await _body(receive)) is not None:
-                    await self._send(send, *await self._respond(scope, body))
+                    await self.take(scope, body, partial(self._respond, scope), partial(self._send, send))
             elif scope["path"] != "/websocket" or self._in_progress[kind] > MAX_WEBSOCKETS:
                 await WebSocket(scope, receive, send).close()
             else:
                 await _Session(self, WebSocket(scope, receive, send)).run()
         finally:
             self._in_progress[kind] -= 1
+
+    async def take(
+        self,
+        scope: Scope,
+        body: bytes,
+        respond: Callable[[bytes], Awaitable[tuple[bytes, int]]],
+        send: Callable[[bytes, int], Awaitable[None]],
+    ) -> None:
+        """Send the reply to a request that has been read, or an error if the node has no room for the request."""
+        size = self.clients.on_complete(scope) + len(body)
+        try:
+            with self.clients.holding(size):
+                if size > SHORT_BYTES:
+                    async with self._parsing:  # lets one long request pass in each iteration of the event loop
+                        await checkpoint()
+                await send(*await respond(body))
+        except RpcError as error:
+            await send(_reply(None, error), 503)
 
     async def call(self, method: str, given: msgspec.Raw | dict[str, bytes], _: object = None) -> Document:
         """Call a method with arguments in JSON or from a URL, or raise RpcError."""
@@ -167,7 +193,7 @@ class Rpc:
             problem = f"the request has more than {MAX_REQUEST_BYTES:,} bytes"
             return _reply(None, RpcError(problem, arguments.INVALID_REQUEST)), 400
         if not (method := scope["path"].strip("/")):
-            return await _answer(body, self.call) if body else (msgspec.json.encode([*PARAMETERS]), 200)
+            return await _answer(body, self.call, self.clients) if body else (msgspec.json.encode([*PARAMETERS]), 200)
         try:
             written = b"&".join(filter(None, (scope["query_string"], body))).decode("latin-1")
             if written.count("%") > MAX_ESCAPES:
@@ -193,11 +219,16 @@ class _Session:
         async with anyio.create_task_group() as tasks:
             while (message := await self._websocket.receive())["type"] == "websocket.receive":
                 self._rpc.clients.on_request(self._websocket.scope)
-                body = message.get("text") or message.get("bytes") or b""
-                await self._send((await _answer(body, partial(self._call, tasks)))[0])
-                if len(body) < len('{"method":""}'):  # a flood of the smallest frames costs the most for each byte
+                if not await self._take(tasks, message):
                     break
             tasks.cancel_scope.cancel()
+
+    async def _take(self, tasks: TaskGroup, message: MutableMapping[str, Any]) -> bool:
+        """Answer a message, and return whether to go on. The message is emptied, because the session keeps it."""
+        body = message.pop("bytes", None) or (message.pop("text", None) or "").encode()
+        respond = partial(_answer, call=partial(self._call, tasks), clients=self._rpc.clients)
+        await self._rpc.take(self._websocket.scope, body, respond, lambda reply, _: self._send(reply))
+        return len(body) >= len('{"method":""}')  # a flood of the smallest frames costs the most for each byte
 
     async def _send(self, data: bytes) -> None:
         # The errors mean that the connection is closed, which `run` is about to see.
@@ -266,7 +297,7 @@ async def serve(methods: Methods, listener: socket.socket, cors_origins: Sequenc
         _with_cors(rpc, cors_origins),
         interface="asgi3",
         http=rpc.clients.bounded(adapted(plain.http_protocol_class), is_http=True),
-        ws=rpc.clients.bounded(plain.ws_protocol_class),
+        ws=rpc.clients.bounded(rpc.clients.with_few_frames(plain.ws_protocol_class)),
         ws_max_size=MAX_REQUEST_BYTES,
         ws_per_message_deflate=False,
         backlog=BACKLOG,
