@@ -5,10 +5,11 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
-from bftkit import SigningKey
+from bftkit import SigningKey, StorageError
 from bftkit.apps.abci import Response
 from bftkit.apps.abci.node import open_node
 from bftkit.apps.abci.state import Parameters, State
+from bftkit.apps.abci.store import Database
 from bftkit.chain import ValidatorSet
 from bftkit.cli.diagnosis.abci_checks import abci_parameters
 from bftkit.ops import Home, operate
@@ -68,7 +69,11 @@ async def test_vote_extensions_stop_the_chain_at_their_height_until_the_operator
         assert "goes on without them" in finding.text and "ignore_unsupported" not in finding.text + finding.advice
 
 
-async def test_the_doctor_fails_after_a_stop_at_vote_extensions(tmp_path, monkeypatch):
+@pytest.mark.parametrize("cause", ["vote extensions", "closed the connection", "pruning"])
+async def test_the_doctor_fails_after_an_error_in_the_background(tmp_path, monkeypatch, cause):
+    def prune(_):
+        raise StorageError("pruning has failed")
+
     @asynccontextmanager
     async def operated(home, *arguments):
         async with open_node(home, *arguments) as validator, operate(validator, Home(home.path)):
@@ -78,8 +83,13 @@ async def test_the_doctor_fails_after_a_stop_at_vote_extensions(tmp_path, monkey
     async with members(tmp_path) as [node]:
         answer(node, {1: extensions(2)})
         await node.start()
-        await node.rpc("broadcast_tx_sync", tx=b"a=1")
-        assert "vote extensions are not supported" in await node.failure()
+        if cause == "vote extensions":
+            await node.rpc("broadcast_tx_sync", tx=b"a=1")
+        elif cause == "pruning":
+            monkeypatch.setattr(Database, "prune", prune)
+        else:
+            node.application.crash()
+        assert cause in await node.failure()
         assert next(live(ExaminedNode(Home(node.home.path)))).severity == "FAIL"
 
 

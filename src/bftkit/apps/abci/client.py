@@ -6,7 +6,7 @@ the application may hold them back until it gets a `Flush`.
 
 import asyncio  # noqa: TID251 - the node runs only on asyncio, and a stream of anyio needs a task for each direction
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -227,8 +227,10 @@ class Connections(NamedTuple):
 
 
 @asynccontextmanager
-async def connected(address: str | tuple[str, int], version: Version) -> AsyncIterator[Connections]:
-    """Connect to the application, and cancel the block if a connection fails."""
+async def connected(
+    address: str | tuple[str, int], version: Version, run: Callable[[Callable[[], Awaitable[None]]], Any]
+) -> AsyncIterator[Connections]:
+    """Connect to the application, and cancel the block if a connection fails. `run` awaits each connection's task."""
     opened: list[Connection] = []
     try:
         for _ in Connections._fields:
@@ -241,7 +243,7 @@ async def connected(address: str | tuple[str, int], version: Version) -> AsyncIt
         with ExitStack() as stack:
             for connection in opened:
                 stack.callback(connection.close)
-                tasks.start_soon(connection.watch)
+                tasks.start_soon(run, connection.watch)
             try:
                 yield Connections(*opened)
             finally:

@@ -1,7 +1,7 @@
 """Connect the parts of a node, and run them."""
 
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import replace
 from typing import BinaryIO
@@ -45,6 +45,26 @@ class _WithSnapshots:
         return await self._importer.restore(status.snapshot_result, file, min(status.snapshot_sources, default=None))
 
 
+class _Failures:
+    """Records the error of a background task as an event of the validator.
+
+    Such an error only cancels the program's block. The audit log ends inside that block, before the error reaches the
+    validator, and would record a regular stop.
+    """
+
+    validator: Validator | None = None
+
+    async def run(self, task: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        try:
+            with _first_error():
+                await task(*arguments)
+        except Exception as error:
+            if self.validator is not None:
+                kind = type(error).__name__
+                self.validator.record("validator-failed", f"stopping after {kind}", error=kind)
+            raise
+
+
 @asynccontextmanager
 async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> AsyncIterator[Validator]:
     """Run a node with its RPC server, on asyncio. It executes no block after `halt_height`, unless that is 0.
@@ -72,7 +92,8 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
             home.genesis_file.unlink(missing_ok=True)  # that of an earlier `genesis.json`
         if not (chain and chain.restarts) and not store.claim(document.digest()):
             raise ConfigurationError(f"{home.data_dir} belongs to another genesis; to start a new chain, {RESET_HINT}")
-        async with connected(settings.application_address(home.path), settings.abci_version) as connections:
+        address, failures = settings.application_address(home.path), _Failures()
+        async with connected(address, settings.abci_version, failures.run) as connections:
             known = None
             if chain is None:  # the application may name the first validators
                 known = await shake_hands(connections, settings.abci_version, document, None, store)
@@ -92,16 +113,16 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
             started = replace(document, chain_id=chain.chain_id, validators=chain.validator_set)
             methods = Methods(application, validator, reader, started, settings.rpc)
             stack.enter_context(_without_false_alarms(application, key))
-            async with _naming_the_repair(application), validator:
+            async with _naming_the_repair(application), validator as failures.validator:
                 try:
                     async with anyio.create_task_group() as tasks:
                         _check_halt_height(halt_height, application, config.state_sync)
-                        tasks.start_soon(exporter.run)
-                        tasks.start_soon(_prune, store)
-                        tasks.start_soon(_stop_at_unsupported, application, validator)
+                        tasks.start_soon(failures.run, exporter.run)
+                        tasks.start_soon(failures.run, _prune, store)
+                        tasks.start_soon(failures.run, _stop_at_unsupported, application, validator)
                         if settings.rpc:
                             listener = stack.enter_context(listen(*host_and_port(settings.rpc)))
-                            tasks.start_soon(serve, methods, listener, settings.cors_origins)
+                            tasks.start_soon(failures.run, serve, methods, listener, settings.cors_origins)
                             _logger.info("the RPC listens on %s", settings.rpc)
                         yield validator
                         tasks.cancel_scope.cancel()
@@ -172,8 +193,6 @@ async def _stop_at_unsupported(application: AbciApplication, validator: Validato
     """Fail when the next block needs something unsupported, after the peers have had time to get the last one."""
     await application.is_blocked.wait()
     await anyio.sleep(LINGER_TIMEOUTS * validator.config.leader_timeout_ms / 1_000)
-    # The error only cancels the program's block, so the audit log would otherwise record a regular stop.
-    validator.record("validator-failed", "stopping after ApplicationError", error="ApplicationError")
     raise ApplicationError(
         f"{application.obstacle()}; to go on without them, set ignore_unsupported = true in [application] on all nodes"
     )
