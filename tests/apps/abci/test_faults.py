@@ -14,6 +14,7 @@ from bftkit.apps.abci import Response, client
 from bftkit.apps.abci.client import frame
 from bftkit.chain import Evidence
 from bftkit.chain.protocol.block import vote_bytes
+from bftkit.chain.storage.signers import STAGING_DIRECTORY
 from bftkit.ops import Home
 from bftkit.ops.restarting import restart
 from tests.apps.abci.parts import Recorded, example, members, until
@@ -317,6 +318,14 @@ async def test_a_reset_needs_a_reset_of_the_application(tmp_path, version):
             node.restart_application(empty=True)
             await node.start()
             assert await node.commit(b"a=1") == 1
+
+
+async def test_no_file_is_created_after_a_failed_restore(tmp_path):
+    async with members(tmp_path) as [node]:
+        (mark := node.home.data_dir / STAGING_DIRECTORY).mkdir(parents=True)  # the node cannot import this name
+        await node.start()
+        assert "repeat `bftkit backup restore`" in await node.failure()
+        assert list(node.home.data_dir.iterdir()) == [mark]
 
 
 async def test_signatures_cover_all_that_the_application_starts_from(tmp_path):

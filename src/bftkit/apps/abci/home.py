@@ -17,7 +17,7 @@ from bftkit.addresses import split_address
 from bftkit.apps.abci.client import Version
 from bftkit.apps.abci.genesis import GenesisDocument, document_for, is_outdated
 from bftkit.apps.abci.state import State
-from bftkit.apps.abci.store import Database, locked
+from bftkit.apps.abci.store import RESULTS_FILE, Database, locked
 from bftkit.chain import Genesis, ValidatorConfig, ValidatorSet, read_config, read_genesis
 
 
@@ -142,7 +142,7 @@ class AbciHome:
         document = self.document()
         if self.genesis_file.exists():
             chain = read_genesis(self.genesis_file)
-            if document is None or (self.data_dir / "results.db").exists() or not is_outdated(chain, document):
+            if document is None or (self.data_dir / RESULTS_FILE).exists() or not is_outdated(chain, document):
                 return chain, document_for(chain, document)
         if document is None:
             raise ConfigurationError(f"{self.genesis_file} is missing; run `bftkit genesis new` or `genesis join`")
@@ -168,7 +168,7 @@ class AbciHome:
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
                 blocks.parent.rmdir()
             # The results go last, so that an interrupted reset does not look like a new node.
-            for path in sorted(self.data_dir.glob("results.db*"), reverse=True):
+            for path in sorted(self.data_dir.glob(f"{RESULTS_FILE}*"), reverse=True):
                 path.unlink()
             if document is not None and self.genesis_file.exists():
                 try:

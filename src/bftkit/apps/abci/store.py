@@ -22,6 +22,8 @@ from bftkit.apps.abci.messages import Message, ResponseBeginBlock, ResponseEndBl
 from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, Parameters, State
 from bftkit.chain import Header, ValidatorSet
 
+RESULTS_FILE = "results.db"
+
 PRUNED_PAGES = 256
 """Number of pages, of 4 KiB each, after which a step of pruning deletes no further height."""
 
@@ -185,7 +187,7 @@ class Database:
     """
 
     def __init__(self, directory: Path) -> None:
-        self._path = directory / "results.db"
+        self._path = directory / RESULTS_FILE
         self._limiter: anyio.CapacityLimiter | None = None
         with self._errors():
             self._connection = sqlite3.connect(self._path, check_same_thread=False)
