@@ -167,6 +167,18 @@ async def test_a_proposal_with_too_many_transactions_is_shortened(tmp_path, monk
         assert node.application.calls("finalize_block")[0].txs == [b"a=1", b"y="]
 
 
+async def test_an_application_that_refuses_a_shortened_proposal_may_shorten_it_itself(tmp_path, monkeypatch):
+    monkeypatch.setattr("bftkit.apps.abci.application.MAX_BLOCK_TRANSACTIONS", 4)
+    async with members(tmp_path, empty_blocks=True) as [node]:
+        node.application.edits = {  # each transaction takes 4 bytes
+            "prepare_proposal": lambda request, _: {"txs": [b"y="] * min(9, request.max_tx_bytes // 4 - 1) + [b"z="]},
+            "process_proposal": lambda request, _: {"status": 1 if request.txs[-1] == b"z=" else 2},
+        }
+        await node.start()
+        await node.validator.wait_for_height(1)
+        assert node.application.calls("finalize_block")[0].txs == [b"y=", b"y=", b"y=", b"z="]
+
+
 async def test_the_response_for_a_cancelled_proposal_is_read_and_dropped(tmp_path, monkeypatch):
     propose, cancelled = AbciApplication.propose, anyio.Event()
 

@@ -79,14 +79,16 @@ def blocks(draw):
     return transactions, max(1, len(payload_of(first)) + draw(st.sampled_from([0, -1, 1, -3, 100])))
 
 
-async def check_block(node, transactions, max_bytes, added):
+async def check_block(node, transactions, max_bytes, added, heeds_request):
     application, (block, certificate) = node.calls.validate.__self__, await node.validator.block(2)
     application.known = replace(
         application.known, parameters=replace(application.known.parameters, max_bytes=RESERVED_BYTES + max_bytes)
     )
     node.application.edits = {
         "check_tx": lambda *_: {},
-        "prepare_proposal": lambda request, _: {"txs": fitting([*request.txs, *added], request.max_tx_bytes)},
+        "prepare_proposal": lambda request, _: {
+            "txs": fitting([*request.txs, *added], request.max_tx_bytes if heeds_request else max_bytes)
+        },
         "process_proposal": lambda *_: {"status": 1},
     }
     verdicts = await application._check([Transaction(each) for each in transactions])
@@ -109,9 +111,9 @@ def test_the_mempool_the_proposer_and_the_voters_agree_on_what_fits_into_a_block
     with patch("bftkit.apps.abci.application.MAX_BLOCK_TRANSACTIONS", MAX_COUNT), idle_node(version) as (node, run):
 
         @SEARCH
-        @given(blocks(), TRANSACTIONS)
-        def search(block, added):
-            run(check_block, node, *block, added)
+        @given(blocks(), TRANSACTIONS, st.booleans())
+        def search(block, added, heeds_request):
+            run(check_block, node, *block, added, heeds_request)
 
         search()
 

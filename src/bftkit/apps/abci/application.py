@@ -4,7 +4,8 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import compress
+from functools import partial
+from itertools import accumulate, compress
 from operator import attrgetter
 
 import anyio
@@ -252,15 +253,20 @@ class AbciApplication:
         return context.height == self.genesis.initial_height
 
     async def _prepare(self, context: ProposalContext, transactions: list[bytes]) -> list[bytes]:
-        limit = self._state.max_transaction_bytes
-        response = await self.connections.consensus.call(
+        ask = partial(
+            self.connections.consensus.call,
             "prepare_proposal",
-            max_tx_bytes=limit,
-            txs=transactions,
             local_last_commit=self._commit_info(context.last_certificate),
             **await self._describe(context),
         )
-        # ABCI cannot tell the application about the limit on the number, so exceeding it is not a fault.
+        limit = self._state.max_transaction_bytes
+        response = await ask(max_tx_bytes=limit, txs=transactions)
+        # ABCI cannot tell the application about the limit on the number, so exceeding it is not a fault. The
+        # application may refuse a block that was cut off, so it first gets the chance to shorten the block itself.
+        if len(returned := response.txs) > MAX_BLOCK_TRANSACTIONS:
+            room = min(limit, _size_of(returned[:MAX_BLOCK_TRANSACTIONS]))
+            sizes = accumulate(_size_of([each]) for each in transactions)
+            response = await ask(max_tx_bytes=room, txs=list(compress(transactions, (size <= room for size in sizes))))
         if not self._fits(prepared := list(response.txs[:MAX_BLOCK_TRANSACTIONS])):
             raise ApplicationError(
                 f"PrepareProposal has returned more than {limit:,} bytes with each transaction's tag and length"
