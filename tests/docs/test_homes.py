@@ -3,15 +3,15 @@
 import pytest
 
 from tests.docs.pages import Page
-from tests.ports import base_port, choose_ports
+from tests.ports import choose_ports
 
 pytestmark = pytest.mark.processes
 
 
 @pytest.mark.slow
 @pytest.mark.page("docs/operate/local-network.md")
-def test_a_local_network_with_a_full_node(page: Page) -> None:
-    page.replacements["26650"] = base_port()
+def test_local_networks_of_a_class_and_of_a_factory(page: Page) -> None:
+    page.replacements["26650"] = str(choose_ports(20).start)
     page.run()
 
 

@@ -18,4 +18,5 @@ def test_a_killed_validator_costs_the_margin(page: Page) -> None:
 
 def test_every_kind_of_trouble_is_explained() -> None:
     text = (ROOT / "docs/operate/status.md").read_text(encoding="utf-8")
-    assert sorted(re.findall(r"^\| `([a-z-]+)` \|", text, re.MULTILINE)) == sorted(TroubleCode)
+    cells = re.findall(r"^\| (.*?) \|", text.partition("## Trouble")[2], re.MULTILINE)
+    assert sorted(re.findall(r"`([a-z-]+)`", " ".join(cells))) == sorted(TroubleCode)

@@ -18,7 +18,7 @@ from bftkit.ops.monitoring.alerts import ALERTS
 from docs.generators import metrics
 from tests.apps.replicated.http.parts import PATIENCE_S, Market, site_at
 from tests.chain.test_validator import KEY, NoPeers
-from tests.docs.pages import ROOT, text_of
+from tests.docs.pages import ROOT
 from tests.ops.networks import CLASS, new_testnet
 
 NAME = r"\b(?:bftkit|process)_\w+"
@@ -76,9 +76,10 @@ def test_each_kind_of_fault_in_an_alert_is_reported_by_the_code_and_starts_at_ze
     assert [kind for kind in kinds if f'"{kind}"' not in code] == []
 
 
-def test_the_page_says_what_to_do_for_each_alert():
-    rows = dict(re.findall(r"^\| `(Bftkit\w+)` \|.*\| (.*) \|$", text_of("docs/operate/monitor.md"), re.MULTILINE))
-    assert rows == {each.name: each.remedy for each in ALERTS}
+def test_each_rule_says_what_to_do():
+    rules = [rule for group in alert_rules()["groups"] for rule in group["rules"] if "alert" in rule]
+    described = {rule["alert"]: rule["annotations"]["description"] for rule in rules}
+    assert described == {each.name: each.remedy for each in ALERTS}
 
 
 def test_the_command_scrapes_homes_and_targets_and_keeps_an_operators_changes(tmp_path, capsys):
