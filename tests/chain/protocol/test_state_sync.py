@@ -527,6 +527,51 @@ def test_a_void_state_is_never_used_after_a_restart():
     expect_level(world, node)
 
 
+def test_a_void_state_is_never_used_although_a_source_then_offers_a_snapshot_that_the_node_has_passed():
+    def behaviour(machine, random, message):
+        if isinstance(message, Status):
+            return [replace(message, first_block=old + 1 if "unusable-snapshot" in codes(node) else old + 2)]
+        if isinstance(message, SnapshotOffer) and "unusable-snapshot" in codes(node):
+            found: Any = world.nodes[LIAR]._store.with_state(old + 1)
+            final, state = found
+            proof = {"block": replace(final.block, payload=b""), "certificate": final.certificate}
+            return [replace(message, state=msgpack.encode(state), **proof)]
+        return [] if isinstance(message, SnapshotOffer) and node.height < old else [message]
+
+    def keep_all(world):
+        for each in world.nodes[:NEW]:
+            each.ledger.retained = None
+        return world.changes
+
+    def drops(sender, receiver, message):
+        if receiver == NEW and isinstance(message, Blocks) and node.machine.download and node.height < old:
+            node.submit(Received(world.keys[sender], CODEC.encode(Blocks(message.blocks[:1]))))
+        return isinstance(message, Blocks) or (isinstance(message, SnapshotOffer) and sender != LIAR)
+
+    world, node = stranded(changes=keep_all)
+    old = node.height + 4  # the application may have lost three blocks in its crash
+    world.corrupt(LIAR, behaviour).ledger.cheats = True
+    world.drops, node.state_sync = drops, StateSync(sources=[world.keys[LIAR]])
+    node.start()
+    world.expect("the false state", lambda: "unusable-snapshot" in codes(node))
+    world.run(1_000)
+    assert node.machine.state.height == old and node.machine.syncing is not None
+    assert f"but this node needs at least {old + 1}" in status(node).waiting_for
+    world.drops = None
+    expect_level(world, node)
+
+
+def test_a_snapshot_that_the_stored_blocks_have_reached_is_dropped_and_not_chosen_again():
+    world, node = stranded()
+    world.drops = lambda _, __, message: isinstance(message, Piece)
+    node.start()
+    world.expect("a snapshot", lambda: node.machine.download is not None and node.machine.download.current is not None)
+    download = node.machine.download
+    assert node.machine.catch_up.next_call(download.current.state.height) is None
+    download.tick()
+    assert download.current is None
+
+
 # --- Chunks that need not be fetched ---
 
 

@@ -21,6 +21,7 @@ _LOST = fetching.test_a_request_is_repeated_only_when_a_later_message_shows_that
 _REUSED = fetching.test_the_pieces_of_a_proposal_are_not_fetched_again
 _STRANGERS = machine.test_a_full_node_finds_its_only_source_among_strangers_and_then_stays_with_it
 _ONE_BLOCK = blocks.test_a_strangers_false_height_does_not_keep_a_validator_from_fetching_the_one_block_that_it_lacks
+_REACHED = sync.test_a_snapshot_that_the_stored_blocks_have_reached_is_dropped_and_not_chosen_again
 _KEPT = sync.test_a_node_that_may_not_sync_by_itself_keeps_its_state_until_its_operator_names_a_header
 
 # fmt: off
@@ -116,6 +117,12 @@ _RULES = {
          sync.test_a_named_source_cannot_date_a_forged_result_back_before_a_change),
         ("a state is given up only for pruned blocks", "Download._is_supported", "self._own_height + 1", "-1",
          sync.test_a_node_keeps_its_state_if_the_validators_that_offer_a_snapshot_still_have_its_next_block),
+        ("a snapshot is above the stored blocks", "Download.advance", "max(self._lowest, height + 1)", "self._lowest",
+         sync.test_a_void_state_is_never_used_although_a_source_then_offers_a_snapshot_that_the_node_has_passed),
+        ("a snapshot that the blocks have reached is dropped", "Download.advance", "self._drop_current()", "pass",
+         _REACHED),
+        ("an offer that the blocks have reached is dropped", "Download.advance", "each.state.height > height", "True",
+         _REACHED),
         ("a snapshot needs its next block", "Download._is_supported", " <= height + 1", "",
          sync.test_a_download_that_the_pruning_overtakes_continues_with_a_newer_snapshot_and_keeps_its_chunks, False),
         ("a failed snapshot is not chosen at once", "Download._is_supported", " or snapshot.name in self._failed", "",

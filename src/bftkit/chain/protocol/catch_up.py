@@ -58,6 +58,7 @@ class CatchUp:
         self.waiting: deque[FinalBlock] = deque()
         """The blocks of one reply, from the first detached one on."""
         self.download: Download | None = None
+        """The search for a snapshot. Once it `is_needed`, only `on_restored` may end it."""
         self._has_chunks = saved.has_chunks
         self._ticked_height = state.height
         self._overdue_height = -1
@@ -201,9 +202,10 @@ class CatchUp:
 
     def next_call(self, height: int) -> Export | Gather | Restore | None:
         """Return what the download needs from the application or the store, given the last stored height."""
-        if self.download is not None and self.download.current and self.download.current.state.height <= height:
-            self.download = None  # the blocks have come after all
-        return None if self.download is None else self.download.next_call()
+        if self.download is None:
+            return None
+        self.download.advance(height)
+        return self.download.next_call()
 
     def on_restored(self) -> None:
         """Continue after the snapshot."""

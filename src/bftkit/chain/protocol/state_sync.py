@@ -226,6 +226,14 @@ class Download:
             self._asked = set(asked)
             context.send(asked, FetchSnapshot(0 if self.validators else self._settings.trusted_height))
 
+    def advance(self, height: int) -> None:
+        """Drop the snapshots up to the last stored height, because blocks may arrive during the search."""
+        if height > self._own_height:
+            self._own_height, self._lowest = height, max(self._lowest, height + 1)
+            self._offers = {key: each for key, each in self._offers.items() if each.state.height > height}
+            if self.current is not None and self.current.state.height <= height:
+                self._drop_current()
+
     def is_asked(self, peer: bytes) -> bool:
         """Return whether a peer owes an offer."""
         return peer in self._asked
@@ -368,5 +376,9 @@ class Download:
         context, text = self._context, f"the snapshot at height {snapshot.state.height} is unusable: {reason}"
         context.outputs.append(Report("unusable-snapshot", text))
         self._failed[snapshot.name] = context.now + RETRY_TIMEOUTS * context.timeout_ms
-        self._problem, self.current, self._sources, self._missing, self._chunks = f"; {text}", None, {}, {}, None
+        self._problem = f"; {text}"
+        self._drop_current()
+
+    def _drop_current(self) -> None:
+        self.current, self._sources, self._missing, self._chunks = None, {}, {}, None
         self.is_calling = self._is_settled = False

@@ -122,6 +122,8 @@ class ChainNode:
         self._running: events.Call | None = None
         self._adapter: DeferredExecution | None = None
         self._executed: Executed | None = None
+        self._is_void = False
+        """Whether state sync has called `restore`, and has not installed a snapshot since."""
         self.ingress: Ingress | None = None
         self.machine: Machine | None = None
         """The state machine, or None while the node is down."""
@@ -283,6 +285,7 @@ class ChainNode:
         outputs = self.ingress.turn(inputs, *self._clocks())
         for output in outputs:
             if isinstance(output, events.Install) and self.is_correct:
+                self._is_void = False
                 environment.counters["state syncs"] += 1
                 self._checks.restored(output.state, self.ledger.results[-1], is_deferred=self.is_deferred)
         if outputs and self.is_correct and self.has_small_limits:
@@ -324,6 +327,8 @@ class ChainNode:
                 return
             self._perform(output, store)
         if self.is_correct:
+            if self._is_void and machine.syncing is None:
+                raise Violation("restored: a node continues with the state that a failed restore has left")
             self._checks.one_epoch(machine)
             if machine.engine_error is not None and not self.may_halt and not self.plugins:
                 raise Violation(f"a correct node has lost its engine: {machine.engine_error}")
@@ -354,6 +359,7 @@ class ChainNode:
                 self._checks.sent(self.key, message)
             self._send(self.instance, output.peers, output.data)
         elif isinstance(output, events.Call):
+            self._is_void |= isinstance(output, events.Restore) and bool(self.machine and self.machine.syncing)
             self._running, delay_us = output, self._delay_us("apply", self._environment.profile.apply_us)
             self._later(self.call_us.get(str(output.__struct_config__.tag), delay_us), self._call, output, store)
         elif isinstance(output, events.Cancel):
