@@ -567,6 +567,7 @@ def test_a_snapshot_that_the_stored_blocks_have_reached_is_dropped_and_not_chose
     node.start()
     world.expect("a snapshot", lambda: node.machine.download is not None and node.machine.download.current is not None)
     download = node.machine.download
+    download.is_needed = True  # as after a failed restore, when an offer counts although its peers have the next block
     assert node.machine.catch_up.next_call(download.current.state.height) is None
     download.tick()
     assert download.current is None
