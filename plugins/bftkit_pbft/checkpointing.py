@@ -2,7 +2,7 @@
 
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.outputs import EngineOutput
-from bftkit_pbft.normal_case import deliver, propose, vote
+from bftkit_pbft.normal_case import deliver, vote
 from bftkit_pbft.state import State
 
 
@@ -14,7 +14,6 @@ def on_checkpoint_stable(state: State, event: CheckpointStable) -> list[EngineOu
     for slot in state.slots.values():
         vote(state, slot, out)
     deliver(state, out)
-    propose(state, out)
     return out
 
 

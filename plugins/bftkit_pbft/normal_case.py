@@ -67,8 +67,13 @@ def on_block_validated(state: State, event: BlockValidated) -> list[EngineOutput
 
 
 def may_vote(state: State, position: int) -> bool:
-    """Return whether the view is active and `position` lies between the water marks, as voting requires (PBFT §4.2)."""
-    return state.active and state.low < position <= state.high
+    """Return whether the view is active and `position` lies between the water marks, as voting requires (PBFT §4.2).
+
+    The position must also be near the last decision. Otherwise a Byzantine primary could make each later view sign two
+    votes for every position of the window, which takes a slow key longer than the view lasts (decision 0217).
+    """
+    is_near = -state.reach < position - state.settled <= state.reach
+    return state.active and is_near and state.low < position <= state.high
 
 
 def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
@@ -129,10 +134,17 @@ def decide(state: State, slot: Slot, out: list[EngineOutput]) -> None:
 
 
 def deliver(state: State, out: list[EngineOutput]) -> None:
-    """Commit the decided positions in order and without gaps (PBFT §4.2), up to the high water mark."""
+    """Commit the decided positions in order and without gaps (PBFT §4.2), up to the high water mark.
+
+    Then cast the votes and make the proposals that have come within reach.
+    """
     while state.committed < state.high and (slot := state.slots.get(state.committed + 1)) and slot.decision:
         state.committed += 1
         out.append(slot.decision)
+    for position in range(state.settled + 1, min(state.top, state.settled + state.reach) + 1):
+        if slot := state.slots.get(position):
+            vote(state, slot, out)
+    propose(state, out)
 
 
 # --- Counting votes ---------------------------------------------------------------------------------------------------

@@ -2,7 +2,8 @@
 
 * `view` never decreases, also across restarts. While `active` is False the replica proposes, prepares and commits
   nothing; only a valid NEW-VIEW sets it again (PBFT §4.4).
-* `slots` holds positions in (low, low + L + K] only. Votes are cast in (low, high] only (PBFT §4.2).
+* `slots` holds positions in (low, low + L + K] only. Votes are cast in (low, high] only (PBFT §4.2),
+  and only within `reach` of `settled`.
 * The proposals and votes in `slots` belong to `followed_view`.
 * A replica accepts at most one proposal for a position in a view, and votes for no other.
 * A replica votes only for a valid proposal. In an active view, the host is asked once about each new proposal.
@@ -151,6 +152,11 @@ class State(TimerState):
     def settled(self) -> int:
         """Return the position up to which no votes are needed. It exceeds `committed` while the host catches up."""
         return max(self.committed, self.stable.position)
+
+    @property
+    def reach(self) -> int:
+        """Return at how many positions on each side of `settled` this replica votes. It may be one decision behind."""
+        return self.context.depth + 1
 
     @property
     def next_position(self) -> int:

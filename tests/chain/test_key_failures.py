@@ -113,25 +113,34 @@ def test_a_chain_of_slow_keys_keeps_its_leader_and_swaps_its_engine(engine, key_
     world.expect("the swap", lambda: world.checks.engine.name == other)
 
 
-@pytest.mark.full
-def test_repeated_votes_do_not_keep_a_slow_key_from_the_oldest_one():
-    """The primary fills the window behind a gap, and falls silent. Later views must vote for all those positions."""
+def after_a_hostile_primary(positions: range) -> ChainWorld:
+    """Return a chain of slow keys whose primary has proposed a void block at these positions, and has fallen silent."""
     world = running("pbft", block_interval_ms=20, term_ms=600_000)
     world.set_busy(is_busy=False)
     world.run(world.timeout_ms // 2)
     primary = world.corrupt(world.keys.index(world.nodes[0].machine.ordering.leader))
     engine, sign = primary.machine.ordering, primary.machine.context.sign
     primary.crash()
-    for node in world.correct:
-        node.key_us = 100_000
-    for position in range(engine.progress[0] + 2, 49):
+    for position in positions:
         void = PrePrepare(engine.view, position, BlockRef(1, bytes(32), bytes(32)))
         data = engine.codec.encode(replace(void, signature=sign(statement_bytes(engine.domain, void.statement()))))
         for node in world.correct:
             node.submit(Received(primary.key, CODEC.encode(EngineMessage(engine.epoch, data))))
     world.run(world.timeout_ms)
+    for node in world.correct:
+        node.key_us = 100_000
     world.set_busy(is_busy=True)
-    world.expect_blocks(1, within_ms=20_000)
+    return world
+
+
+@pytest.mark.full
+def test_a_primary_cannot_leave_a_window_of_votes_to_the_later_views():
+    after_a_hostile_primary(range(24, 49)).expect_blocks(1, within_ms=4_000)
+
+
+@pytest.mark.full
+def test_a_new_view_needs_no_votes_for_old_decisions():
+    after_a_hostile_primary(range(1, 32)).expect_blocks(1, within_ms=4_000)
 
 
 def test_only_the_newest_signatures_are_kept():
@@ -146,7 +155,7 @@ def test_only_the_newest_signatures_are_kept():
 def test_a_swap_request_is_signed_although_blocks_come_faster_than_signatures():
     world = running("pbft", (1, 9, 9, 9), term_ms=60_000)
     node = world.nodes[0] if world.nodes[0].machine.ordering.leader != world.nodes[0].key else world.nodes[1]
-    node.key_us = 300_000
+    node.key_us = 40_000
     node.configure(short_choice(world.find_engine("raft")))
     world.expect("the request", lambda: node.key in node.machine.swaps.requests, within_ms=3_000)
 

@@ -14,7 +14,7 @@ import msgspec
 
 from bftkit.core.bounds import unbounded_fields
 from bftkit.core.checkpoint import CHECKPOINT_KIND, Checkpoint
-from bftkit.core.ids import MemberIndex
+from bftkit.core.ids import LARGEST_NUMBER, MemberIndex
 from bftkit.core.inputs import EngineInput
 from bftkit.core.leader_schedule import LeaderSchedule
 from bftkit.core.log import Commit, CommitProof
@@ -141,6 +141,8 @@ class EngineContext(msgspec.Struct, frozen=True):
     """Number of log positions between consecutive checkpoints (K in PBFT §4.3)."""
     domain: bytes = b""
     """Domain separator for all signatures in this epoch (see `statement_bytes`)."""
+    depth: int = LARGEST_NUMBER
+    """The most blocks that a correct leader has open at a time. An engine need not work on more positions at once."""
 
     @property
     def members(self) -> int:

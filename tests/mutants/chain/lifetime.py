@@ -13,7 +13,7 @@ MUTANTS = mutants_of("lifetime", "bftkit.chain", {
         ("a key that has failed gets a pause", "Signing.due_at", "self._failure is not None", "False",
          keys.test_a_key_that_has_failed_is_not_asked_again_at_once),
         ("a repeated message needs no second signature", "Signing.on_signed", "self._signatures |=",
-         "self._signatures =", keys.test_repeated_votes_do_not_keep_a_slow_key_from_the_oldest_one),
+         "self._signatures =", keys.test_only_the_newest_signatures_are_kept),
     ],
     "protocol.swap": [
         ("a swap request keeps its height while it waits for the key", "SwapRequests.advance",

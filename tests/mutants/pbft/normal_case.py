@@ -13,6 +13,7 @@ from bftkit_pbft.messages import (
     PrePrepare,
 )
 from bftkit_pbft.state import RETRANSMIT
+from tests.chain import test_key_failures
 from tests.mutants.runner import (
     ConformanceHunt,
     GroupTest,
@@ -206,6 +207,20 @@ MUTANTS = (
         "bftkit_pbft.normal_case:may_vote",
         rewriting("state.high", "state.window_end"),
         (Schedules("pbft", msgspec.structs.replace(ROUGH, interval=2)), Schedules("pbft", CRASHES)),
+    ),
+    Mutant(
+        "pbft: votes far ahead of the decisions",
+        "A primary leaves a window of prepared positions to the later views.",
+        "bftkit_pbft.normal_case:may_vote",
+        rewriting(" <= state.reach", ""),
+        fails(test_key_failures.test_a_primary_cannot_leave_a_window_of_votes_to_the_later_views),
+    ),
+    Mutant(
+        "pbft: votes far behind the decisions",
+        "Each new view signs votes for all decisions since the checkpoint.",
+        "bftkit_pbft.normal_case:may_vote",
+        rewriting("-state.reach < ", ""),
+        fails(test_key_failures.test_a_new_view_needs_no_votes_for_old_decisions),
     ),
     Mutant(
         "pbft: commits beyond the window",

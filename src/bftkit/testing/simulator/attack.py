@@ -58,7 +58,7 @@ class _Epoch:
         handoff = machine.state.handoff
         self.number = machine.state.epoch
         self._spec = machine.context.find_engine(handoff.engine.name)
-        self._context = set_up(self._spec, handoff, 0)
+        self._context = set_up(self._spec, handoff, 0, machine.context.genesis.depth)
         self._kinds = Values(self._spec, {}, self._context.options)
         self._values: set[bytes] = set()
         """The digests that votes name."""

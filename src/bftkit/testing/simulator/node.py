@@ -78,7 +78,7 @@ class ChainNode:
     key_fails: Callable[[], bool] | None = None
     """Returns whether a request to the key fails. With this or the next two, the key is outside the process."""
     key_us: int | None = None
-    """How long the key takes to answer, in place of up to 5 ms."""
+    """How long the key takes for each signature, in place of up to 5 ms for a request."""
     signer: Callable[[bytes, tuple[bytes, ...]], events.Signed] | None = None
     """Answers in place of the key, given the genesis hash and the request. Set it before the node starts."""
     crash_at_output: int = -1
@@ -386,7 +386,8 @@ class ChainNode:
         elif isinstance(output, events.Work):
             self._later(self._delay_us("work", (100, 5_000)), self._work, output)
         elif isinstance(output, events.Sign):
-            self._later(self.key_us or self._delay_us("sign", (100, 5_000)), self._sign, output)
+            delay_us = (self.key_us or 0) * max(1, len(output.statements)) or self._delay_us("sign", (100, 5_000))
+            self._later(delay_us, self._sign, output)
         elif isinstance(output, events.Outcome):
             self.outcomes[output.hash] = output
         elif isinstance(output, events.Report):

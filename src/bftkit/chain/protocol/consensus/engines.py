@@ -34,7 +34,7 @@ def without_defaults(spec: EngineSpec, choice: EngineChoice) -> EngineChoice:
 
 
 def set_up(
-    spec: EngineSpec, handoff: Handoff, own: int, checkpoint_interval: int = CHECKPOINT_INTERVAL
+    spec: EngineSpec, handoff: Handoff, own: int, depth: int, checkpoint_interval: int = CHECKPOINT_INTERVAL
 ) -> EngineContext:
     """Return what an engine needs to run the epoch after a handoff, as the validator with index `own`.
 
@@ -47,14 +47,14 @@ def set_up(
     if validators.majority and spec.fault_model is not FaultModel.CRASH:
         raise EngineError(f"{handoff.engine} is not a crash-tolerant engine, so it must not be in majority_engines")
     domain = handoff.domain(spec.version)
-    return EngineContext(own, validators.quorum, options, handoff.leaders(), checkpoint_interval, domain)
+    return EngineContext(own, validators.quorum, options, handoff.leaders(), checkpoint_interval, domain, depth)
 
 
 def check_usable(spec: EngineSpec, choice: EngineChoice, validators: ValidatorSet, genesis: Genesis) -> None:
     """Raise EngineError unless an engine can start an epoch of a chain with these options and validators."""
     validators = ValidatorSet(validators.stakes, choice.name in genesis.majority_engines)
     handoff = replace(ChainState.at(genesis).handoff, validators=validators, engine=choice, first_leader=0)
-    context = set_up(spec, handoff, 0)
+    context = set_up(spec, handoff, 0, genesis.depth)
     try:
         spec.build(context, INITIAL_CHECKPOINT, ())
     except Exception as error:

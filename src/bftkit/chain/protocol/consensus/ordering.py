@@ -100,7 +100,8 @@ class Ordering:
                 f"the chain runs version {other} of {spec.name}, but version {spec.version} is installed; "
                 "reinstall the old one, and swap to another engine before you upgrade this one"
             )
-        self._setup = set_up(spec, handoff, self._indices[context.key], context.checkpoint_interval)
+        own = self._indices[context.key]
+        self._setup = set_up(spec, handoff, own, context.genesis.depth, context.checkpoint_interval)
         self.version: str = spec.version
         self._has_collector = context.is_large(handoff.validators)
         self.domain: bytes = self._setup.domain
