@@ -143,6 +143,19 @@ def test_a_new_view_needs_no_votes_for_old_decisions():
     after_a_hostile_primary(range(1, 32)).expect_blocks(1, within_ms=4_000)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
+def test_old_votes_do_not_delay_a_slow_key_once_the_quorum_needs_it(engine):
+    """A validator lets the chain outrun a slow key, and then falls silent."""
+    world = running(engine, term_ms=600_000)
+    slow, silent, _ = (node for node in world.nodes if node.key != node.machine.ordering.leader)
+    slow.key_us = 100_000
+    world.expect("a backlog", lambda: len(slow.machine.ordering._unsent) > 100)
+    silent.is_retired = True
+    silent.crash()
+    world.expect_blocks(2, within_ms=5_000)
+
+
 def test_only_the_newest_signatures_are_kept():
     signing, statements = Signing(1_000, is_guarded=False), [b"%d" % number for number in range(MAX_KEPT + 1)]
     for data in statements:

@@ -12,6 +12,8 @@ MUTANTS = mutants_of("lifetime", "bftkit.chain", {
     "protocol.consensus.signing": [
         ("a key that has failed gets a pause", "Signing.due_at", "self._failure is not None", "False",
          keys.test_a_key_that_has_failed_is_not_asked_again_at_once),
+        ("old messages do not fill a request", "Signing.postpone_backlog", "max(1, self._recent)", "MAX_BATCH",
+         keys.test_old_votes_do_not_delay_a_slow_key_once_the_quorum_needs_it, "hotstuff"),
         ("a repeated message needs no second signature", "Signing.on_signed", "self._signatures |=",
          "self._signatures =", keys.test_only_the_newest_signatures_are_kept),
     ],

@@ -250,6 +250,8 @@ class Ordering:
 
     def _resume_signing(self) -> None:
         self._unsent = deque([output for output in self._unsent if not self._send(output)], MAX_UNSENT)
+        if self._context.signing is not None:
+            self._context.signing.postpone_backlog()
         if not self._inbox:
             self._maintain_checkpoint()
 

@@ -43,6 +43,8 @@ class Signing:
         """The newest signatures by the signed bytes, oldest first."""
         self._wanted: deque[bytes] = deque(maxlen=MAX_BATCH)
         """The newest bytes for which a part has asked since the last answer."""
+        self._recent = 0
+        """The number of new bytes for which the parts have asked while the last request was in flight."""
         self._questions: dict[bytes, bytes] = {}
         """The nonce of each node's last barrier that has arrived since the last request."""
         self._is_urgent = False
@@ -58,6 +60,14 @@ class Signing:
         if (signature := self._signatures.get(data)) is None and data not in self._wanted:
             self._wanted.append(data)
         return signature
+
+    def postpone_backlog(self) -> None:
+        """Keep only as many of the newest wanted bytes as have arrived during the last request, and at least one.
+
+        The key answers a request as a whole. If old messages filled each one, every new vote would wait for them.
+        """
+        while len(self._wanted) > max(1, self._recent):
+            self._wanted.popleft()
 
     def add_question(self, peer: bytes, nonce: bytes, *, has_power: bool) -> None:
         """Keep a barrier's question until the signer has answered a request that was sent after it."""
@@ -88,6 +98,7 @@ class Signing:
         while len(self._signatures) > MAX_KEPT:
             del self._signatures[next(iter(self._signatures))]
         self._flight, self._failure = None, (now, answer.problem) if answer.problem else None
+        self._recent = sum(data not in statements for data in self._wanted)
         self._wanted.clear()
         return questions
 
