@@ -101,6 +101,27 @@ async def test_the_work_for_a_peers_message_is_charged_to_its_budget(index, mess
             assert max(charges) > 0.02
 
 
+@pytest.mark.parametrize("index", [None, 7], ids=["stranger", "listed"])
+async def test_queued_requests_are_not_read_from_the_disk_while_their_peer_has_no_credit(index):
+    def expensive(request):
+        served.append(request)
+        return b"reply", 1e6
+
+    served, who = [], identity(index, network=GENESIS.hash)
+    with ExitStack() as stack:
+        stack.enter_context(pytest.MonkeyPatch.context()).setattr("bftkit.chain.network.budget.MAX_DEBT_S", 1e9)
+        async with node(0, public=True, allowed_peers=[PUBLIC[7]]) as validator:
+            await join(stack, validator, who)
+            await until(validator._tls.peers)
+            outboxes, key = validator._outboxes, who.record.key
+            outboxes._read = expensive
+            for first in range(1, 9):
+                outboxes.serve(events.Serve(key, FetchBlocks(first), is_validator=False))
+            await until(lambda: key not in outboxes._outboxes or len(outboxes._outboxes[key].requests) < 8)
+            await anyio.to_thread.run_sync(int, limiter=outboxes._readers[False])
+            assert served == [FetchBlocks(1)]
+
+
 @pytest.mark.parametrize("kind", ["plain", "coroutine", "many"])
 async def test_a_stranger_pays_for_admit(kind):
     def plain(_):

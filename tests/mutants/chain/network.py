@@ -74,7 +74,10 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          chain.test_a_stranger_pays_for_admit, "plain"),
     ],
     "network.outboxes": [
-        ("a peer pays for its replies", "Outboxes._reply", "serve.peer", "b''", _CHARGED, 7, chain.FetchBlocks(1)),
+        ("a peer pays for its replies", "Outboxes._reply", "charge(serve.peer", "charge(b''",
+         _CHARGED, 7, chain.FetchBlocks(1)),
+        ("a reply waits for its peer's credit", "Outboxes._reply", "self._wait_for_credit is not None", "False",
+         chain.test_queued_requests_are_not_read_from_the_disk_while_their_peer_has_no_credit, 7),
     ],
     "network.tls": [
         ("a port is closed by default", "TlsTransport._on_knock", "not self._is_public", "False",

@@ -3,7 +3,7 @@
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 import anyio
@@ -66,6 +66,7 @@ class Outboxes:
         """Sends without a task, if the transport can."""
         self.charge: Callable[[bytes, float], None] = getattr(transport, "charge", lambda *_: None)
         """Passes the CPU time that a peer has caused, in seconds, to the default transport."""
+        self._wait_for_credit: Callable[[bytes], Awaitable[None]] | None = getattr(transport, "wait_for_credit", None)
         self._store = store
         self._tasks = tasks
         self._report = report
@@ -136,6 +137,8 @@ class Outboxes:
     async def _reply(self, serve: Serve) -> bytes | None:
         if serve.piece is not None:
             return CODEC.encode(serve.piece)
+        if self._wait_for_credit is not None:  # one short read from a socket can contain all requests of a peer
+            await self._wait_for_credit(serve.peer)
         reader = self._readers[None if isinstance(serve.request, FetchSnapshot) else serve.is_validator]
         data, seconds = await anyio.to_thread.run_sync(self._read, serve.request, limiter=reader)
         self.charge(serve.peer, seconds)  # the thread competes with the event loop for the interpreter

@@ -247,6 +247,10 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """Charge the CPU time of work that a peer has caused to its budget."""
         self._budgets.get(peer, self._strangers).spend(seconds)
 
+    async def wait_for_credit(self, peer: bytes) -> None:
+        """Wait until the budget of a peer allows more work for it."""
+        await self._budgets.get(peer, self._strangers).wait()
+
     # --- Lifetime ----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
