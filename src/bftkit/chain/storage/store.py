@@ -465,7 +465,7 @@ class ChainStore:
         blocks: list[FinalBlock] = []
         room, scanned = PIECE_BYTES, 0
         while len(blocks) < MAX_BLOCKS and room > 0 and scanned < SCANNED_BYTES:
-            if (found := self.with_state(height := first + len(blocks))) is None:
+            if (found := self._stored(height := first + len(blocks))) is None:
                 break
             final, scanned = found[0], scanned + len(found[0].block.payload)
             with self._unless_pruned(height):
@@ -479,7 +479,7 @@ class ChainStore:
         for snapshot in self.shelf.snapshots(request.height):
             if snapshot.height == request.height and (data := snapshot.piece(request.digest)):
                 return data
-        found = self.with_state(request.height)
+        found = self._stored(request.height)
         if found and (offset := piece_offset(found[0].block.header, request.digest)) is not None:
             with self._unless_pruned(request.height):
                 if sha256(data := self._files.piece(found[0].block, offset)).digest() != request.digest:
@@ -498,10 +498,14 @@ class ChainStore:
 
     def with_state(self, height: int) -> tuple[FinalBlock, ChainState] | None:
         """Return a block, possibly without its payload, and the state before it, without votes."""
+        found = self._stored(height)
+        return None if found is None else (found[0], _states.decode(found[1]))
+
+    def _stored(self, height: int) -> tuple[FinalBlock, bytes] | None:
+        """Return a block and the encoded state before it. With many validators, decoding that state is slow."""
         if not self.first_block <= height <= self.durable_height or not (blob := self._database.blob(height)):
             return None
-        final, before = _decoded_block(blob, height)
-        return final, _states.decode(before)
+        return _decoded_block(blob, height)
 
     def arguments_of(self, call: Call) -> tuple[Any, ...]:
         """Return the arguments for a call of the application."""
