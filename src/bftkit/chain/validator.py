@@ -139,7 +139,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             sign, the node logs a warning and follows the chain. The default transport connects after one signature.
         application: The node software.
         transport: Your own connections to the other nodes. By default, the validator makes TLS connections itself, from
-            `config.listen` and `config.seeds`.
+            `config.listen` and `config.seeds`, and raises the process's soft limit on open files to 8,192.
         mempool: A pool that admits and gossips transactions, unless the application has its own.
         clock: Returns the Unix time in seconds, from which blocks get their times. A test can move it forward.
 

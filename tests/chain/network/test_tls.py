@@ -457,6 +457,44 @@ async def test_stake_that_moves_through_many_keys_leaves_a_bounded_number_of_soc
             assert all(map(is_open, inbound[6:]))
 
 
+@pytest.mark.parametrize("kind", ["connections", "handshakes", "dials"])
+async def test_light_validators_leave_half_of_a_low_limit_on_open_files_and_give_way_to_a_heavy_one(kind):
+    with ExitStack() as stack:
+        patch, owned = patched(stack), []
+        patch.setattr(tls, "open_file_limits", lambda: (16, 16))
+        patch.setattr(tls, "TICK_S", 3_600)
+        patch.setattr(tls, "HANDSHAKE_TIMEOUT_S", 3_600)
+        patch.setattr(tls, "_owned", lambda each, own=tls._owned: owned.append(each) or own(each))
+        silent = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        light = [identity(address=f"127.0.0.1:{silent.getsockname()[1]}" * (kind == "dials")) for _ in range(12)]
+        async with Node(0) as node:
+            node.set_validators(equal(who.record.key for who in light) | dict.fromkeys(PUBLIC[:2], 100))
+            for who in light:
+                if kind == "dials":
+                    node._learn(who.record)
+                elif kind == "handshakes":
+                    await is_answered(dial(stack, node, who.knock() + CLIENT_HELLO))
+                else:
+                    with suppress(ConnectionError):
+                        (await who.connect(dial(stack, node), Budget(1), "")).stream.write(HANDSHAKE, b"")
+            await until(lambda: len(owned) > 8)
+            (await join(stack, node, identity(1))).write(MESSAGE, b"vote")
+            assert await node.receive() == (PUBLIC[1], b"vote")
+            assert sum(each.fileno() >= 0 for each in owned[1:]) == 8  # the first one is the listener
+
+
+def test_sockets_that_are_still_closing_count_against_the_quota():
+    async def main():
+        with ExitStack() as stack, suppress(OSError):
+            for share in range(100):
+                stack.enter_context(quota.place(anyio.CancelScope(), Budget(share)))
+                counts.append(len(quota.holders))
+
+    quota, counts = budget.SocketQuota(16), []
+    anyio.run(main)
+    assert (max(counts), quota.holders) == (18, {})
+
+
 def test_the_transport_asks_for_more_open_files_than_its_peers_can_occupy():
     with ExitStack() as stack:
         patched(stack).setattr(tls, "raise_open_file_limit", (limits := []).append)

@@ -17,6 +17,7 @@ _CHARGED = chain.test_the_work_for_a_peers_message_is_charged_to_its_budget
 _LIGHT = budget.test_light_validators_share_a_bounded_time_and_a_correct_one_is_still_heard
 _SERIAL = network.test_a_serial_from_a_fast_clock_does_not_outrank_a_later_run
 _MOVING = network.test_stake_that_moves_through_many_keys_leaves_a_bounded_number_of_sockets
+_QUOTA = network.test_light_validators_leave_half_of_a_low_limit_on_open_files_and_give_way_to_a_heavy_one
 _NO_TIME = network.test_a_listed_key_gets_in_while_the_strangers_have_no_time_left
 
 # fmt: off
@@ -46,6 +47,10 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
     ],
     "network.budget": [
         ("handshakes are bounded", "Budget.take_place", "len(rivals) >= self.places", "False", _PLACES),
+        ("all sockets are bounded", "SocketQuota._make_room", "> self._limit:", "< 0:",
+         _QUOTA, "handshakes"),
+        ("a light validator's socket gives way", "SocketQuota._make_room", "holders[each].share", "0",
+         _QUOTA, "dials"),
         ("a stalled handshake loses its place", "Budget.take_place", "perf_counter() <", "0 <",
          network.test_stalled_handshakes_give_way_to_a_new_stranger),
         ("reading is charged", "Budget.__exit__", "self._clock() - self._began.pop()", "0",

@@ -1,5 +1,9 @@
-"""Bound the share of the event loop's time, and the number of handshakes, that one key or all strangers can take."""
+"""Bound the share of the event loop's time, and the number of sockets, that one key or all strangers can take."""
 
+import errno
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import inf
 from time import perf_counter, thread_time
 from typing import Final
@@ -85,3 +89,41 @@ class Budget:
             oldest.cancel()
         self.handshakes[scope := anyio.CancelScope()] = perf_counter(), group
         return scope
+
+
+class SocketQuota:
+    """Bounds the sockets of all dials, handshakes and connections together.
+
+    At the limit, the budget with the smallest share for each of its sockets loses its newest one.
+
+    Args:
+        limit: The number of sockets. An eighth more may be open while those that have lost their places are closing.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self.holders: dict[anyio.CancelScope, Budget] = {}
+        """The budget for which the socket in each scope counts, oldest first."""
+
+    @contextmanager
+    def place(self, scope: anyio.CancelScope, holder: Budget) -> Iterator[None]:
+        """Count a socket during the block. Its scope is cancelled if it loses its place.
+
+        Raises:
+            OSError: There is no place for the socket.
+        """
+        self.holders[scope] = holder
+        try:
+            self._make_room(scope)
+            yield
+        finally:
+            del self.holders[scope]
+
+    def _make_room(self, newest: anyio.CancelScope) -> None:
+        if len(holders := self.holders) > self._limit:
+            live = [each for each in reversed(holders) if each is newest or not each.cancel_called]
+            counts = Counter([holders[each] for each in live])
+            loser = min(live, key=lambda each: holders[each].share / counts[holders[each]])
+            if loser is newest or len(holders) > self._limit + self._limit // 8:
+                raise OSError(errno.EMFILE, "the peers occupy half of the limit on open files; raise that limit")
+            loser.cancel()

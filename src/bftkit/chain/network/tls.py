@@ -24,7 +24,7 @@ from bftkit.chain.event_loop import finish_in_thread
 from bftkit.chain.forks import close_in_children, forget
 from bftkit.chain.key_calls import wait_for_key
 from bftkit.chain.network.address_book import BOOK, RECORD, NodeRecord, read_records
-from bftkit.chain.network.budget import Budget
+from bftkit.chain.network.budget import Budget, SocketQuota
 from bftkit.chain.network.connection import WINDOW_BYTES, Connection, Inbox
 from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK, Identity, Session
 from bftkit.chain.network.listener import KNOCK_BACKLOG, accept_knocks
@@ -65,10 +65,10 @@ Each stage also gets at most an eighth of the process's limit on open files.
 """
 
 OPEN_FILES: Final = 8_192
-"""The soft limit on open files that the transport asks for. Peers can occupy less than half of it.
+"""The soft limit on open files that the transport asks for. Half of it is enough for all peers.
 
-Each current, coming and former validator can hold a connection, a dial and two handshakes. That exceeds the usual limit
-of 1,024, and a node stops if it cannot open a file in its data directory.
+Each current, coming and former validator can hold a connection, a dial and two handshakes. Those sockets get at most
+half of the actual limit, because a node stops if it cannot open a file in its data directory.
 """
 
 TICK_S: Final = 1.0
@@ -113,6 +113,8 @@ def _owned(owned: socket) -> Iterator[None]:
 class TlsTransport(anyio.AsyncContextManagerMixin):
     """A `Transport` over TLS 1.3 that finds the validators through seeds, and runs inside ``async with``.
 
+    It raises the process's soft limit on open files to 8,192, as far as the hard limit allows.
+
     Args:
         key: The node's long-term key. It signs once, in a worker thread. The transport starts without waiting for any
             other key than a `SigningKey`, and connects when that key has signed.
@@ -153,6 +155,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         with suppress(OSError, ValueError):  # a sandbox may forbid it
             raise_open_file_limit(OPEN_FILES)
         self._strangers = Budget(SHARE, min(MAX_STRANGERS, open_file_limits()[0] // 8))
+        self._sockets = SocketQuota(open_file_limits()[0] // 2)
         self._lender = Budget(SHARE)
         self._budgets: dict[_Target, Budget] = {}
         """The budget of each known key, which outlasts its connections."""
@@ -403,13 +406,14 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         return False
 
     async def _accept(self, client: socket, host: str, peer: NodeRecord, budget: Budget, place: CancelScope) -> None:
-        with self._reporting(host, is_needed=False), _owned(client), place:
+        with self._reporting(host, is_needed=False), _owned(client), place, ExitStack() as stack:
             try:
+                stack.enter_context(self._sockets.place(place, budget))
                 with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
                     session = await self._identity.accept(client, budget, peer)
             finally:
                 budget.handshakes.pop(place, None)
-            await self._run(session)
+            await self._run(session, place)
 
     # --- Dialling ----------------------------------------------------------------------------------------------------
 
@@ -437,6 +441,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             self._dials[scope] = target
             try:
                 with self._noting_failure(target, address, is_needed=is_needed):
+                    # Many seeds may be Byzantine, so their dials count for one budget.
+                    stack.enter_context(self._sockets.place(scope, budget if expected else self._lender))
                     host, port = split_address(address)
                     client, dialled = await connect([str(ip_address(host))] if expected else await resolve(host), port)
                     stack.enter_context(_owned(client))
@@ -454,7 +460,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             if session.record.key != self._own:  # all nodes may share their seeds
                 if isinstance(target, str):
                     self._seeds[target] = session.record.key
-                await self._run(session)
+                await self._run(session, scope)
 
     @contextmanager
     def _noting_failure(self, target: _Target, address: str, *, is_needed: bool) -> Iterator[None]:
@@ -495,7 +501,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             elif is_needed:
                 self._report("peer-unreachable", f"cannot connect to {host}: {str(error) or 'timed out'}")
 
-    async def _run(self, session: Session) -> None:
+    async def _run(self, session: Session, scope: CancelScope) -> None:
         """Run a connection to its end, unless the peer has a better one."""
         connection, key = Connection(session, self.inbox, self._on_control), session.record.key
         if (rival := self._connections.get(key)) is not None:
@@ -510,6 +516,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             with session.stream.budget:
                 self._review()
                 self._ask_for_records(connection)
+            self._sockets.holders[scope] = session.stream.budget
             await connection.run()
         finally:
             connection.close()

@@ -35,7 +35,7 @@ class HttpConfig:
     timeout_s: float = 10.0
     """How long a request waits for the chain, in seconds."""
     max_connections: int = 512
-    """Maximum number of connections. The process's limit on open files must be at least 512 higher."""
+    """Maximum number of connections. Keep it below a third of the process's limit on open files, which peers share."""
     max_requests: int = 128
     """Maximum number of one token's unanswered requests and open WebSockets. Callers without a token share one limit.
 
