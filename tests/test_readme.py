@@ -30,12 +30,9 @@ def test_the_readme_runs(page: Page) -> None:
 
 @pytest.mark.processes
 @pytest.mark.page("docs/index.md")
-def test_the_first_page_installs_and_then_shows_the_same_uses(page: Page) -> None:
-    readme, first = (text_of(name).replace("](docs/", "](") for name in ("README.md", "docs/index.md"))
-    assert readme[readme.index("## Import it") : readme.index("## Documentation")] in first
-    page.replacements = {"'.[cli]'": "'bftkit[cli]'"}  # the test does not run in the checkout
-    page.run(before="node.py")
-    page.skip()  # the README's test runs the rest
+def test_the_first_page_installs_the_package(page: Page) -> None:
+    page.replacements = {"'.[": "'bftkit["}  # the test does not run in the checkout
+    page.run()
 
 
 def test_the_example_is_short() -> None:

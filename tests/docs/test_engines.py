@@ -17,6 +17,7 @@ from bftkit.testing.conformance.case import Trial
 from bftkit.testing.conformance.report import PROPERTIES
 from bftkit.testing.failure import condensed
 from tests.docs.pages import ROOT, Page, blocks_of, is_shown, text_of
+from tests.ports import base_port
 from tests.testing.template.simplex import simplex_spec
 
 pytestmark = pytest.mark.processes
@@ -37,6 +38,7 @@ assert found == {(3, 48)}, found
 @pytest.mark.page("docs/start/own-engine.md")
 @pytest.mark.slow
 def test_the_tutorial(page: Page):
+    page.replacements["26650"] = base_port()
     page.run()
 
 

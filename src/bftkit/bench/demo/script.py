@@ -297,4 +297,6 @@ def prepared_demo(engine: str, successor: str, log: Log) -> Iterator[Demo]:
         raise ConfigurationError(missing)
     with tempfile.TemporaryDirectory(prefix="bftkit-demo-") as directory, ExitStack() as stack:
         log(0, f"bftkit demo · {VALIDATORS} validators · engine {engine} · real processes")
+        log(0, "each node is a Validator, and its application here is a replicated class")
+        log(0, "your own node software (--factory) and ABCI (--abci) run on the same host")
         yield Demo(Path(directory), engine, log, stack)
