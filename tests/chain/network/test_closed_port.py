@@ -98,7 +98,7 @@ async def test_the_work_for_a_peers_message_is_charged_to_its_budget(index, mess
             validator._machine._on_status = validator._store.reply = slow
             stream.write(MESSAGE, CODEC.encode(message))
             await until(lambda: seen and not validator._driver._outboxes._outboxes)
-            assert max(charges) > 0.02
+            assert max(charges) > 0.09
 
 
 @pytest.mark.parametrize("index", [None, 7], ids=["stranger", "listed"])
