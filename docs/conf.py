@@ -50,12 +50,10 @@ def _read_page(app: Sphinx, name: str, source: list[str]) -> None:
     source[0] = complete(Path(app.env.doc2path(name)), source[0])
 
 
-def _read_docstring(_: Sphinx, kind: str, __: str, ___: Any, ____: Any, lines: list[str]) -> None:
+def _read_docstring(_: Sphinx, kind: str, name: str, value: Any, __: Any, lines: list[str]) -> None:
     # Napoleon would take the words before a colon in the docstring of an attribute for its type.
     if kind not in {"attribute", "data", "property"}:
-        lines[:] = GoogleDocstring(lines, Config()).lines()
-    elif lines and lines[0].startswith("Alias for field number"):  # what Python says of a field of a NamedTuple
-        lines.clear()
+        lines[:] = GoogleDocstring(lines, Config(), what=kind, name=name, obj=value).lines()
 
 
 def _read_signature(*arguments: Any) -> tuple[str, str] | None:

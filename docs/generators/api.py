@@ -4,14 +4,11 @@ import ast
 import inspect
 import re
 import textwrap
-from enum import Enum
 from importlib import import_module
 from types import UnionType
 from typing import get_args
 
-import msgspec
-
-from docs.generators.source import attribute_docstrings, defined_names, origin
+from docs.generators.source import constant_docstrings, defined_names, described_attributes, origin
 
 _FOREIGN_BASES = "BaseException, Enum, Executor, Mapping, MutableMapping, Struct, dict, int, str, tuple"
 """Classes whose members are not repeated in the documentation of their subclasses."""
@@ -52,7 +49,7 @@ def describe(module: str, *choices: str) -> str:
 def _directive(module: str, name: str) -> str:
     value = getattr(import_module(module), name)
     home, own_name = origin(module, name)
-    text = attribute_docstrings(home).get(own_name)
+    text = constant_docstrings(home).get(own_name)
     if text is not None:
         # Autodoc finds no docstring for a constant that is imported from another module.
         if isinstance(value, UnionType):
@@ -62,8 +59,8 @@ def _directive(module: str, name: str) -> str:
     if not inspect.isclass(value):
         return f".. autofunction:: {name}"
     options = [":members:"]
-    if issubclass(value, msgspec.Struct | Enum | tuple):
-        options.append(":undoc-members:")
+    if described := described_attributes(value):  # Napoleon lists these
+        options.append(f":exclude-members: {', '.join(described)}")
     base = value.__mro__[1].__name__
     if issubclass(value, Exception) or base == "Replicated":
         options.append(":show-inheritance:")

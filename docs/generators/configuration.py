@@ -9,7 +9,7 @@ import msgspec
 
 from bftkit import Genesis, ValidatorConfig, load_engine
 from docs.generators.markdown import definition, escaped
-from docs.generators.source import attribute_docstrings
+from docs.generators.source import described_attributes
 
 FILES: dict[str, Any] = {"genesis.toml": Genesis, "node.toml": ValidatorConfig}
 NOT_LISTED = {"genesis", "data_dir", "file", "_in_file"}
@@ -55,5 +55,5 @@ def _key(owner: type, name: str, default: object, values: str = "") -> str:
         term = f"`{name}` (optional)"
     else:
         term = f"`{name} = {json.dumps(default)}`"
-    text = attribute_docstrings(owner.__module__, owner.__name__)[name]
+    text = described_attributes(owner)[name]
     return definition(term, *map(escaped, [*text.split("\n\n"), values]))

@@ -1,7 +1,8 @@
-"""Parse source files to find the docstrings of constants and fields, and the origins of exported names."""
+"""Find the descriptions of constants and attributes, and the origins of exported names."""
 
 import ast
 import inspect
+import re
 from functools import cache
 from importlib import import_module
 from itertools import pairwise
@@ -15,13 +16,17 @@ def _tree(module: str) -> ast.Module:
     return ast.parse((stub if stub.exists() else path).read_text(encoding="utf-8"))
 
 
-def attribute_docstrings(module: str, owner: str = "") -> dict[str, str]:
-    """Return the docstrings beneath the assignments of a module, or of its class `owner`, by name."""
-    body = _tree(module).body
-    if owner:
-        (body,) = (node.body for node in body if isinstance(node, ast.ClassDef) and node.name == owner)
+def described_attributes(owner: type) -> dict[str, str]:
+    """Return the entries in the section `Attributes` of a class's own docstring, by name."""
+    section = re.search(r"^Attributes:\n((?:(?: .*)?\n)+)", inspect.cleandoc(owner.__doc__ or "") + "\n", re.MULTILINE)
+    entries = re.findall(r"^    (\w+): (.*\n(?:(?:     .*)?\n)*)", section[1] if section else "", re.MULTILINE)
+    return {name: inspect.cleandoc(text) for name, text in entries}
+
+
+def constant_docstrings(module: str) -> dict[str, str]:
+    """Return the docstrings beneath the assignments of a module, by name."""
     found = {}
-    for pair in pairwise(body):
+    for pair in pairwise(_tree(module).body):
         match pair:
             case (
                 ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)),
@@ -33,7 +38,7 @@ def attribute_docstrings(module: str, owner: str = "") -> dict[str, str]:
 
 def defined_names(module: str) -> list[str]:
     """List the public classes and functions of a module, and its constants with a docstring, in their order."""
-    constants = attribute_docstrings(module)
+    constants = constant_docstrings(module)
     names = []
     for node in _tree(module).body:
         match node:

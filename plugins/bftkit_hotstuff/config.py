@@ -13,17 +13,19 @@ MAX_RETRANSMIT_MS = 3_600_000
 class HotStuffOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Options of the HotStuff engine, shared by all members of an epoch.
 
+    Attributes:
+        scheme: The scheme that builds and validates QCs. Engine variants override it in a subclass.
+        rules: Voting and commit rules: Jolteon's two-chain rules (FC'22) or HotStuff's three-chain rules (PODC'19).
+        retransmit_ms: How long a member waits for an answer before it repeats a message. It should exceed a round trip.
+
     Raises:
         ValueError: A value is out of range.
     """
 
     scheme: ClassVar[CertificateScheme] = ED25519
-    """The scheme that builds and validates QCs. Engine variants override it in a subclass."""
 
     rules: Literal["jolteon", "three_chain"] = "jolteon"
-    """Voting and commit rules: Jolteon's two-chain rules (FC'22) or HotStuff's three-chain rules (PODC'19)."""
     retransmit_ms: int = 500
-    """How long a member waits for an answer before it repeats a message. It should exceed a round trip."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.retransmit_ms <= MAX_RETRANSMIT_MS:

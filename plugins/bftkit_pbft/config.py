@@ -9,12 +9,14 @@ MAX_RETRANSMIT_MS = 3_600_000
 class PbftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Options of the PBFT engine, shared by all members of an epoch.
 
+    Attributes:
+        retransmit_ms: How long a replica waits for a reply before it sends a message again.
+
     Raises:
         ValueError: A value is out of range.
     """
 
     retransmit_ms: int = 250
-    """How long a replica waits for a reply before it sends a message again."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.retransmit_ms <= MAX_RETRANSMIT_MS:

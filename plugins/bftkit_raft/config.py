@@ -12,17 +12,19 @@ HEARTBEATS_PER_TIMEOUT = 10
 class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Options of the Raft engine, shared by all members of an epoch.
 
+    Attributes:
+        election_timeout_ms: Election timeout T. A member starts an election after T to 2 T without a message from the
+            leader.
+
+            T must exceed a round trip plus the time between the members' starts of an epoch.
+        heartbeat_ms: Interval between heartbeats; at most a tenth of the election timeout.
+
     Raises:
         ValueError: A value is out of range.
     """
 
     election_timeout_ms: int = 1_000
-    """Election timeout T. A member starts an election after T to 2 T without a message from the leader.
-
-    T must exceed a round trip plus the time between the members' starts of an epoch.
-    """
     heartbeat_ms: int = 100
-    """Interval between heartbeats; at most a tenth of the election timeout."""
 
     def __post_init__(self) -> None:
         ranges = {

@@ -69,12 +69,14 @@ class StorageError(BftkitError):
     Args:
         message: The error message.
         path: The affected file, if any.
+
+    Attributes:
+        path: The affected file, if there is one.
     """
 
     def __init__(self, message: str, path: str = "") -> None:
         super().__init__(message)
         self.path = path
-        """The affected file, if there is one."""
 
 
 class CorruptLog(StorageError):
@@ -115,14 +117,16 @@ class HandshakeRefused(WireError):
     Args:
         reason: The explanation for the operator.
         key: A code for the kind of refusal.
+
+    Attributes:
+        reason: Human-readable reason for the refusal.
+        key: A code for the kind of refusal, or an empty string.
     """
 
     def __init__(self, reason: str, key: str = "") -> None:
         super().__init__(f"{reason} ({key})" if key else reason)
         self.reason = reason
-        """Human-readable reason for the refusal."""
         self.key = key
-        """A code for the kind of refusal, or an empty string."""
 
 
 class ApplicationError(BftkitError):
@@ -166,12 +170,14 @@ class NotReady(ClientError):
     Args:
         message: The error message.
         is_final: Whether retrying is pointless.
+
+    Attributes:
+        is_final: Whether retrying is pointless, because the node has stopped or failed.
     """
 
     def __init__(self, message: str = "", *, is_final: bool = False) -> None:
         super().__init__(message)
         self.is_final: bool = is_final
-        """Whether retrying is pointless, because the node has stopped or failed."""
 
 
 class NoQuorum(NotReady):
@@ -190,15 +196,18 @@ class Rejected(ClientError):
 
     Args:
         reason: The explanation that the caller receives.
+
+    Attributes:
+        code: Identifies the error for programs.
+
+            It is the name of the class, unless the class sets this attribute. The library's own codes are in
+            `ErrorCode`.
+        parameters: The names and numbers in the message of an `ErrorCode`.
+        reason: Human-readable reason for the rejection.
     """
 
     code: str = "Rejected"
-    """Identifies the error for programs.
-
-    It is the name of the class, unless the class sets this attribute. The library's own codes are in `ErrorCode`.
-    """
     parameters: tuple[str, ...] = ()
-    """The names and numbers in the message of an `ErrorCode`."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -213,7 +222,6 @@ class Rejected(ClientError):
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason)
         self.reason = reason
-        """Human-readable reason for the rejection."""
 
 
 class CommandFailed(ClientError):
@@ -224,12 +232,14 @@ class CommandFailed(ClientError):
     Args:
         kind: Name of the exception type.
         reason: A message to use instead of the default.
+
+    Attributes:
+        kind: Name of the exception type.
     """
 
     def __init__(self, kind: str, reason: str = "") -> None:
         super().__init__(reason or f"the state machine raised {kind}; see the node logs for the traceback")
         self.kind = kind
-        """Name of the exception type."""
 
 
 class OutcomeUnknown(ClientError):
@@ -240,12 +250,14 @@ class OutcomeUnknown(ClientError):
     Args:
         message: The error message.
         call: The call.
+
+    Attributes:
+        call: The `Call`, which can be sent again until it expires.
     """
 
     def __init__(self, message: str = "", call: Any = None) -> None:
         super().__init__(message)
         self.call: Any = call
-        """The `Call`, which can be sent again until it expires."""
 
 
 class CallExpired(OutcomeUnknown):

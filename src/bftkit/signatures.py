@@ -38,6 +38,9 @@ class SigningKey:
     Args:
         seed: The 32-byte secret seed.
 
+    Attributes:
+        public_key: The raw 32-byte Ed25519 public key.
+
     Raises:
         ConfigurationError: The seed has the wrong length.
     """
@@ -52,7 +55,6 @@ class SigningKey:
         self._secret = bytes(secret)
         """The seed, followed by the public key."""
         self.public_key: bytes = bytes(public_key)
-        """The raw 32-byte Ed25519 public key."""
 
     def sign(self, message: bytes) -> bytes:
         """Sign a message, which takes about 20 microseconds.

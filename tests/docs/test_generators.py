@@ -16,7 +16,7 @@ from bftkit.cli import main
 from docs.generators import api, command_line, configuration
 from docs.generators.markdown import escaped
 from docs.generators.pages import DOCS, GENERATE, complete
-from docs.generators.source import attribute_docstrings, origin
+from docs.generators.source import constant_docstrings, origin
 
 
 def generated(page: str) -> str:
@@ -39,7 +39,7 @@ def test_every_public_name_is_described_once():
     assert public - set(described) == set(), "add these to a line `<!-- generate api ... -->` in docs/reference"
     assert [name for name, count in described.items() if count > 1] == []
     for module, name in described:
-        assert name in attribute_docstrings(module) or getattr(import_module(module), name).__doc__, name
+        assert name in constant_docstrings(module) or getattr(import_module(module), name).__doc__, name
 
 
 def test_a_choice_of_no_name_is_an_error():

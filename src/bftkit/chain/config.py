@@ -24,58 +24,61 @@ _RANGES = {"leader_timeout_ms": (20, 3_600_000), "clock_drift_ms": (1, 3_600_000
 class ValidatorConfig:
     """The genesis, and what each operator chooses.
 
+    Attributes:
+        genesis: The chain's genesis.
+        data_dir: The directory for votes and blocks, which is created if it is missing. Tests may pass a `Storage`.
+        engine: The engine that this validator wants, or None if it has no preference.
+
+            A new value asks for a hot swap, which happens when more than two thirds of the power ask for the same
+            engine and options. The request ends with the chain's next swap, whatever its cause.
+        engine_options: The options of `engine` that differ from its defaults.
+        leader_timeout_ms: How long a leader may take to get a due block ordered, in milliseconds. Use the same value on
+            all validators.
+
+            It should cover `propose`, `validate` and the transfer of the largest block. The wait grows by this value
+            whenever it has expired, and shrinks again with fast blocks.
+        clock_drift_ms: How far a block's time may be ahead of this node's clock before the node waits, in milliseconds.
+        listen: The "host:port" on which the default transport accepts peers, or None if it only dials.
+        advertise: The "host:port" at which peers reach this node, if that is not `listen`.
+        seeds: The "host:port" of nodes from which the default transport learns of the others. One is enough.
+
+            The node exchanges blocks with whichever node of the chain answers there, even if it would not admit that
+            key.
+        allowed_peers: The public keys that the default transport admits besides the validators, such as those of your
+            full nodes.
+
+            A change takes effect without a restart. In a file, the keys are hexadecimal.
+        public: Whether the default transport admits every key. Set it on a full node, never on a validator.
+        monitor: The "host:port" on which the node serves `/status`, `/events`, `/livez`, `/readyz` and `/metrics` over
+            HTTP.
+
+            The port is read-only and has no authentication, so use a private address, such as "127.0.0.1:26660".
+        workers: The number of processes for signatures and stateless checks. "auto" starts none below four cores.
+        state_sync: How a node gets a snapshot. With None, a new node replays all blocks, and one that prunes uses the
+            defaults.
+        file: The file from which these values were read. A validator follows edits of the engine and of
+            `allowed_peers`.
+
     Raises:
         ConfigurationError: A value is invalid.
     """
 
     genesis: Genesis
-    """The chain's genesis."""
     data_dir: str | os.PathLike[str] | Storage
-    """The directory for votes and blocks, which is created if it is missing. Tests may pass a `Storage`."""
     _: KW_ONLY
     engine: str | None = None
-    """The engine that this validator wants, or None if it has no preference.
-
-    A new value asks for a hot swap, which happens when more than two thirds of the power ask for the same engine and
-    options. The request ends with the chain's next swap, whatever its cause.
-    """
     engine_options: Mapping[str, Any] | None = None
-    """The options of `engine` that differ from its defaults."""
     leader_timeout_ms: int = 1_000
-    """How long a leader may take to get a due block ordered, in milliseconds. Use the same value on all validators.
-
-    It should cover `propose`, `validate` and the transfer of the largest block. The wait grows by this value whenever
-    it has expired, and shrinks again with fast blocks.
-    """
     clock_drift_ms: int = 500
-    """How far a block's time may be ahead of this node's clock before the node waits, in milliseconds."""
     listen: str | None = None
-    """The "host:port" on which the default transport accepts peers, or None if it only dials."""
     advertise: str | None = None
-    """The "host:port" at which peers reach this node, if that is not `listen`."""
     seeds: Sequence[str] = ()
-    """The "host:port" of nodes from which the default transport learns of the others. One is enough.
-
-    The node exchanges blocks with whichever node of the chain answers there, even if it would not admit that key.
-    """
     allowed_peers: Collection[bytes] = ()
-    """The public keys that the default transport admits besides the validators, such as those of your full nodes.
-
-    A change takes effect without a restart. In a file, the keys are hexadecimal.
-    """
     public: bool = False
-    """Whether the default transport admits every key. Set it on a full node, never on a validator."""
     monitor: str | None = None
-    """The "host:port" on which the node serves `/status`, `/events`, `/livez`, `/readyz` and `/metrics` over HTTP.
-
-    The port is read-only and has no authentication, so use a private address, such as "127.0.0.1:26660".
-    """
     workers: int | Literal["auto"] = "auto"
-    """The number of processes for signatures and stateless checks. "auto" starts none below four cores."""
     state_sync: StateSync | None = None
-    """How a node gets a snapshot. With None, a new node replays all blocks, and one that prunes uses the defaults."""
     file: Path | None = field(default=None, compare=False)
-    """The file from which these values were read. A validator follows edits of the engine and of `allowed_peers`."""
     _in_file: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
     """The keys and values that `file` had then. They show what has been edited since."""
 

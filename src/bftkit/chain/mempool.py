@@ -44,13 +44,15 @@ class Receipt:
     Args:
         digest: The transaction's hash.
         size: What it counts towards the queue for the checks.
+
+    Attributes:
+        hash: The SHA-256 digest of the transaction.
     """
 
     __slots__ = ("_changed", "_error", "_height", "_unchecked_bytes", "hash")
 
     def __init__(self, digest: bytes, size: int) -> None:
         self.hash: bytes = digest
-        """The SHA-256 digest of the transaction."""
         self._unchecked_bytes, self._height = size, 0
         self._error: TransactionRejected | NotReady | None = None
         self._changed = Signal()

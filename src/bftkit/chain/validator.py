@@ -128,9 +128,7 @@ class Validator(anyio.AsyncContextManagerMixin):
     If the validator fails, the body of ``async with`` is cancelled and the error is raised from it: `ApplicationError`
     for an exception or an invalid result of the application, `StateDiverged` for another result than the certified
     one, or `StorageError`. A new `Validator` on the same data continues after the application's tip.
-
-    However the block ends, a running `execute`, `commit` or `restore` finishes first. A coroutine gets ten seconds for
-    that, and is then cancelled.
+    On any exit, a running `execute`, `commit` or `restore` finishes first. A coroutine is cancelled after ten seconds.
 
     Args:
         config: The genesis and this node's settings; `read_config` reads them from a file.
@@ -142,6 +140,9 @@ class Validator(anyio.AsyncContextManagerMixin):
             `config.listen` and `config.seeds`, and raises the process's soft limit on open files to 8,192.
         mempool: A pool that admits and gossips transactions, unless the application has its own.
         clock: Returns the Unix time in seconds, from which blocks get their times. A test can move it forward.
+
+    Attributes:
+        traces: The tracer and the spans of recent blocks, after `export_traces`.
 
     Raises:
         ConfigurationError: An argument lacks a method, or the configured engine or its options are invalid.
@@ -166,7 +167,6 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._mempool = mempool
         self._measurements, self._collectors = Measurements(self._reporter.faults), list["Collector"]()
         self.traces: BlockTraces | None = None
-        """The tracer and the spans of recent blocks, after `export_traces`."""
         self._link: MempoolLink | None = None
         self._find_engine: Callable[[str], EngineSpec] = cache(load_engine)
         self._machine: Machine | None = None

@@ -22,7 +22,13 @@ The oldest are evicted first and can be refetched.
 
 @dataclass(frozen=True, slots=True)
 class BlockNode:
-    """A block in the tree."""
+    """A block in the tree.
+
+    Attributes:
+        id: The block's id, which is the digest of its header.
+        header: The block's header.
+        block: The block itself.
+    """
 
     id: bytes
     header: ChainedHeader
@@ -43,13 +49,16 @@ class BlockTree:
     """The blocks above the stable checkpoint, indexed by id.
 
     A tree starts at `GENESIS`, also after a restart. The host's `CaughtUp` then moves it to the end of the log.
+
+    Attributes:
+        tip: The header of the last committed block.
+        nodes: The blocks in the tree, by id.
     """
 
     __slots__ = ("_open", "nodes", "tip")
 
     def __init__(self) -> None:
         self.tip: ChainedHeader = GENESIS
-        """The header of the last committed block."""
         self.nodes: dict[bytes, BlockNode] = {}
         self._open: dict[bytes, BlockNode] = {}
         """The subset of `nodes` above the tip."""

@@ -19,16 +19,19 @@ An engine may use a scheme other than Ed25519, such as BLS12-381.
 
 
 class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Proof that a quorum of members signed one statement."""
+    """Proof that a quorum of members signed one statement.
+
+    Attributes:
+        statement: The statement that the members signed.
+        bitmap: The set of signers, encoded in ceil(n / 8) bytes.
+
+            If member i signed, bit i % 8 of byte i // 8 is set, counting from the least significant bit.
+        signatures: One signature for each set bit, in the order of the members.
+    """
 
     statement: Statement
     bitmap: Bitmap
-    """The set of signers, encoded in ceil(n / 8) bytes.
-
-    If member i signed, bit i % 8 of byte i // 8 is set, counting from the least significant bit.
-    """
     signatures: Annotated[tuple[SchemeSignature, ...], Meta(max_length=MAX_MEMBERS)]
-    """One signature for each set bit, in the order of the members."""
 
     @classmethod
     def of(cls, statement: Statement, signatures: Mapping[MemberIndex, bytes], members: int) -> "QuorumCertificate":

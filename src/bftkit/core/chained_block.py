@@ -36,17 +36,22 @@ class ChainedHeader(WireStruct, frozen=True):
     """The fields that a block's id covers.
 
     Headers are small enough to include in commit proofs.
+
+    Attributes:
+        round: The round in which the block was proposed.
+        height: The block's position in the log: its parent's height plus one.
+        parent: Id of the parent block.
+        parent_round: The round of the parent block.
+        author: The member that proposed the block.
+        content: Digest of the block's payload, as computed by `payload_digest`.
     """
 
     round: Number
     height: Number
-    """The block's position in the log: its parent's height plus one."""
     parent: Digest
-    """Id of the parent block."""
     parent_round: Number
     author: MemberIndex
     content: Digest
-    """Digest of the block's payload, as computed by `payload_digest`."""
 
     @property
     def id(self) -> bytes:
@@ -60,15 +65,21 @@ def _id_of(header: ChainedHeader) -> bytes:
 
 
 class ChainedBlock(WireStruct, frozen=True):
-    """A block that extends a certified parent block."""
+    """A block that extends a certified parent block.
+
+    Attributes:
+        round: The round in which the block was proposed.
+        height: The block's position in the log: its parent's height plus one.
+        author: The member that proposed the block.
+        payload: The host's block, or None in a block that only serves to commit its ancestors.
+        justify: The QC for the parent block.
+    """
 
     round: Positive
     height: Number
     author: MemberIndex
     payload: BlockRef | None
-    """The host's block, or None in a block that only serves to commit its ancestors."""
     justify: QuorumCertificate
-    """The QC for the parent block."""
 
     def header(self) -> ChainedHeader:
         """Build the block's header.

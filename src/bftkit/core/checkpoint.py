@@ -15,15 +15,18 @@ class Checkpoint(WireStruct, frozen=True):
 
     The host creates and certifies checkpoints. An engine reads the position, and may pass a stable checkpoint on as
     proof that the earlier positions are decided, as PBFT does in a view change.
+
+    Attributes:
+        position: The last position that the checkpoint covers.
+        height: Height of the last block that the log has ordered.
+        block_hash: Hash of that block, which covers all blocks before it.
+        certificate: The signatures of a quorum. Of the stable checkpoints, only `INITIAL_CHECKPOINT` has none.
     """
 
     position: Number
     height: Number
-    """Height of the last block that the log has ordered."""
     block_hash: Digest
-    """Hash of that block, which covers all blocks before it."""
     certificate: QuorumCertificate | None = None
-    """The signatures of a quorum. Of the stable checkpoints, only `INITIAL_CHECKPOINT` has none."""
 
     def statement(self) -> Statement:
         """Build the statement for a checkpoint vote.

@@ -29,14 +29,19 @@ WINDOW_CHECKPOINTS = 3
 
 
 class EngineStatus(msgspec.Struct, frozen=True):
-    """What an engine is waiting for, as reported to operators."""
+    """What an engine is waiting for, as reported to operators.
+
+    Attributes:
+        waiting_for: A description of the awaited event, such as "prepares for position 7", or empty if nothing is
+            pending.
+        waiting_on: The members whose messages are missing. Omit checkpoint votes, which the host tracks itself.
+        back_off_ms: How long the engine stays in this view although the host suspects the leader, or 0 if it would
+            leave now.
+    """
 
     waiting_for: str = ""
-    """A description of the awaited event, such as "prepares for position 7", or empty if nothing is pending."""
     waiting_on: tuple[MemberIndex, ...] = ()
-    """The members whose messages are missing. Omit checkpoint votes, which the host tracks itself."""
     back_off_ms: int = 0
-    """How long the engine stays in this view although the host suspects the leader, or 0 if it would leave now."""
 
 
 class ConsensusEngine(Protocol):
@@ -127,22 +132,26 @@ class ConsensusEngine(Protocol):
 
 
 class EngineContext(msgspec.Struct, frozen=True):
-    """The configuration of one engine, fixed for its epoch. Only `own` differs between the members."""
+    """The configuration of one engine, fixed for its epoch. Only `own` differs between the members.
+
+    Attributes:
+        own: Index of this member. The members are the epoch's validators in the order of their public keys.
+        quorum: The members' voting powers, and the thresholds that follow from them.
+        options: Instance of the spec's `options_type`.
+        leaders: The leader of each view. The schedule counts views from 0, even if the protocol counts them from 1.
+        checkpoint_interval: Number of log positions between consecutive checkpoints (K in PBFT §4.3).
+        domain: Domain separator for all signatures in this epoch (see `statement_bytes`).
+        depth: The most blocks that a correct leader has open at a time. An engine need not work on more positions at
+            once.
+    """
 
     own: MemberIndex
-    """Index of this member. The members are the epoch's validators in the order of their public keys."""
     quorum: Quorum
-    """The members' voting powers, and the thresholds that follow from them."""
     options: Any
-    """Instance of the spec's `options_type`."""
     leaders: LeaderSchedule
-    """The leader of each view. The schedule counts views from 0, even if the protocol counts them from 1."""
     checkpoint_interval: int
-    """Number of log positions between consecutive checkpoints (K in PBFT §4.3)."""
     domain: bytes = b""
-    """Domain separator for all signatures in this epoch (see `statement_bytes`)."""
     depth: int = LARGEST_NUMBER
-    """The most blocks that a correct leader has open at a time. An engine need not work on more positions at once."""
 
     @property
     def members(self) -> int:
@@ -174,21 +183,24 @@ class SigningRule(msgspec.Struct, frozen=True):
 
     A statement may be signed again while the guard has it. At each compaction, the guard forgets the guarded statements
     that are more than one view below the minimum view.
+
+    Attributes:
+        guarded: Whether to refuse statements of this kind below the member's minimum view, that is, in an abandoned
+            view.
+        raises_floor: Offset from a signed statement's view to the member's new minimum view.
+
+            If None, signing this kind of statement leaves the minimum view unchanged.
+        per_position: Whether each log position has its own minimum view, as in Tendermint, whose rounds restart at each
+            height.
+
+            With `raises_floor=0`, the rule means "no earlier round at this position". A position's minimum view also
+            binds the guarded kinds without this flag. A statement without a position is subject to the member's minimum
+            view.
     """
 
     guarded: bool = True
-    """Whether to refuse statements of this kind below the member's minimum view, that is, in an abandoned view."""
     raises_floor: int | None = None
-    """Offset from a signed statement's view to the member's new minimum view.
-
-    If None, signing this kind of statement leaves the minimum view unchanged.
-    """
     per_position: bool = False
-    """Whether each log position has its own minimum view, as in Tendermint, whose rounds restart at each height.
-
-    With `raises_floor=0`, the rule means "no earlier round at this position". A position's minimum view also binds the
-    guarded kinds without this flag. A statement without a position is subject to the member's minimum view.
-    """
 
 
 def _no_claims(sender: MemberIndex, message: Any) -> Iterable[MemberSignature]:
@@ -219,59 +231,62 @@ class EngineSpec(msgspec.Struct, frozen=True):
     order. Only messages that pass `check` and have valid signatures reach `ConsensusEngine.step`. The defaults suit a
     crash-tolerant engine that signs nothing.
 
+    Attributes:
+        name: Name of the engine in configurations, equal to the name of its entry point.
+        version: The engine's protocol version, which must be the same on all members of an epoch.
+        fault_model: The faults that the engine tolerates: crashes, or Byzantine members.
+        messages: Union of the engine's message types, which must be tagged, frozen, array-like Structs.
+
+            Every field needs a bounded type: see `bftkit.core.bounds`.
+        records: Union of the types of records in `Persist` outputs and from `ConsensusEngine.compact`.
+        options_type: Struct with a default for each option. Its `__post_init__` may raise ValueError to reject values.
+        build: Create an engine from the latest stable checkpoint and the epoch's records, oldest first.
+
+            A new epoch has no records. After a restart, the engine must recover every vote that it has cast from them.
+            Some may concern positions that the checkpoint covers. Raise ValueError if the engine cannot run with these
+            members.
+        check: Return why a message from this sender is malformed, or None. The host verifies the signatures.
+        claims: Return every signed statement that the host must verify in a message, including nested certificates.
+        signing: The signing rule for each kind of statement that the engine signs.
+        commit_problem: Return why the proof of a peer's commit is malformed, or None. The host verifies the signatures.
+
+            The default accepts only empty proofs, because the members of a crash-tolerant group trust each other.
+        proof_claims: Return the signatures that the host must verify in a commit's proof, by default those of its
+            certificate.
+
+            An engine with another signature scheme returns none, and verifies its certificates in `commit_problem`.
+        is_redundant: Return whether the engine no longer needs a message, such as a vote for a proposal that has a
+            quorum.
+
+            The arguments are the engine that `build` returned, the sender and the message. The host drops a redundant
+            message without the cost of verifying its signatures. The function must be fast, and must not change the
+            engine.
+
+            Return True only if `step` would return no outputs for this message, and would decide and persist exactly
+            the same afterwards. Requests for help are never redundant, nor is a message that contradicts an earlier
+            message from its sender. False is always safe.
+        protocol: Return the published name of the protocol that runs with these options. Reports use `name` if it is
+            empty.
+
     Raises:
         ValueError: A message field is unbounded, an engine that signs lacks `claims`, or a Byzantine fault-tolerant
             engine lacks `claims` or `commit_problem`.
     """
 
     name: str
-    """Name of the engine in configurations, equal to the name of its entry point."""
     version: str
-    """The engine's protocol version, which must be the same on all members of an epoch."""
     fault_model: FaultModel
     messages: Any
-    """Union of the engine's message types, which must be tagged, frozen, array-like Structs.
-
-    Every field needs a bounded type: see `bftkit.core.bounds`.
-    """
     records: Any
-    """Union of the types of records in `Persist` outputs and from `ConsensusEngine.compact`."""
     options_type: type[msgspec.Struct]
-    """Struct with a default for each option. Its `__post_init__` may raise ValueError to reject values."""
     build: Callable[[EngineContext, Checkpoint, Sequence[Any]], ConsensusEngine]
-    """Create an engine from the latest stable checkpoint and the epoch's records, oldest first.
-
-    A new epoch has no records. After a restart, the engine must recover every vote that it has cast from them. Some
-    may concern positions that the checkpoint covers. Raise ValueError if the engine cannot run with these members.
-    """
     check: Callable[[EngineContext, MemberIndex, Any], str | None]
-    """Return why a message from this sender is malformed, or None. The host verifies the signatures."""
     claims: Callable[[MemberIndex, Any], Iterable[MemberSignature]] = _no_claims
-    """Return every signed statement that the host must verify in a message, including nested certificates."""
     signing: Mapping[str, SigningRule] = {}
-    """The signing rule for each kind of statement that the engine signs."""
     commit_problem: Callable[[EngineContext, Commit], str | None] = _empty_proof_problem
-    """Return why the proof of a peer's commit is malformed, or None. The host verifies the signatures.
-
-    The default accepts only empty proofs, because the members of a crash-tolerant group trust each other.
-    """
     proof_claims: Callable[[Commit], Iterable[MemberSignature]] = _certificate_claims
-    """Return the signatures that the host must verify in a commit's proof, by default those of its certificate.
-
-    An engine with another signature scheme returns none, and verifies its certificates in `commit_problem`.
-    """
     is_redundant: Callable[[Any, MemberIndex, Any], bool] = _never_redundant
-    """Return whether the engine no longer needs a message, such as a vote for a proposal that has a quorum.
-
-    The arguments are the engine that `build` returned, the sender and the message. The host drops a redundant message
-    without the cost of verifying its signatures. The function must be fast, and must not change the engine.
-
-    Return True only if `step` would return no outputs for this message, and would decide and persist exactly the same
-    afterwards. Requests for help are never redundant, nor is a message that contradicts an earlier message from its
-    sender. False is always safe.
-    """
     protocol: Callable[[Any], str] = _unnamed_protocol
-    """Return the published name of the protocol that runs with these options. Reports use `name` if it is empty."""
 
     def __post_init__(self) -> None:
         if unbounded := unbounded_fields(self.messages):

@@ -18,6 +18,11 @@ class Received(msgspec.Struct, frozen=True, gc=False):
 
     The connection authenticates `sender`. Messages from peers may be lost, repeated or reordered. The engine also
     receives its own messages this way.
+
+    Attributes:
+        now: The host's monotonic clock, in milliseconds.
+        sender: The member that sent the message.
+        message: The decoded message, which has one of the types in `EngineSpec.messages`.
     """
 
     now: int
@@ -30,6 +35,10 @@ class BlockOffered(msgspec.Struct, frozen=True, gc=False):
 
     Each block extends the one that was offered before it. So the engine queues the offers, and proposes each once, in
     this order, as soon as its protocol and its window allow. At most 16 offered blocks are undecided at a time.
+
+    Attributes:
+        now: The host's monotonic clock, in milliseconds.
+        block: The block to propose.
     """
 
     now: int
@@ -41,13 +50,21 @@ class OffersWithdrawn(msgspec.Struct, frozen=True, gc=False):
 
     Once the engine has had an offer, this is the next input after its view or its leader has changed, or after a rival
     of an offered block was decided.
+
+    Attributes:
+        now: The host's monotonic clock, in milliseconds.
     """
 
     now: int
 
 
 class BlockValidated(msgspec.Struct, frozen=True, gc=False):
-    """The engine may vote for this block, wherever it is proposed. This input answers `ValidateBlock`."""
+    """The engine may vote for this block, wherever it is proposed. This input answers `ValidateBlock`.
+
+    Attributes:
+        now: The host's monotonic clock, in milliseconds.
+        block: The block that the host has accepted.
+    """
 
     now: int
     block: BlockRef
@@ -62,13 +79,21 @@ class SuspectLeader(msgspec.Struct, frozen=True, gc=False):
 
     A Byzantine fault-tolerant engine has no timer that judges a leader. It leaves a view only on this input, when
     enough of its peers leave, or after a block (decision 0158).
+
+    Attributes:
+        now: The host's monotonic clock, in milliseconds.
     """
 
     now: int
 
 
 class TimerFired(msgspec.Struct, frozen=True, gc=False):
-    """One of the engine's timers expired without being restarted or cancelled."""
+    """One of the engine's timers expired without being restarted or cancelled.
+
+    Attributes:
+        now: The host's monotonic clock, in milliseconds.
+        timer: The name that the engine gave the timer in `SetTimer`.
+    """
 
     now: int
     timer: str
@@ -79,12 +104,16 @@ class CaughtUp(msgspec.Struct, frozen=True, gc=False):
 
     The host compares its log with those of its peers several times a second, so an engine that has fallen behind only
     needs to wait. The engine may have committed the position in the meantime.
+
+    Attributes:
+        now: The host's monotonic clock, in milliseconds.
+        position: The last position of the host's log.
+        proof: The proof of the decision at `position`.
     """
 
     now: int
     position: int
     proof: CommitProof
-    """The proof of the decision at `position`."""
 
 
 # PBFT §4.3: a member that lacks messages below a stable checkpoint fetches the state, so the others need not keep
@@ -93,6 +122,10 @@ class CheckpointStable(msgspec.Struct, frozen=True, gc=False):
     """A quorum has certified the log up to a position. The engine discards what it keeps for the positions up to there.
 
     The engine has committed the position, or has received `CaughtUp` for it. Each checkpoint is later than the last.
+
+    Attributes:
+        now: The host's monotonic clock, in milliseconds.
+        checkpoint: The checkpoint, with its certificate.
     """
 
     now: int

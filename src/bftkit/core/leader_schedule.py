@@ -41,14 +41,17 @@ class PowerRotation(msgspec.Struct, frozen=True):
     circle by the golden ratio of its length, and the member at that point leads. Such points are evenly spread in every
     run of views (Knuth, TAOCP volume 3, §6.4). A member with less than a third of the power never leads twice in a row,
     because the step is longer than its arc.
+
+    Attributes:
+        order: The members by descending power. The lightest are neighbours, so that together they are as harmless as
+            one.
+        ends: The end of each arc, which is the total power up to and including its member.
+        offset: The number of steps before view 0.
     """
 
     order: tuple[MemberIndex, ...]
-    """The members by descending power. The lightest are neighbours, so that together they are as harmless as one."""
     ends: tuple[int, ...]
-    """The end of each arc, which is the total power up to and including its member."""
     offset: int = 0
-    """The number of steps before view 0."""
 
     @classmethod
     def of(cls, powers: Sequence[int], offset: int = 0) -> "PowerRotation":
@@ -78,7 +81,12 @@ class PowerRotation(msgspec.Struct, frozen=True):
 
 
 class FirstLeaders(msgspec.Struct, frozen=True):
-    """A schedule that lists the leaders of the first views, and follows another schedule afterwards."""
+    """A schedule that lists the leaders of the first views, and follows another schedule afterwards.
+
+    Attributes:
+        first: The leaders of the first views, in order.
+        later: The schedule for the views after those.
+    """
 
     first: tuple[MemberIndex, ...]
     later: LeaderSchedule

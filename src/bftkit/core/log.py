@@ -13,6 +13,11 @@ class BlockRef(WireStruct, frozen=True):
 
     To an engine, a reference is an opaque value. Compare and hash it as a whole. Every value is well-formed, because
     the block's hash follows from the three fields.
+
+    Attributes:
+        height: The block's height in the chain.
+        parent_hash: The hash of the previous block.
+        header_hash: The hash of the other fields of the block's header.
     """
 
     height: Number
@@ -24,22 +29,28 @@ class CommitProof(WireStruct, frozen=True):
     """Proof that a position is decided, for members that did not receive the votes.
 
     A crash-tolerant engine has no certificate, because its members trust each other.
+
+    Attributes:
+        certificate: Signatures of the members whose votes decided the position.
+        links: Data that connects the statement of the certificate to the block, in the engine's own encoding.
     """
 
     certificate: QuorumCertificate | None = None
-    """Signatures of the members whose votes decided the position."""
     links: Payload = b""
-    """Data that connects the statement of the certificate to the block, in the engine's own encoding."""
 
 
 class Commit(WireStruct, frozen=True):
     """A decided position. As an output, it appends the position to the log.
 
     An engine commits positions in order and without gaps, and as soon as it can, because every member waits for them.
+
+    Attributes:
+        position: The position in the log, counted from 1.
+        block: The decided block, which a quorum has validated, or None for an empty position.
+        proof: The proof of the decision, with which the host lets other members catch up.
     """
 
     position: Positive
     # PBFT §4.4: a new primary fills gaps between the proposals of earlier views with null requests.
     block: BlockRef | None
-    """The decided block, which a quorum has validated, or None for an empty position."""
     proof: CommitProof

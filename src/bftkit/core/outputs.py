@@ -27,14 +27,23 @@ __all__ = [
 
 
 class Send(msgspec.Struct, frozen=True, gc=False):
-    """Send a message to one member. A message to this member itself comes back as `Received`."""
+    """Send a message to one member. A message to this member itself comes back as `Received`.
+
+    Attributes:
+        to: The member that receives the message.
+        message: The message, which has one of the types in `EngineSpec.messages`.
+    """
 
     to: MemberIndex
     message: Any
 
 
 class Broadcast(msgspec.Struct, frozen=True, gc=False):
-    """Send a message to every member, including the sender itself."""
+    """Send a message to every member, including the sender itself.
+
+    Attributes:
+        message: The message, which has one of the types in `EngineSpec.messages`.
+    """
 
     message: Any
 
@@ -46,6 +55,9 @@ class Persist(msgspec.Struct, frozen=True, gc=False):
 
     After a restart, `EngineSpec.build` receives the records of the epoch in this order. A record is durable only
     together with the positions that earlier steps have committed or caught up. The commits of its own step may be lost.
+
+    Attributes:
+        record: The record, which has one of the types in `EngineSpec.records`.
     """
 
     record: Any
@@ -61,27 +73,38 @@ class ValidateBlock(msgspec.Struct, frozen=True, gc=False):
     A block needs no validation if it was offered to this engine, or if a quorum has voted for it. An application may
     refuse a block permanently, unless more than a third of the power vouches for it. So an engine must be able to
     abandon a block that fewer correct members have validated.
+
+    Attributes:
+        position: The position for which the block is proposed.
+        block: The proposed block.
     """
 
     position: int
-    """The position for which the block is proposed."""
     block: BlockRef
 
 
 class SetTimer(msgspec.Struct, frozen=True, gc=False):
-    """Start a timer, or restart it if it is already running."""
+    """Start a timer, or restart it if it is already running.
+
+    Attributes:
+        timer: Name of the timer, chosen by the engine and passed back in `TimerFired`.
+        delay_ms: The time until the timer expires, in milliseconds.
+        jitter_ms: Upper bound of a random delay that the host adds, so that members do not time out together.
+    """
 
     timer: str
-    """Name of the timer, chosen by the engine and passed back in `TimerFired`."""
     delay_ms: int
     # Raft §5.2: with random election timeouts, usually one member becomes a candidate before the others, so votes are
     # rarely split.
     jitter_ms: int = 0
-    """Upper bound of a random delay that the host adds, so that members do not time out together."""
 
 
 class CancelTimer(msgspec.Struct, frozen=True, gc=False):
-    """Cancel a timer if it is running."""
+    """Cancel a timer if it is running.
+
+    Attributes:
+        timer: The name that the engine gave the timer in `SetTimer`.
+    """
 
     timer: str
 
@@ -90,15 +113,22 @@ class Reject(msgspec.Struct, frozen=True, gc=False):
     """Report that a member sent a message that no correct member would send.
 
     The host counts the violation and reports it to the operator.
+
+    Attributes:
+        sender: The member that sent the message.
+        reason: A description of the violation, for the operator.
     """
 
     sender: MemberIndex
     reason: str
-    """A description of the violation, for the operator."""
 
 
 class ReportEquivocation(msgspec.Struct, frozen=True, gc=False):
-    """Report proof that a member signed two conflicting statements for the same slot."""
+    """Report proof that a member signed two conflicting statements for the same slot.
+
+    Attributes:
+        evidence: The two statements, with their signatures.
+    """
 
     evidence: EquivocationProof
 

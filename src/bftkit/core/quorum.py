@@ -20,12 +20,15 @@ _Ordered = TypeVar("_Ordered", int, tuple[Any, ...])
 
 
 class FaultModel(StrEnum):
-    """The assumption about how faulty members may behave."""
+    """The assumption about how faulty members may behave.
+
+    Attributes:
+        CRASH: Faulty members stop, and may restart with their durable state intact.
+        BYZANTINE: Faulty members behave arbitrarily, but cannot forge other members' signatures.
+    """
 
     CRASH = "crash"
-    """Faulty members stop, and may restart with their durable state intact."""
     BYZANTINE = "byzantine"
-    """Faulty members behave arbitrarily, but cannot forge other members' signatures."""
 
 
 class Quorum(msgspec.Struct, frozen=True):
@@ -34,25 +37,27 @@ class Quorum(msgspec.Struct, frozen=True):
     An engine asks about sets of members, with `is_quorum`, `includes_correct`, `reached_by_quorum` and
     `reached_by_correct`. The thresholds are amounts of power, so comparing one with a number of votes is wrong unless
     every power is 1.
+
+    Attributes:
+        members: The number of members, n.
+        faults: The total power that faulty members may hold, f.
+        quorum: The power that a decision requires, q.
+
+            Any two sets with this power share a correct member.
+        weak: The power from which a set of members includes a correct member.
+        powers: The voting power of each member, by index.
+        max_faulty: The largest number of members that may be faulty together.
+        max_signers: The number of members that form a quorum whatever their powers, so that no certificate needs more
+            signatures.
     """
 
     members: int
-    """The number of members, n."""
     faults: int
-    """The total power that faulty members may hold, f."""
     quorum: int
-    """The power that a decision requires, q.
-
-    Any two sets with this power share a correct member.
-    """
     weak: int
-    """The power from which a set of members includes a correct member."""
     powers: tuple[int, ...]
-    """The voting power of each member, by index."""
     max_faulty: int
-    """The largest number of members that may be faulty together."""
     max_signers: int
-    """The number of members that form a quorum whatever their powers, so that no certificate needs more signatures."""
 
     @classmethod
     def of(cls, fault_model: FaultModel, members: int | Sequence[int]) -> "Quorum":

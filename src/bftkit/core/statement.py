@@ -50,19 +50,20 @@ class Statement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
     Kind, view and position form the *slot*. A correct member signs at most one statement per slot, so two different
     signed statements for the same slot prove equivocation.
+
+    Attributes:
+        kind: The type of vote, such as "prepare" or "checkpoint".
+
+            An engine cannot declare the kind "checkpoint", which the host signs.
+        view: The term, view or round, or 0 if this kind of statement has none.
+        position: The log position, or 0 if this kind of statement has none.
+        content: The 32-byte digest of the value that the member votes for.
     """
 
     kind: Name
-    """The type of vote, such as "prepare" or "checkpoint".
-
-    An engine cannot declare the kind "checkpoint", which the host signs.
-    """
     view: Number
-    """The term, view or round, or 0 if this kind of statement has none."""
     position: Number
-    """The log position, or 0 if this kind of statement has none."""
     content: Digest
-    """The 32-byte digest of the value that the member votes for."""
 
     @property
     def slot(self) -> tuple[str, int, int]:
@@ -109,7 +110,13 @@ class SignedMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 
 class MemberSignature(NamedTuple):
-    """A signed statement in a message, before its signature is verified."""
+    """A signed statement in a message, before its signature is verified.
+
+    Attributes:
+        signer: The member that is claimed to have signed.
+        statement: The statement that was signed.
+        signature: The signature to verify.
+    """
 
     signer: MemberIndex
     statement: Statement

@@ -13,7 +13,15 @@ from bftkit.core.statement import MemberSignature, Statement
 
 
 class EquivocationProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Proof of equivocation, consisting of two statements that one member signed for the same slot."""
+    """Proof of equivocation, consisting of two statements that one member signed for the same slot.
+
+    Attributes:
+        signer: The member that signed both statements.
+        first: One of the statements.
+        first_signature: The member's signature of `first`.
+        second: The statement that conflicts with `first`.
+        second_signature: The member's signature of `second`.
+    """
 
     signer: MemberIndex
     first: Statement
@@ -169,6 +177,9 @@ class CertificateCollector:
     Args:
         quorum: The group's voting powers.
         make_tally: Creates the tally for one kind and view.
+
+    Attributes:
+        tallies: The votes so far, by kind and view.
     """
 
     __slots__ = ("_accused", "_make_tally", "_quorum", "tallies")
@@ -179,7 +190,6 @@ class CertificateCollector:
         self._accused: dict[MemberIndex, int] = {}
         """The latest view for which each member has been reported."""
         self.tallies: dict[tuple[str, int], VoteTally] = {}
-        """The votes so far, by kind and view."""
 
     def add(self, signer: MemberIndex, vote: Any) -> QuorumCertificate | EquivocationProof | None:
         """Count a vote.

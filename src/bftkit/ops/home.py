@@ -29,25 +29,27 @@ class Home:
 
     Args:
         path: The directory, which need not exist yet.
+
+    Attributes:
+        path: The directory, as an absolute path.
+        config_file: The keys of `ValidatorConfig`, and the table `[application]`.
+        key_file: The key with which the node votes.
+        call_key_file: The key that signs the node's calls, if the application is a class.
+        public_file: The node's name, address and public keys, for the other organizations.
+        audit_dir: The audit log.
+        run_dir: The files that matter only while the node runs.
+        log_file: The output of a node that `bftkit up` has started.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path: Path = Path(os.path.abspath(path))  # noqa: PTH100 - unlike `resolve`, it keeps symbolic links
-        """The directory, as an absolute path."""
         self.config_file: Path = self.path / "node.toml"
-        """The keys of `ValidatorConfig`, and the table `[application]`."""
         self.key_file: Path = self.path / "node.key"
-        """The key with which the node votes."""
         self.call_key_file: Path = self.path / "call.key"
-        """The key that signs the node's calls, if the application is a class."""
         self.public_file: Path = self.path / "public.toml"
-        """The node's name, address and public keys, for the other organizations."""
         self.audit_dir: Path = self.path / "audit"
-        """The audit log."""
         self.run_dir: Path = self.path / "run"
-        """The files that matter only while the node runs."""
         self.log_file: Path = self.path / "node.log"
-        """The output of a node that `bftkit up` has started."""
         self._pid_file = self.run_dir / "pid"
 
     def __repr__(self) -> str:

@@ -13,10 +13,13 @@ from bftkit.ops.identity import Identity
 
 
 class Kind(ABC):
-    """Creates, checks and starts the homes of one kind of application. Only `open` has no default."""
+    """Creates, checks and starts the homes of one kind of application. Only `open` has no default.
+
+    Attributes:
+        shared_settings: The keys of `[application]` that must be the same at all nodes of a chain.
+    """
 
     shared_settings: tuple[str, ...] = ()
-    """The keys of `[application]` that must be the same at all nodes of a chain."""
 
     @abstractmethod
     def open(self, home: Home) -> AbstractAsyncContextManager[Validator]:

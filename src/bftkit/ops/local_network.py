@@ -36,12 +36,14 @@ class LocalNetwork:
     Args:
         homes: The nodes, as from `homes_at`.
         detach: Whether the nodes outlive this process. Otherwise they stop when it ends, even if it is killed.
+
+    Attributes:
+        homes: The nodes.
     """
 
     def __init__(self, homes: Iterable[Home], *, detach: bool = False) -> None:
         require_posix("a local network")
         self.homes: list[Home] = list(homes)
-        """The nodes."""
         self._detach = detach
         self._children: dict[str, subprocess.Popen[bytes]] = {}
         self._offsets: dict[str, int] = {}

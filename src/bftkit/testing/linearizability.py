@@ -24,17 +24,22 @@ class Operation(msgspec.Struct, frozen=True, gc=False):
     """A client call and its outcome.
 
     All timestamps must come from the same clock, in any unit.
+
+    Attributes:
+        client: The number of the client that made the call.
+        called: Start time of the call.
+        returned: Completion time of the call, or None if its outcome is unknown.
+        input: The request, as `Model.step` receives it.
+        output: The reply, or None if the outcome is unknown.
+        key: The object that the operation accesses.
     """
 
     client: int
     called: int
     returned: int | None
-    """Completion time of the call, or None if its outcome is unknown."""
     input: Any
     output: Any = None
-    """The reply, or None if the outcome is unknown."""
     key: Hashable = None
-    """The object that the operation accesses."""
 
 
 def _no_reads(given: Any, output: Any) -> bool:
@@ -42,16 +47,20 @@ def _no_reads(given: Any, output: Any) -> bool:
 
 
 class Model(msgspec.Struct, frozen=True):
-    """The sequential specification of an object: its initial state and transition function."""
+    """The sequential specification of an object: its initial state and transition function.
+
+    Attributes:
+        initial: The state before the first operation.
+        step: A function that maps a state and an input to the new state and the expected output.
+        reads: A predicate that tells whether an operation is read-only, given its input and its output (None if
+            unknown).
+
+            This is only an optimisation: the search orders a matching read immediately, without trying alternatives.
+    """
 
     initial: Hashable
     step: Callable[[Any, Any], tuple[Any, Any]]
-    """A function that maps a state and an input to the new state and the expected output."""
     reads: Callable[[Any, Any], bool] = _no_reads
-    """A predicate that tells whether an operation is read-only, given its input and its output (None if unknown).
-
-    This is only an optimisation: the search orders a matching read immediately, without trying alternatives.
-    """
 
 
 class HistoryVerdict(msgspec.Struct, frozen=True):

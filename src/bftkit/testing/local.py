@@ -36,6 +36,12 @@ class LocalChain(anyio.AsyncContextManagerMixin, Generic[A]):
         leader_timeout_ms: The value for each `ValidatorConfig`.
         **genesis: Further arguments for `Genesis`, such as `engine`, `term_ms`, `depth` or `majority_engines`.
 
+    Attributes:
+        applications: Each node's application. A node that starts again uses the one that is here then.
+        public_keys: Each node's public key.
+        genesis: The chain's genesis.
+        validators: The running validators and full nodes, by their index in `applications`.
+
     Raises:
         ConfigurationError: The arguments differ in length, or the genesis is invalid.
     """
@@ -63,14 +69,10 @@ class LocalChain(anyio.AsyncContextManagerMixin, Generic[A]):
         ):
             raise ConfigurationError(f"{len(nodes)} applications need as many powers, mempools and distinct keys")
         self.applications: list[A] = list(applications)
-        """Each node's application. A node that starts again uses the one that is here then."""
         self.public_keys: list[bytes] = [key.public_key for key in self._keys]
-        """Each node's public key."""
         stakes = dict(zip(self.public_keys, powers, strict=True))
         self.genesis: chain.Genesis = chain.Genesis(genesis.pop("chain_id", "local"), stakes, **genesis)
-        """The chain's genesis."""
         self.validators: dict[int, Validator] = {}
-        """The running validators and full nodes, by their index in `applications`."""
         self._configs = [
             ValidatorConfig(self.genesis, MemoryStorage(), leader_timeout_ms=leader_timeout_ms, workers=0)
             for _ in nodes

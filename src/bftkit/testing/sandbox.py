@@ -47,6 +47,11 @@ class Sandbox:
         assert shop.emitted(Expired) == [Expired(order)]
 
     Each command is one block. Only `advance` moves the time. The test may read the fields of its application object.
+
+    Attributes:
+        caller: The account and the name that `caller()` returns in subsequent commands.
+
+            Set this attribute to act as another caller. ``Caller(public_key.hex())`` can call only open commands.
     """
 
     def __init__(
@@ -79,10 +84,6 @@ class Sandbox:
         if not 0 <= generation <= LAST_GENERATION:
             raise ValueError(f"generation must be between 0 and {LAST_GENERATION}, not {generation}")
         self.caller: Caller | tuple[str, str] = caller
-        """The account and the name that `caller()` returns in subsequent commands.
-
-        Set this attribute to act as another caller. ``Caller(public_key.hex())`` can call only open commands.
-        """
         self._machine = TypedMachine(application)
         self._version, self._limits = version or self._machine.application_version, Limits()
         if self._version not in self._machine.schema.programs:

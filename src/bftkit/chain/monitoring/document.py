@@ -39,22 +39,65 @@ class PeerDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StatusDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What `/status` serves. A field without a description is that of `ValidatorStatus`, with hexadecimal keys."""
+    """What `/status` serves: a `ValidatorStatus` with hexadecimal keys and hashes, and the node's identity.
+
+    Attributes:
+        chain_id: The chain's identifier.
+        genesis_hash: The hash of the genesis.
+        key: This node's public key.
+        version: The version of bftkit.
+        now_ms: This node's clock, in Unix milliseconds.
+        started_ms: That clock at the start of this run. When it changes, the numbers of the events begin again.
+        last_event: The number of the newest event.
+        is_ready: Whether this node follows the chain: it is in contact with it, and is not behind. `troubles` says why
+            not.
+        is_catching_up: Whether this node needs a snapshot, or its application does not keep up with the chain.
+        troubles: What is wrong with this node, its peers or the chain. Trouble counts once it has lasted for a leader
+            timeout.
+        height: The last block that the application has committed.
+        blocks_behind: The final blocks that the application lacks, as far as peers are credible. A busy node often
+            lacks a few.
+        app_hash: The certified app hash after block `height`, which is empty before the first block.
+        time_ms: The time of the last final block, in Unix milliseconds.
+        first_block: The lowest height that this node has not pruned.
+        engine: The name of the engine that orders the next block.
+        engine_options: Its options, as a JSON object.
+        leader: The public key of the engine's leader, or None between leaders and on a full node.
+        leader_timeout_ms: How long this node now waits for a block that is due. It exceeds the configured value after
+            it has expired.
+        configured_timeout_ms: The setting `leader_timeout_ms`.
+        clock_drift_ms: The setting of that name.
+        trusts_validators: Whether a majority certifies the next block. A single Byzantine validator can then fork the
+            chain.
+        power: This node's voting power, which is 0 on a full node.
+        validators: The voting power of each validator of the next block, by public key.
+        heard_power: The power of the validators that this node hears, with its own.
+        voting_power: The part of that power whose validators keep up and can vote.
+        crash_margin: How many more validators may crash, whichever they are, or -1 if the rest are too few already.
+        power_margin: How much more power may fail. It is negative if that much is lacking, and None on a full node.
+        tolerated_power: The total power that may be down while the chain continues: under a third, or half with
+            `trusts_validators`.
+        tolerated_crashes: The number of validators that may be down, whichever they are.
+        tolerated_byzantine: How many of those may be Byzantine without halting the chain: none under Raft, or if the
+            engine is not installed.
+        waiting_for: What this node is waiting for, or an empty string if the chain is idle.
+        waiting_on: The public keys of the peers that it is waiting for.
+        mempool_transactions: The number of transactions in the mempool.
+        mempool_bytes: The bytes that the transactions in the mempool count towards its `max_bytes`.
+        dropped_messages: The messages that this node has dropped since its start, because their senders were too fast.
+        snapshot_progress: During state sync, the downloaded and the total bytes of the snapshot, which are 0 until one
+            is found.
+        nodes: All validators, and then the full nodes. This node is among them.
+        blocks: The last 16 final blocks, oldest first.
+    """
 
     chain_id: str
-    """The chain's identifier."""
     genesis_hash: str
-    """The hash of the genesis."""
     key: str
-    """This node's public key."""
     version: str
-    """The version of bftkit."""
     now_ms: int
-    """This node's clock, in Unix milliseconds."""
     started_ms: int
-    """That clock at the start of this run. When it changes, the numbers of the events begin again."""
     last_event: int
-    """The number of the newest event."""
     is_ready: bool
     is_catching_up: bool
     troubles: tuple[TroubleDocument, ...]
@@ -64,15 +107,11 @@ class StatusDocument(msgspec.Struct, frozen=True, kw_only=True):
     time_ms: int
     first_block: int
     engine: str
-    """The name of the engine that orders the next block."""
     engine_options: str
-    """Its options, as a JSON object."""
     leader: str | None
     leader_timeout_ms: int
     configured_timeout_ms: int
-    """The setting `leader_timeout_ms`."""
     clock_drift_ms: int
-    """The setting of that name."""
     trusts_validators: bool
     power: int
     validators: dict[str, int]
@@ -90,9 +129,7 @@ class StatusDocument(msgspec.Struct, frozen=True, kw_only=True):
     dropped_messages: int
     snapshot_progress: tuple[int, int] | None
     nodes: tuple[PeerDocument, ...]
-    """All validators, and then the full nodes. This node is among them."""
     blocks: tuple[BlockSummary, ...]
-    """The last 16 final blocks, oldest first."""
 
 
 def document_of(status: ValidatorStatus, config: ValidatorConfig, key: bytes, **run: int) -> StatusDocument:

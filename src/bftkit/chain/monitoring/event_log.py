@@ -18,24 +18,27 @@ Level = Literal["info", "warning", "error"]
 
 
 class ValidatorEvent(msgspec.Struct, frozen=True):
-    """Something that a validator has logged."""
+    """Something that a validator has logged.
+
+    Attributes:
+        number: Counts from 1 in each run. A gap shows that events were dropped.
+        time_ms: The node's clock, in Unix milliseconds.
+        level: How serious the event is: "info", "warning" or "error".
+        kind: What has happened, such as "epoch", "equivocation" or "trouble".
+        text: A sentence for people. Programs must not read it.
+        height: The node's last final block.
+        peer: The public key of the peer that the event concerns, in hexadecimal.
+        details: Further JSON values, which depend on the kind.
+    """
 
     number: int
-    """Counts from 1 in each run. A gap shows that events were dropped."""
     time_ms: int
-    """The node's clock, in Unix milliseconds."""
     level: Level
-    """How serious the event is: "info", "warning" or "error"."""
     kind: str
-    """What has happened, such as "epoch", "equivocation" or "trouble"."""
     text: str
-    """A sentence for people. Programs must not read it."""
     height: int
-    """The node's last final block."""
     peer: str | None = None
-    """The public key of the peer that the event concerns, in hexadecimal."""
     details: dict[str, Any] = {}
-    """Further JSON values, which depend on the kind."""
 
 
 class EventLog:

@@ -27,6 +27,9 @@ class BlockTraces:
     Args:
         provider: The source of the tracer, or None for OpenTelemetry's global one.
 
+    Attributes:
+        tracer: The tracer, with which an application can make its own spans.
+
     Raises:
         ConfigurationError: The package `opentelemetry-api` is missing.
     """
@@ -37,7 +40,6 @@ class BlockTraces:
         from opentelemetry import context, trace
 
         self.tracer: Tracer = trace.get_tracer("bftkit", tracer_provider=provider)
-        """The tracer, with which an application can make its own spans."""
         self._root, self._within = context.Context(), trace.set_span_in_context
         self._spans: dict[int, SpanContext] = {}
         self._has_failed = False

@@ -17,35 +17,36 @@ class Executed:
     The block's certificate covers the result. A change that is returned for height H applies from block H + 1. It
     starts a new epoch, so blocks that overlap with H are proposed again.
 
+    Attributes:
+        height: The block's height.
+        app_hash: A hash of the application's state after the block, of at most 64 bytes.
+        validators: The whole new set, as the voting power of each public key, or None to keep the validators.
+        engine: The engine to swap to, or None to leave that choice to the validators' configurations.
+        engine_options: The options of `engine`.
+        parameters: The new block interval, interval of empty blocks and payload limit, or None to keep all three.
+        retain_height: The first block that this node must keep, or 0 to keep all. It may differ between nodes.
+
+            Earlier blocks are deleted after `commit`, so neither peers nor this application can get them from this node
+            again.
+        unapplied: The block's transactions that have not taken effect but still may, such as those beyond a quota.
+
+            The `Mempool` does not count them as final: it offers them again, and their receipts stay pending. Give the
+            bytes that `split` returns, and leave out a transaction of which one copy has taken effect. The certificate
+            does not cover this value.
+
     Raises:
         ApplicationError: A value is invalid, such as a set of validators without any power.
     """
 
     height: int
-    """The block's height."""
     app_hash: bytes = b""
-    """A hash of the application's state after the block, of at most 64 bytes."""
     _: KW_ONLY
     validators: Mapping[bytes, int] | None = None
-    """The whole new set, as the voting power of each public key, or None to keep the validators."""
     engine: str | None = None
-    """The engine to swap to, or None to leave that choice to the validators' configurations."""
     engine_options: Mapping[str, Any] | None = None
-    """The options of `engine`."""
     parameters: BlockParameters | None = None
-    """The new block interval, interval of empty blocks and payload limit, or None to keep all three."""
     retain_height: int = 0
-    """The first block that this node must keep, or 0 to keep all. It may differ between nodes.
-
-    Earlier blocks are deleted after `commit`, so neither peers nor this application can get them from this node again.
-    """
     unapplied: Collection[bytes] = field(default=(), repr=False)
-    """The block's transactions that have not taken effect but still may, such as those beyond a quota.
-
-    The `Mempool` does not count them as final: it offers them again, and their receipts stay pending. Give the bytes
-    that `split` returns, and leave out a transaction of which one copy has taken effect. The certificate does not cover
-    this value.
-    """
 
     def __post_init__(self) -> None:
         try:
@@ -85,33 +86,37 @@ class DeferredResult(Executed):
 
 @dataclass(frozen=True)
 class ProposalContext:
-    """Everything about the block that a validator is about to propose, except its payload."""
+    """Everything about the block that a validator is about to propose, except its payload.
+
+    Attributes:
+        height: The block's height.
+        time_ms: The block's time in Unix milliseconds.
+        proposer: This validator's public key.
+        last_certificate: This validator's newest certificate, with all votes that it has received. At depth 1 it is the
+            parent's.
+        evidence: The proofs of equivocation that the block will contain.
+        max_payload_bytes: Maximum length of the payload.
+        required: Whether the block is proposed even if `propose` returns None, in which case its payload is empty.
+        transactions: The best transactions of the `Mempool` that are not in `pending`, in order.
+
+            They fit into a payload with 8 further bytes for each. If the block cannot take all, take the first ones.
+        pending: The block's ancestors that are not executed yet, oldest first. At depth 1 there are none.
+        needs_block: Returns whether a result has waited long enough for a block that certifies it. `DeferredExecution`
+            needs it.
+        leads: Whether this validator is the leader. Otherwise the call only asks whether a block is due.
+    """
 
     height: int
-    """The block's height."""
     time_ms: int
-    """The block's time in Unix milliseconds."""
     proposer: bytes
-    """This validator's public key."""
     last_certificate: Certificate
-    """This validator's newest certificate, with all votes that it has received. At depth 1 it is the parent's."""
     evidence: tuple[Evidence, ...]
-    """The proofs of equivocation that the block will contain."""
     max_payload_bytes: int
-    """Maximum length of the payload."""
     required: bool
-    """Whether the block is proposed even if `propose` returns None, in which case its payload is empty."""
     transactions: tuple[bytes, ...] = field(default=(), repr=False)
-    """The best transactions of the `Mempool` that are not in `pending`, in order.
-
-    They fit into a payload with 8 further bytes for each. If the block cannot take all, take the first ones.
-    """
     pending: tuple[Block, ...] = field(default=(), repr=False)
-    """The block's ancestors that are not executed yet, oldest first. At depth 1 there are none."""
     needs_block: Callable[[Executed], bool] = field(default_factory=lambda: lambda _: False, repr=False, compare=False)
-    """Returns whether a result has waited long enough for a block that certifies it. `DeferredExecution` needs it."""
     leads: bool = True
-    """Whether this validator is the leader. Otherwise the call only asks whether a block is due."""
 
 
 class Application(Protocol):

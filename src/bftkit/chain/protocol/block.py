@@ -53,12 +53,15 @@ def vote_bytes(genesis_hash: bytes, height: int, result_hash: bytes) -> bytes:
 
 
 class EngineChoice(WireStruct, frozen=True):
-    """An engine and its options."""
+    """An engine and its options.
+
+    Attributes:
+        name: The name of the engine's plugin.
+        options: A JSON object with sorted keys. An option that is missing has its default.
+    """
 
     name: Name
-    """The name of the engine's plugin."""
     options: Annotated[str, Meta(max_length=MAX_OPTIONS_BYTES)] = "{}"
-    """A JSON object with sorted keys. An option that is missing has its default."""
 
     @classmethod
     def of(cls, name: str, options: Mapping[str, Any] | None = None) -> "EngineChoice":
@@ -94,16 +97,20 @@ class BlockParameters(WireStruct, frozen=True):
     There are no defaults, so that a change of one value cannot reset the others. To change only one, use
     `msgspec.structs.replace(genesis.parameters, ...)`.
 
+    Attributes:
+        block_interval_ms: The pause between a block's commit and the next proposal, in milliseconds. Late votes are
+            collected in it.
+        empty_block_interval_ms: The time without a block after which an empty one is proposed, in milliseconds, or None
+            for never.
+        max_payload_bytes: Maximum length of a payload, at most 16 MiB.
+
     Raises:
         ValueError: A value is out of range.
     """
 
     block_interval_ms: Number
-    """The pause between a block's commit and the next proposal, in milliseconds. Late votes are collected in it."""
     empty_block_interval_ms: Number | None
-    """The time without a block after which an empty one is proposed, in milliseconds, or None for never."""
     max_payload_bytes: Number
-    """Maximum length of a payload, at most 16 MiB."""
 
     def __post_init__(self) -> None:
         empty = 0 if self.empty_block_interval_ms is None else self.empty_block_interval_ms
@@ -123,26 +130,29 @@ class BlockParameters(WireStruct, frozen=True):
 
 
 class BlockResult(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, dict=True):
-    """What validators sign: a block, and the outcome of its execution."""
+    """What validators sign: a block, and the outcome of its execution.
+
+    Attributes:
+        genesis_hash: The hash of the chain's genesis.
+        height: The block's height.
+        block_hash: The block's hash.
+        validators_hash: The hash of the validators that sign this result, with their powers and their rule.
+        state_hash: The hash of the consensus state before the block, with which a node starts from a snapshot.
+        app_hash: The application's hash after this block.
+        next_validators: The validators from the next block on, or None if they stay the same.
+        next_engine: The engine from the next block on, or None if it stays the same.
+        next_parameters: The parameters from the next block on, or None if they stay the same.
+    """
 
     genesis_hash: Digest
-    """The hash of the chain's genesis."""
     height: Number
-    """The block's height."""
     block_hash: Digest
-    """The block's hash."""
     validators_hash: Digest
-    """The hash of the validators that sign this result, with their powers and their rule."""
     state_hash: Digest
-    """The hash of the consensus state before the block, with which a node starts from a snapshot."""
     app_hash: Annotated[bytes, Meta(max_length=MAX_APP_HASH_BYTES)]
-    """The application's hash after this block."""
     next_validators: ValidatorSet | None = None
-    """The validators from the next block on, or None if they stay the same."""
     next_engine: EngineChoice | None = None
-    """The engine from the next block on, or None if it stays the same."""
     next_parameters: BlockParameters | None = None
-    """The parameters from the next block on, or None if they stay the same."""
 
     @cached_property
     def hash(self) -> bytes:
@@ -168,12 +178,14 @@ class Certificate(WireStruct, frozen=True):
     """Proof that a block is final, and of its result: the votes of a quorum of its validators.
 
     Nodes may hold different votes for one result. Only `Block.last_certificate` is agreed.
+
+    Attributes:
+        result: What the validators have signed.
+        votes: Each voter's public key and signature, in ascending order of keys.
     """
 
     result: BlockResult
-    """What the validators have signed."""
     votes: Annotated[tuple[tuple[PublicKey, Signature], ...], Meta(max_length=MAX_MEMBERS)]
-    """Each voter's public key and signature, in ascending order of keys."""
 
     @property
     def height(self) -> int:
@@ -213,31 +225,37 @@ def certificate_problem(
 
 
 class Evidence(WireStruct, frozen=True):
-    """Proof of equivocation: one validator voted for two results at one height."""
+    """Proof of equivocation: one validator voted for two results at one height.
+
+    Attributes:
+        validator: The offender's public key.
+        height: The height of the two results.
+        first: The lower hash of a result, with the offender's signature.
+        second: The higher hash, with the offender's signature.
+    """
 
     validator: PublicKey
-    """The offender's public key."""
     height: Positive
-    """The height of the two results."""
     first: tuple[Digest, Signature]
-    """The lower hash of a result, with the offender's signature."""
     second: tuple[Digest, Signature]
-    """The higher hash, with the offender's signature."""
 
 
 class SwapRequest(WireStruct, frozen=True):
-    """A validator's signed request for the engine that its configuration names."""
+    """A validator's signed request for the engine that its configuration names.
+
+    Attributes:
+        validator: The validator's public key.
+        height: The validator's last final block when it signed.
+        engine: The requested engine and options.
+        version: The installed version of the engine, because different versions cannot run together.
+        signature: The validator's signature.
+    """
 
     validator: PublicKey
-    """The validator's public key."""
     height: Number
-    """The validator's last final block when it signed."""
     engine: EngineChoice
-    """The requested engine and options."""
     version: Name
-    """The installed version of the engine, because different versions cannot run together."""
     signature: Signature
-    """The validator's signature."""
 
 
 def request_bytes(genesis_hash: bytes, height: int, engine: EngineChoice, version: str) -> bytes:
@@ -251,32 +269,37 @@ def block_hash_of(height: int, parent_hash: bytes, header_hash: bytes) -> bytes:
 
 
 class Header(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, dict=True):
-    """The part of a block that its hash covers. The outcome of the block is in its `BlockResult`."""
+    """The part of a block that its hash covers. The outcome of the block is in its `BlockResult`.
+
+    Attributes:
+        chain_id: The chain's identifier.
+        height: The block's height.
+        time_ms: The proposer's time in Unix milliseconds. It is later than the parent's, and was not far ahead of the
+            voters'.
+        proposer: The proposer's public key.
+        parent_hash: The parent's hash or, in the first block, the hash of the genesis.
+        piece_hashes: The SHA-256 digest of each 256 KiB of the payload, joined, so that each piece can be fetched on
+            its own.
+        consensus_hash: The hash of the last certificate, the evidence and the swap requests.
+        epoch: The height of the last block of the previous epoch.
+        validators_hash: The hash of the validators that certify this block.
+        engine: The engine that ordered this block.
+        engine_version: The version of that engine.
+        ends_term: Whether this is the last block of its leader's term, and therefore of its epoch.
+    """
 
     chain_id: Name
-    """The chain's identifier."""
     height: Positive
-    """The block's height."""
     time_ms: Number
-    """The proposer's time in Unix milliseconds. It is later than the parent's, and was not far ahead of the voters'."""
     proposer: PublicKey
-    """The proposer's public key."""
     parent_hash: Digest
-    """The parent's hash or, in the first block, the hash of the genesis."""
     piece_hashes: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=_MAX_PIECES * DIGEST_BYTES)]
-    """The SHA-256 digest of each 256 KiB of the payload, joined, so that each piece can be fetched on its own."""
     consensus_hash: Digest
-    """The hash of the last certificate, the evidence and the swap requests."""
     epoch: Number
-    """The height of the last block of the previous epoch."""
     validators_hash: Digest
-    """The hash of the validators that certify this block."""
     engine: EngineChoice
-    """The engine that ordered this block."""
     engine_version: Name
-    """The version of that engine."""
     ends_term: bool
-    """Whether this is the last block of its leader's term, and therefore of its epoch."""
 
     @property
     def payload_hash(self) -> bytes:
@@ -296,21 +319,26 @@ class Header(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, d
 
 
 class Block(WireStruct, frozen=True):
-    """A header, the application's payload, and what the application learns about consensus."""
+    """A header, the application's payload, and what the application learns about consensus.
+
+    Attributes:
+        header: The block's header.
+        payload: The bytes that the proposer's `propose` returned, or empty bytes if it returned None.
+        last_certificate: The proposer's newest certificate, with all votes that it had received. That of the genesis
+            has no votes.
+
+            At depth 1 it is the parent's. At a greater depth it is up to `depth` blocks old, so blocks may repeat or
+            skip one.
+        evidence: Verified proofs of equivocation that no earlier block contains.
+        swap_requests: Requests for one engine from more than two thirds of the power, if the block is to swap the
+            engine.
+    """
 
     header: Header
-    """The block's header."""
     payload: Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
-    """The bytes that the proposer's `propose` returned, or empty bytes if it returned None."""
     last_certificate: Certificate
-    """The proposer's newest certificate, with all votes that it had received. That of the genesis has no votes.
-
-    At depth 1 it is the parent's. At a greater depth it is up to `depth` blocks old, so blocks may repeat or skip one.
-    """
     evidence: Annotated[tuple[Evidence, ...], Meta(max_length=MAX_EVIDENCE)] = ()
-    """Verified proofs of equivocation that no earlier block contains."""
     swap_requests: Annotated[tuple[SwapRequest, ...], Meta(max_length=MAX_MEMBERS)] = ()
-    """Requests for one engine from more than two thirds of the power, if the block is to swap the engine."""
 
     @property
     def hash(self) -> bytes:

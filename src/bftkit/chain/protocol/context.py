@@ -30,23 +30,29 @@ _RANGES = {"trusted_height": (0, 10**15), "trust_period_s": (1, 10**10), "max_by
 class StateSync:
     """Lets a node restore a snapshot from its peers, instead of replaying all blocks.
 
+    Attributes:
+        trusted_height: For a new node, the height of a recent block that the peers have not pruned. It starts from a
+            later snapshot.
+        trusted_hash: The hash of that block, from a source that you trust.
+        trust_period_s: How long after a block's time its validators are trusted, in seconds. Stake must stay bonded for
+            longer.
+        max_bytes: The size of the largest snapshot that this node downloads, at most 256 GiB. Its disk must have room
+            for one.
+        sources: The public keys of peers whose snapshot is taken even if no more than a third of the power offers it.
+        automatic: Whether a node whose peers have pruned its next block replaces its state and its blocks with a
+            snapshot.
+
     Raises:
         ConfigurationError: A value is invalid.
     """
 
     trusted_height: int = 0
-    """For a new node, the height of a recent block that the peers have not pruned. It starts from a later snapshot."""
     trusted_hash: bytes = b""
-    """The hash of that block, from a source that you trust."""
     _: KW_ONLY
     trust_period_s: int = 7 * 86_400
-    """How long after a block's time its validators are trusted, in seconds. Stake must stay bonded for longer."""
     max_bytes: int = 32 << 30
-    """The size of the largest snapshot that this node downloads, at most 256 GiB. Its disk must have room for one."""
     sources: Sequence[bytes] = ()
-    """The public keys of peers whose snapshot is taken even if no more than a third of the power offers it."""
     automatic: bool = True
-    """Whether a node whose peers have pruned its next block replaces its state and its blocks with a snapshot."""
 
     def __post_init__(self) -> None:
         check_ranges(self, _RANGES)

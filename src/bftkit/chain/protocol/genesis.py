@@ -63,19 +63,21 @@ class ScheduledSwap:
     The first block that reaches the height or the time is the old engine's last. An engine that the application returns
     for that block takes precedence.
 
+    Attributes:
+        engine: The name of the engine's plugin.
+        engine_options: The options that differ from the engine's defaults.
+        height: The height of the old engine's last block.
+        time_ms: The time of the swap in Unix milliseconds. An idle chain makes a block then.
+
     Raises:
         ConfigurationError: A value is invalid, or there is not exactly one of `height` and `time_ms`.
     """
 
     engine: str
-    """The name of the engine's plugin."""
     engine_options: Mapping[str, Any] = field(default_factory=dict)
-    """The options that differ from the engine's defaults."""
     _: KW_ONLY
     height: int | None = None
-    """The height of the old engine's last block."""
     time_ms: int | None = None
-    """The time of the swap in Unix milliseconds. An idle chain makes a block then."""
 
     def __post_init__(self) -> None:
         if (self.height is None) == (self.time_ms is None):
@@ -112,55 +114,60 @@ class ScheduledSwap:
 class Genesis:
     """The start of a chain, and its rules. Every node must have the same genesis, and it never changes.
 
+    Attributes:
+        chain_id: The chain's name. Signatures cover the hash of the whole genesis, so they are valid on no other chain.
+        validators: The voting power of each first validator, by its 32-byte Ed25519 public key.
+        engine: The first engine. To swap it, change `ValidatorConfig.engine`, not the genesis.
+        engine_options: The first engine's options.
+        swaps: At most 64 scheduled swaps, with ascending heights and times. If one block reaches several, the last
+            wins.
+        majority_engines: The crash-tolerant engines under which more than half of the power certifies a block, such as
+            `["raft"]`.
+
+            Three validators then survive a crash. Such a chain trusts its validators: a single Byzantine one can fork
+            it while one of these engines runs, and a later swap does not repair that.
+        term_ms: How long each leader proposes before the next one takes over, in milliseconds. 0 rotates with each
+            block.
+        depth: How many blocks may be open above the last committed one, at most 16.
+        block_interval_ms: The first pause between a block's commit and the next proposal, in milliseconds.
+        empty_block_interval_ms: The first time without a block after which an empty one is proposed, in milliseconds,
+            or None for never.
+        max_payload_bytes: The first maximum length of a payload, at most 16 MiB.
+        evidence_max_age: Number of blocks after an equivocation within which a block may report it.
+        initial_height: Height of the first block.
+        time_ms: Time in Unix milliseconds after which the first block lies.
+        parent_hash: The last block of the halted chain that this one continues, if any; see `restart_genesis`.
+        restarts: How often the chain has been restarted, which makes each new genesis differ from all earlier ones.
+        excluded: The keys that never have power on this chain, even if the application returns some.
+        app_state: Data for the application's first state, such as its accounts. The hash covers it, and the chain does
+            not use it.
+
+            It consists of tables with string keys, lists, strings, booleans and signed 64-bit integers, in at most 16
+            levels and 1 MiB of JSON. The genesis keeps a copy with sorted keys, which the application must not change.
+
     Raises:
         ConfigurationError: A value is invalid.
     """
 
     chain_id: str
-    """The chain's name. Signatures cover the hash of the whole genesis, so they are valid on no other chain."""
     validators: Mapping[bytes, int]
-    """The voting power of each first validator, by its 32-byte Ed25519 public key."""
     _: KW_ONLY
     engine: str = "pbft"
-    """The first engine. To swap it, change `ValidatorConfig.engine`, not the genesis."""
     engine_options: Mapping[str, Any] = field(default_factory=dict)
-    """The first engine's options."""
     swaps: Sequence[ScheduledSwap] = ()
-    """At most 64 scheduled swaps, with ascending heights and times. If one block reaches several, the last wins."""
     majority_engines: Collection[str] = ()
-    """The crash-tolerant engines under which more than half of the power certifies a block, such as `["raft"]`.
-
-    Three validators then survive a crash. Such a chain trusts its validators: a single Byzantine one can fork it while
-    one of these engines runs, and a later swap does not repair that.
-    """
     term_ms: int = 2_000
-    """How long each leader proposes before the next one takes over, in milliseconds. 0 rotates with each block."""
     depth: int = 1
-    """How many blocks may be open above the last committed one, at most 16."""
     block_interval_ms: int = 0
-    """The first pause between a block's commit and the next proposal, in milliseconds."""
     empty_block_interval_ms: int | None = None
-    """The first time without a block after which an empty one is proposed, in milliseconds, or None for never."""
     max_payload_bytes: int = 1 << 20
-    """The first maximum length of a payload, at most 16 MiB."""
     evidence_max_age: int = 10_000
-    """Number of blocks after an equivocation within which a block may report it."""
     initial_height: int = 1
-    """Height of the first block."""
     time_ms: int = 0
-    """Time in Unix milliseconds after which the first block lies."""
     parent_hash: bytes = b""
-    """The last block of the halted chain that this one continues, if any; see `restart_genesis`."""
     restarts: int = 0
-    """How often the chain has been restarted, which makes each new genesis differ from all earlier ones."""
     excluded: Collection[bytes] = ()
-    """The keys that never have power on this chain, even if the application returns some."""
     app_state: Mapping[str, Any] = field(default_factory=dict, repr=False)
-    """Data for the application's first state, such as its accounts. The hash covers it, and the chain does not use it.
-
-    It consists of tables with string keys, lists, strings, booleans and signed 64-bit integers, in at most 16 levels
-    and 1 MiB of JSON. The genesis keeps a copy with sorted keys, which the application must not change.
-    """
 
     def __post_init__(self) -> None:
         if type(self.chain_id) is not str or not 0 < len(self.chain_id) <= MAX_NAME or not self.chain_id.isprintable():

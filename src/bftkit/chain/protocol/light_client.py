@@ -17,16 +17,18 @@ from bftkit.errors import InvalidHeader, TrustExpired
 class TrustedHeader:
     """A header that is known to be final, with its result and the validators of the block after it.
 
+    Attributes:
+        header: The final header.
+        result: Its certified result, with the app hash after the block.
+        validators: The validators that certify the next block.
+
     Raises:
         InvalidHeader: The result is another block's, or names other validators.
     """
 
     header: Header
-    """The final header."""
     result: BlockResult
-    """Its certified result, with the app hash after the block."""
     validators: ValidatorSet
-    """The validators that certify the next block."""
 
     def __post_init__(self) -> None:
         following = self.result.next_validators

@@ -19,86 +19,97 @@ from bftkit.errors import EngineError
 
 @dataclass(frozen=True)
 class ValidatorStatus:
-    """What one node knows about the chain."""
+    """What one node knows about the chain.
+
+    Attributes:
+        height: The last block that the application has committed.
+        app_hash: The certified app hash after that block, which is empty before the first block.
+        time_ms: The time of the last final block, in Unix milliseconds.
+        first_block: The lowest height that this node has not pruned.
+        peers: The public keys of the peers that have recently sent their status.
+        missed_votes: For each validator, the blocks since this node's start whose agreed certificate lacks its vote.
+        missed_proposals: For each validator, how often this node has suspected it as a leader.
+        dropped_messages: The messages that this node has dropped since its start, because their senders were too fast.
+        mempool_transactions: The number of transactions in the mempool.
+        mempool_bytes: The bytes that the transactions in the mempool count towards its `max_bytes`.
+        snapshot_progress: During state sync, the downloaded and the total bytes of the snapshot, which are 0 until one
+            is found.
+        snapshot_result: During state sync, the certified result of the block after that snapshot.
+        snapshot_sources: The public keys of the peers that supply that snapshot.
+        is_catching_up: Whether this node needs a snapshot, or its application does not keep up with the chain.
+        engine: The engine that orders the next block.
+        leader: The public key of the engine's leader, or None between leaders and on a full node.
+        leader_timeout_ms: How long this node now waits for a block that is due. It exceeds the configured value after
+            it has expired.
+        parameters: The intervals and the payload limit of the next block.
+        trusts_validators: Whether a majority certifies the next block. A single Byzantine validator can then fork the
+            chain.
+        validators: The voting power of each validator of the next block, by public key.
+        power: This node's voting power, which is 0 on a full node.
+        swap_requests: What each validator's configuration is asking for, by public key. Only equal engines and versions
+            add up.
+        tolerated_power: The total power that may be down while the chain continues: under a third, or half with
+            `trusts_validators`.
+        tolerated_crashes: The number of validators that may be down, whichever they are.
+        tolerated_byzantine: How many of those may be Byzantine without halting the chain: none under Raft, or if the
+            engine is not installed.
+
+            Unless `trusts_validators`, validators with less than a third of the power cannot fork the chain with any
+            engine.
+        waiting_for: What this node is waiting for, or an empty string if the chain is idle.
+        waiting_on: The public keys of the peers that it is waiting for.
+        is_ready: Whether this node follows the chain: it is in contact with it, and is not behind. `troubles` says why
+            not.
+        troubles: What is wrong with this node, its peers or the chain. Trouble counts once it has lasted for a leader
+            timeout.
+        blocks_behind: The final blocks that the application lacks, as far as peers are credible. A busy node often
+            lacks a few.
+        heard_power: The power of the validators that this node hears, with its own.
+        voting_power: The part of that power whose validators keep up and can vote.
+        crash_margin: How many more validators may crash, whichever they are, or -1 if the rest are too few already.
+
+            It is None on a full node, which need not hear the validators.
+        power_margin: How much more power may fail. It is negative if that much is lacking, and None on a full node.
+        nodes: All validators, and then the full nodes other than strangers, by public key. This node is among them.
+        recent_blocks: The last 16 final blocks, oldest first. Those of earlier runs are read only if `monitor` is set.
+    """
 
     height: int
-    """The last block that the application has committed."""
     app_hash: bytes
-    """The certified app hash after that block, which is empty before the first block."""
     time_ms: int
-    """The time of the last final block, in Unix milliseconds."""
     first_block: int
-    """The lowest height that this node has not pruned."""
     peers: tuple[bytes, ...]
-    """The public keys of the peers that have recently sent their status."""
     missed_votes: dict[bytes, int]
-    """For each validator, the blocks since this node's start whose agreed certificate lacks its vote."""
     missed_proposals: dict[bytes, int]
-    """For each validator, how often this node has suspected it as a leader."""
     dropped_messages: int
-    """The messages that this node has dropped since its start, because their senders were too fast."""
     mempool_transactions: int
-    """The number of transactions in the mempool."""
     mempool_bytes: int
-    """What they count towards the mempool's `max_bytes`."""
     snapshot_progress: tuple[int, int] | None
-    """During state sync, the downloaded and the total bytes of the snapshot, which are 0 until one is found."""
     snapshot_result: BlockResult | None
-    """During state sync, the certified result of the block after that snapshot."""
     snapshot_sources: tuple[bytes, ...]
-    """The public keys of the peers that supply that snapshot."""
     is_catching_up: bool
-    """Whether this node needs a snapshot, or its application does not keep up with the chain."""
     engine: EngineChoice
-    """The engine that orders the next block."""
     leader: bytes | None
-    """The public key of the engine's leader, or None between leaders and on a full node."""
     leader_timeout_ms: int
-    """How long this node now waits for a block that is due. It exceeds the configured value after it has expired."""
     parameters: BlockParameters
-    """The intervals and the payload limit of the next block."""
     trusts_validators: bool
-    """Whether a majority certifies the next block. A single Byzantine validator can then fork the chain."""
     validators: dict[bytes, int]
-    """The voting power of each validator of the next block, by public key."""
     power: int
-    """This node's voting power, which is 0 on a full node."""
     swap_requests: dict[bytes, SwapRequest]
-    """What each validator's configuration is asking for, by public key. Only equal engines and versions add up."""
     tolerated_power: int
-    """The total power that may be down while the chain continues: under a third, or half with `trusts_validators`."""
     tolerated_crashes: int
-    """The number of validators that may be down, whichever they are."""
     tolerated_byzantine: int
-    """How many of those may be Byzantine without halting the chain: none under Raft, or if the engine is not installed.
-
-    Unless `trusts_validators`, validators with less than a third of the power cannot fork the chain with any engine.
-    """
     waiting_for: str
-    """What this node is waiting for, or an empty string if the chain is idle."""
     waiting_on: tuple[bytes, ...]
-    """The public keys of the peers that it is waiting for."""
     is_ready: bool
-    """Whether this node follows the chain: it is in contact with it, and is not behind. `troubles` says why not."""
     troubles: tuple[Trouble, ...]
-    """What is wrong with this node, its peers or the chain. Trouble counts once it has lasted for a leader timeout."""
     blocks_behind: int
-    """The final blocks that the application lacks, as far as peers are credible. A busy node often lacks a few."""
     heard_power: int
-    """The power of the validators that this node hears, with its own."""
     voting_power: int
-    """The part of that power whose validators keep up and can vote."""
     crash_margin: int | None
-    """How many more validators may crash, whichever they are, or -1 if the rest are too few already.
-
-    It is None on a full node, which need not hear the validators.
-    """
     power_margin: int | None
-    """How much more power may fail. It is negative if that much is lacking, and None on a full node."""
     nodes: dict[bytes, PeerStatus]
-    """All validators, and then the full nodes other than strangers, by public key. This node is among them."""
     recent_blocks: tuple[BlockSummary, ...]
-    """The last 16 final blocks, oldest first. Those of earlier runs are read only if `monitor` is set."""
 
 
 def tolerated_crashes(validators: ValidatorSet, running: Iterable[bytes]) -> int:

@@ -23,17 +23,18 @@ def short(key: bytes) -> str:
 class ValidatorSet(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, dict=True):
     """Between 1 and 256 validators, whose powers add up to at most 2**60, and the rule by which they certify.
 
+    Attributes:
+        stakes: Each validator's Ed25519 public key and voting power, in ascending order of keys.
+        majority: Whether more than half of the power certifies a block, instead of more than two thirds.
+
+            Such a chain trusts its validators: a single Byzantine one can fork it. See `Genesis.majority_engines`.
+
     Raises:
         ValueError: The set is empty, too large or unsorted, or a key or a power is invalid.
     """
 
     stakes: Annotated[tuple[tuple[PublicKey, Power], ...], Meta(max_length=MAX_MEMBERS)]
-    """Each validator's Ed25519 public key and voting power, in ascending order of keys."""
     majority: bool = False
-    """Whether more than half of the power certifies a block, instead of more than two thirds.
-
-    Such a chain trusts its validators: a single Byzantine one can fork it. See `Genesis.majority_engines`.
-    """
 
     def __post_init__(self) -> None:
         if not 0 < len(self.stakes) <= MAX_MEMBERS:

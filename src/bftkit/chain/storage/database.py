@@ -60,6 +60,9 @@ class MemoryDatabase(Database):
     """An in-memory `Database`.
 
     It keeps its committed content and remains usable after `close`.
+
+    Attributes:
+        blobs: The stored blobs, by number.
     """
 
     def __init__(self) -> None:

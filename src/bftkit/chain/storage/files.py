@@ -48,6 +48,9 @@ class FileStorage(Storage):
     """A `Storage` in a directory, with files that only their owner can read.
 
     Files are opened with `O_NOFOLLOW`, so that a symbolic link cannot redirect writes outside the directory.
+
+    Attributes:
+        root: Absolute path of the directory.
     """
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
@@ -62,7 +65,6 @@ class FileStorage(Storage):
         """
         require_posix("a node's data directory")
         self.root: str = os.path.abspath(os.fspath(root))
-        """Absolute path of the directory."""
         self._poisoned: set[str] = set()
         """Paths of files that failed to sync and must not be reopened.
 

@@ -47,22 +47,27 @@ class Start(WireStruct, frozen=True):
 
 @dataclass(frozen=True)
 class BackupSummary:
-    """What a backup contains, and what its verification has proved."""
+    """What a backup contains, and what its verification has proved.
+
+    Attributes:
+        header: The header of the last block. A node that is restored from the backup continues after it.
+        first_block: The height of the first block.
+        snapshot_height: The height of the application's snapshot, or None if the blocks begin at the genesis.
+        snapshot_bytes: The snapshot's size. Its content is not proved until an application has restored it.
+        validator_changes: The number of changes of the validators that lead to the last block.
+        is_from_genesis: Whether the blocks' validators follow from those of the genesis. Otherwise only a trusted hash
+            proves them.
+        trusts_validators: Whether a mere majority has certified one of the headers, so that a single validator could
+            have forged it.
+    """
 
     header: Header
-    """The header of the last block. A node that is restored from the backup continues after it."""
     first_block: int
-    """The height of the first block."""
     snapshot_height: int | None
-    """The height of the application's snapshot, or None if the blocks begin at the genesis."""
     snapshot_bytes: int
-    """The snapshot's size. Its content is not proved until an application has restored it."""
     validator_changes: int
-    """The number of changes of the validators that lead to the last block."""
     is_from_genesis: bool
-    """Whether the blocks' validators follow from those of the genesis. Otherwise only a trusted hash proves them."""
     trusts_validators: bool
-    """Whether a mere majority has certified one of the headers, so that a single validator could have forged it."""
 
 
 class Frames:

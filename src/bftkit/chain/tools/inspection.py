@@ -44,6 +44,9 @@ class StoredBlocks:
     Args:
         config: The node's configuration.
 
+    Attributes:
+        heights: The heights of the blocks.
+
     Raises:
         ConfigurationError: The node has never run on this genesis.
         StorageError: The node is running, or its database is damaged.
@@ -58,7 +61,6 @@ class StoredBlocks:
             self._files = PayloadFiles(storage, join(directory, store.PAYLOAD_DIRECTORY), 0)
             self._chunks = ChunkFiles(storage, join(directory, store.SNAPSHOT_DIRECTORY))
             self.heights: range = store.stored_heights(self._database, config.genesis)
-            """The heights of the blocks."""
             self._opened = opened.pop_all()
 
     def __enter__(self) -> Self:
@@ -109,34 +111,41 @@ class StoredBlocks:
 
 @dataclass(frozen=True)
 class LogDamage:
-    """A place at which a log cannot be read."""
+    """A place at which a log cannot be read.
+
+    Attributes:
+        file: The file, relative to the data directory.
+        offset: The offset in the file, in bytes.
+        problem: What is wrong there.
+        is_fatal: Whether the node refuses to start. Otherwise this is an unfinished write, which the next start
+            removes.
+    """
 
     file: str
-    """The file, relative to the data directory."""
     offset: int
-    """The offset in the file, in bytes."""
     problem: str
-    """What is wrong there."""
     is_fatal: bool
-    """Whether the node refuses to start. Otherwise this is an unfinished write, which the next start removes."""
 
 
 @dataclass
 class LogReport:
-    """The content and the condition of a key's write-ahead log."""
+    """The content and the condition of a key's write-ahead log.
+
+    Attributes:
+        directory: The log's directory, relative to the data directory.
+        size: The size of its segments, in bytes.
+        counts: The number of readable records of each kind.
+        last_vote: The height of the last readable vote for a result, if there is one.
+        records: The index, the kind and a description of the last readable records. No payload is included.
+        damage: The first damage in each file.
+    """
 
     directory: str
-    """The log's directory, relative to the data directory."""
     size: int = 0
-    """The size of its segments, in bytes."""
     counts: Counter[str] = field(default_factory=Counter)
-    """The number of readable records of each kind."""
     last_vote: int | None = None
-    """The height of the last readable vote for a result, if there is one."""
     records: list[tuple[int, str, str]] = field(default_factory=list)
-    """The index, the kind and a description of the last readable records. No payload is included."""
     damage: list[LogDamage] = field(default_factory=list)
-    """The first damage in each file."""
 
 
 def inspect_log(config: ValidatorConfig, public_key: bytes, *, last: int = 0) -> LogReport:

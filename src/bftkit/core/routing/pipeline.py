@@ -27,6 +27,9 @@ class WorkerPipeline(Generic[T]):
         capacities: Maximum number of queued items per shard, for each priority.
         job_items: Maximum number of items in one job.
 
+    Attributes:
+        depth: Number of items queued in all channels.
+
     Raises:
         ConfigurationError: `ShardRouter` rejects `workers`, or `PriorityChannel` rejects the sizes.
     """
@@ -36,7 +39,6 @@ class WorkerPipeline(Generic[T]):
         self._channels: list[PriorityChannel[T]] = [PriorityChannel(capacities, job_items) for _ in range(workers)]
         self._is_busy = [False] * workers
         self.depth: int = 0
-        """Number of items queued in all channels."""
 
     def submit(self, key: bytes, priority: int, item: T) -> bool:
         """Route an item to the channel of its shard, unless that channel has no room for its priority.

@@ -43,6 +43,9 @@ class ShardRouter:
     Args:
         count: Number of shards.
 
+    Attributes:
+        count: Number of shards.
+
     Raises:
         ConfigurationError: `count` is not between 1 and 65,536.
     """
@@ -53,7 +56,6 @@ class ShardRouter:
         if not 1 <= count <= 1 << 16:
             raise ConfigurationError(f"the number of shards must be between 1 and 65536, got {count}")
         self.count: int = count
-        """Number of shards."""
         self._shard = lru_cache(maxsize=CACHED_SHARDS)(shard_of)
 
     def shard_of(self, key: bytes) -> int:

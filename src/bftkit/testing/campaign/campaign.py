@@ -61,14 +61,19 @@ class CampaignProgress(msgspec.Struct, frozen=True):
 
 
 class CampaignResult(msgspec.Struct, frozen=True):
-    """The result of a campaign, including earlier progress if it was resumed."""
+    """The result of a campaign, including earlier progress if it was resumed.
+
+    Attributes:
+        plan: The settings from which the campaign derives the run of each seed.
+        seeds: The half-open range of seeds that was run.
+        figures: The totals of all runs, and their failures.
+        elapsed_s: Wall-clock duration of the latest `run_campaign` call.
+    """
 
     plan: Plan
     seeds: tuple[int, int]
-    """The half-open range of seeds that was run."""
     figures: Figures
     elapsed_s: float
-    """Wall-clock duration of the latest `run_campaign` call."""
 
     @property
     def ok(self) -> bool:

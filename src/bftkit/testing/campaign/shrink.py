@@ -35,24 +35,32 @@ _SHOWN_DECISIONS = 40
 
 
 class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A failing schedule, with everything needed to reproduce it."""
+    """A failing schedule, with everything needed to reproduce it.
+
+    Attributes:
+        seed: The seed of the run that failed.
+        engine: The name of the engine in the genesis.
+        validators: Number of validators in the genesis.
+        profile: The faults and the load of the run.
+        decisions: Every random decision that is not the default, in order.
+        violation: The violation message.
+        settings: Overrides for engine options.
+        spec: The custom engine, if any, which is omitted when the case is saved.
+        needs_spec: Whether a saved case was recorded with a custom engine, which `read` then needs.
+        application: The replicated class that the chain runs, if any, as "package.module:Class".
+        genesis_arguments: The arguments of that class's `@genesis` method.
+    """
 
     seed: int
     engine: str
     validators: int
     profile: Profile
     decisions: list[tuple[Name, int]]
-    """Every random decision that is not the default, in order."""
     violation: str = ""
-    """The violation message."""
     settings: Settings = ()
-    """Overrides for engine options."""
     spec: EngineSpec | None = None
-    """The custom engine, if any, which is omitted when the case is saved."""
     needs_spec: bool = False
-    """Whether a saved case was recorded with a custom engine, which `read` then needs."""
     application: str = ""
-    """The replicated class that the chain runs, if any, as "package.module:Class"."""
     genesis_arguments: dict[str, Any] = {}
 
     @property

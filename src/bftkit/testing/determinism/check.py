@@ -75,26 +75,31 @@ class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ApplicationVerdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a determinism check."""
+    """The result of a determinism check.
+
+    Attributes:
+        application: The name of the class that was checked.
+        commands: Number of commands in the check.
+        seed: The seed from which the commands were generated.
+        raised: Number of commands that raised an exception, by exception type name.
+
+            Generated commands that are malformed do not count, because they never reach the application.
+        changed_state: Whether any command changed the state.
+
+            If the state never changed, the check is inconclusive.
+        examples: The message and the place of the first exception of each type in `raised`, except for `Rejected`.
+        finding: The problem that the check found, or None if it found none.
+        warnings: Performance warnings about plain fields of a typed class that have grown large.
+    """
 
     application: str
     commands: int
     seed: int
     raised: dict[str, int]
-    """Number of commands that raised an exception, by exception type name.
-
-    Generated commands that are malformed do not count, because they never reach the application.
-    """
     changed_state: bool
-    """Whether any command changed the state.
-
-    If the state never changed, the check is inconclusive.
-    """
     examples: dict[str, str] = {}
-    """The message and the place of the first exception of each type in `raised`, except for `Rejected`."""
     finding: ApplicationFinding | None = None
     warnings: tuple[str, ...] = ()
-    """Performance warnings about plain fields of a typed class that have grown large."""
 
     @property
     def ok(self) -> bool:

@@ -76,6 +76,33 @@ class EngineGroup(GroupSimulation):
         seed: Determines delays, losses, timer jitter, and the writes that a crash loses.
         identity: The member index for each instance. Repeat an index to create twins.
         settings: Engine options, voting powers, checkpoint interval and optional checks.
+
+    Attributes:
+        spec: The specification of the engine.
+        members: Number of members.
+        options: The engine's options, as an instance of `EngineSpec.options_type`.
+        quorum: The members' voting powers and thresholds.
+        steps: Number of inputs that the engines have handled.
+        sent: Number of messages sent, counted once per receiver.
+        refused: Number of Byzantine messages that failed the engine's `check` or carried a forged signature.
+        on_step: Called after each step, once its outputs have been performed or a crash has interrupted them.
+        on_commit: Called just before each decided position is appended to an instance's log.
+        values: The values that the members have voted for.
+        accused: Each report of equivocation, with the instance that made it.
+        watch: The invariant checker that the engine's package provides, if enabled.
+        signing: The members' keys, and the record of what they have signed.
+        decided: The blocks that honest instances have decided, by position.
+        certificates: The certified checkpoints, by position.
+        of_identity: The instances of each member, by member index. Twins have more than one.
+        settings: The group's settings.
+        instances: The engine instances, in the order of their numbers.
+        names: The name that traces show for each block, and for the digest of each value that has received a vote.
+        traced: Whether the group fills `trace` and `journal`.
+        trace: What the engines have done, one line for each event, if the group is traced.
+        journal: The events for a chart, including each delivery and loss, if the group is traced.
+        environment: The simulator's event queue, random choices and fault profile.
+        deliverable: A filter applied to each transmission at send time, or None to deliver everything.
+        network: The simulated network between the instances.
     """
 
     def __init__(
@@ -95,27 +122,19 @@ class EngineGroup(GroupSimulation):
         self.options: Any = self._context.options
         self.quorum: Quorum = self._context.quorum
         self.steps: int = 0
-        """Number of inputs that the engines have handled."""
         self.sent: int = 0
-        """Number of messages sent, counted once per receiver."""
         self.refused: int = 0
-        """Number of Byzantine messages that failed the engine's `check` or carried a forged signature."""
         self.on_step: OnStep | None = None
-        """Called after each step, once its outputs have been performed or a crash has interrupted them."""
         self.on_commit: Callable[[Instance, Commit], None] | None = None
-        """Called just before each decided position is appended to an instance's log."""
         self.values: Values = Values(spec, self.names, self.options)
         self.accused: list[tuple[Instance, ReportEquivocation]] = []
         self.watch: EngineInvariants | None = load_invariants(spec.name, members) if self.settings.invariants else None
-        """The invariant checker that the engine's package provides, if enabled."""
         self._remembering = self.watch if isinstance(self.watch, RemembersRecords) else None
         self._judging = self.watch if isinstance(self.watch, JudgesProofs) else None
         self.signing: GroupSigning = GroupSigning(spec, members, self.watch)
         self.decided: dict[int, BlockRef | None] = {}
-        """The blocks that honest instances have decided, by position."""
         self._votes: dict[int, dict[Checkpoint, list[MemberIndex]]] = {}
         self.certificates: dict[int, Checkpoint] = {}
-        """The certified checkpoints, by position."""
         random = self.environment.choices.random("disks")
         self.instances.extend(
             Instance(spec, number, who, self.make_context(number, who), random, honest=identities.count(who) == 1)

@@ -56,19 +56,15 @@ class GroupSimulation:
         self.settings: GroupSettings = settings
         self.instances: list[Instance] = []
         self.names: dict[BlockRef | bytes, str] = {}
-        """The name that traces show for each block, and for the digest of each value that has received a vote."""
         self.traced: bool = settings.traced
         self.trace: list[str] = []
-        """What the engines have done, one line for each event, if the group is traced."""
         self.journal: Journal | None = None
-        """The events for a chart, including each delivery and loss, if the group is traced."""
         if self.traced:
             self.journal = Journal(lambda message: describe_message(message, self.names))
         self.environment: Environment = Environment(Choices(seed), _PROFILE, self.journal)
         self._events = self.environment.events
         self._events.now_us = 1_000 * settings.begin_ms
         self.deliverable: Deliverable | None = None
-        """A filter applied to each transmission at send time, or None to deliver everything."""
         instances = self.instances
         self.network: Network = Network(
             self.environment,

@@ -24,18 +24,21 @@ class SimulatedCrash(BaseException):
 
 
 class CrashMode(Enum):
-    """Determines which unsynced writes survive a crash."""
+    """Determines which unsynced writes survive a crash.
+
+    Attributes:
+        KILL: Only the process dies, so all writes survive in the page cache.
+        NOTHING: No unsynced write survives.
+        PREFIX: A prefix of the unsynced writes survives intact.
+        TORN: A prefix of the writes survives, then part of one write, possibly followed by zeros or garbage.
+        REORDERED: A random subset of the written sectors survives, and the gaps read as zeros.
+    """
 
     KILL = "kill"
-    """Only the process dies, so all writes survive in the page cache."""
     NOTHING = "nothing"
-    """No unsynced write survives."""
     PREFIX = "prefix"
-    """A prefix of the unsynced writes survives intact."""
     TORN = "torn"
-    """A prefix of the writes survives, then part of one write, possibly followed by zeros or garbage."""
     REORDERED = "reordered"
-    """A random subset of the written sectors survives, and the gaps read as zeros."""
 
 
 class _State(Enum):

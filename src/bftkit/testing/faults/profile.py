@@ -17,104 +17,109 @@ class Profile(msgspec.Struct, frozen=True):
     """The faults and the load of one simulated run.
 
     A delay is a pair `(minimum, spread)` in virtual time; actual values lie between `minimum` and `minimum + spread`.
+
+    Attributes:
+        name: The name under which reports show the profile.
+        duration_ms: Duration of the fault phase, after which all faults heal.
+        link_us: Minimum and spread of the message delay.
+
+            Each network link uses a random fraction of the spread.
+        connect_us: Minimum and spread of the time that it takes to open a session.
+        in_order: Whether each link delivers messages in order, like a TCP connection.
+        adversarial: Whether the adversary attacks the chain, phase by phase.
+        loss: Fraction of messages that are lost.
+        duplication: Fraction of messages that arrive twice.
+        spike: Fraction of messages whose delay is multiplied by 100.
+        replay: Fraction of messages that trigger the replay of an old message from any link and session.
+        partitions: Number of network partitions that split the nodes into two sides.
+        partial_partitions: Number of partitions in which at least one node can still reach both sides.
+        cuts: Number of link failures that drop all messages in one direction.
+        flaps: Number of connections that repeatedly break and reopen, about twice per leader timeout.
+        clogs: Number of rounds in which links are blocked one by one, without loss, and released in random order.
+        throttles: Number of periods in which some of a node's links have low bandwidth.
+        lost_bulk: Number of periods in which some of a node's links drop only proposals and blocks.
+        resets: Number of connection resets.
+        crashes: Number of single-node crashes at random times.
+        crashes_at_output: Number of single-node crashes between two outputs of one turn.
+        crashes_in_disk: Number of single-node crashes during a disk operation.
+        crashes_in_recovery: Number of crashes that are followed by more crashes during recovery.
+        crash_loops: Number of periods in which a node crashes repeatedly.
+        power_cuts: Number of simultaneous crashes of all nodes.
+        sync_errors: Number of failed disk syncs, each of which forces the node to restart.
+        full_disks: Number of periods in which a disk is full.
+        stalled_disks: Number of periods in which a disk's syncs take up to half a second.
+        short_writes: Number of partial writes, each of which forces the node to restart.
+        io_errors: Number of failed writes, each of which forces the node to restart.
+        pauses: Number of times that a node freezes and later resumes.
+        clock_leaps: Number of forward clock jumps.
+        refusals: Number of periods in which some applications refuse the blocks of all other validators.
+        price_moves: Number of times that all earlier blocks become invalid, which each application notices at another
+            time.
+        slow_builders: Number of periods in which some applications' `propose` is slow, or hangs.
+        key_failures: Number of periods in which some validators' keys fail to make all, or half, of their signatures.
+        outage_ms: Duration of one long fault that follows the others, such as a partition or applications that all
+            disagree.
+        clock_rates: Clock rates for nodes to draw from, in microseconds per millisecond of virtual time.
+        byzantine: Number of Byzantine validators, which is reduced to fewer than a third of the validators and of the
+            power.
+        twins: Whether the first Byzantine validator runs as twins: two correct instances that share one key.
+        down_ms: Duration of a node's downtime or of a link failure, in milliseconds.
+        crash_modes: Crash modes to draw from, which determine the unsynced writes that survive a crash.
+        sync_us: Minimum and spread of the log sync latency.
+        apply_us: Minimum and spread of the duration of one call to the application.
+        swaps: Number of hot swaps that operators request through the configuration.
+        transactions: Number of transactions that are submitted during the fault phase.
+        barriers: Number of barriers that random nodes request during the fault phase.
+        real_signatures: Whether to use Ed25519 instead of simulated signatures, which are faster and also unforgeable.
     """
 
     name: str = "calm"
     duration_ms: int = 4_000
-    """Duration of the fault phase, after which all faults heal."""
     link_us: tuple[int, int] = (200, 1_000)
-    """Minimum and spread of the message delay.
-
-    Each network link uses a random fraction of the spread.
-    """
     connect_us: tuple[int, int] = (500, 20_000)
-    """Minimum and spread of the time that it takes to open a session."""
     in_order: bool = True
-    """Whether each link delivers messages in order, like a TCP connection."""
     adversarial: bool = False
-    """Whether the adversary attacks the chain, phase by phase."""
     loss: float = 0.0
-    """Fraction of messages that are lost."""
     duplication: float = 0.0
-    """Fraction of messages that arrive twice."""
     spike: float = 0.0
-    """Fraction of messages whose delay is multiplied by 100."""
     replay: float = 0.0
-    """Fraction of messages that trigger the replay of an old message from any link and session."""
     partitions: int = 0
-    """Number of network partitions that split the nodes into two sides."""
     partial_partitions: int = 0
-    """Number of partitions in which at least one node can still reach both sides."""
     cuts: int = 0
-    """Number of link failures that drop all messages in one direction."""
     flaps: int = 0
-    """Number of connections that repeatedly break and reopen, about twice per leader timeout."""
     clogs: int = 0
-    """Number of rounds in which links are blocked one by one, without loss, and released in random order."""
     throttles: int = 0
-    """Number of periods in which some of a node's links have low bandwidth."""
     lost_bulk: int = 0
-    """Number of periods in which some of a node's links drop only proposals and blocks."""
     resets: int = 0
-    """Number of connection resets."""
     crashes: int = 0
-    """Number of single-node crashes at random times."""
     crashes_at_output: int = 0
-    """Number of single-node crashes between two outputs of one turn."""
     crashes_in_disk: int = 0
-    """Number of single-node crashes during a disk operation."""
     crashes_in_recovery: int = 0
-    """Number of crashes that are followed by more crashes during recovery."""
     crash_loops: int = 0
-    """Number of periods in which a node crashes repeatedly."""
     power_cuts: int = 0
-    """Number of simultaneous crashes of all nodes."""
     sync_errors: int = 0
-    """Number of failed disk syncs, each of which forces the node to restart."""
     full_disks: int = 0
-    """Number of periods in which a disk is full."""
     stalled_disks: int = 0
-    """Number of periods in which a disk's syncs take up to half a second."""
     short_writes: int = 0
-    """Number of partial writes, each of which forces the node to restart."""
     io_errors: int = 0
-    """Number of failed writes, each of which forces the node to restart."""
     pauses: int = 0
-    """Number of times that a node freezes and later resumes."""
     clock_leaps: int = 0
-    """Number of forward clock jumps."""
     refusals: int = 0
-    """Number of periods in which some applications refuse the blocks of all other validators."""
     price_moves: int = 0
-    """Number of times that all earlier blocks become invalid, which each application notices at another time."""
     slow_builders: int = 0
-    """Number of periods in which some applications' `propose` is slow, or hangs."""
     key_failures: int = 0
-    """Number of periods in which some validators' keys fail to make all, or half, of their signatures."""
     outage_ms: int = 0
-    """Duration of one long fault that follows the others, such as a partition or applications that all disagree."""
     clock_rates: tuple[int, ...] = (1_000,)
-    """Clock rates for nodes to draw from, in microseconds per millisecond of virtual time."""
     byzantine: int = 0
-    """Number of Byzantine validators, which is reduced to fewer than a third of the validators and of the power."""
     twins: bool = False
-    """Whether the first Byzantine validator runs as twins: two correct instances that share one key."""
     down_ms: tuple[int, int] = (20, 800)
-    """Duration of a node's downtime or of a link failure, in milliseconds."""
     crash_modes: tuple[CrashMode, ...] = (CrashMode.TORN,)
-    """Crash modes to draw from, which determine the unsynced writes that survive a crash."""
     sync_us: tuple[int, int] = (100, 400)
-    """Minimum and spread of the log sync latency."""
     apply_us: tuple[int, int] = (20, 200)
-    """Minimum and spread of the duration of one call to the application."""
     swaps: int = 0
-    """Number of hot swaps that operators request through the configuration."""
     transactions: int = 12
-    """Number of transactions that are submitted during the fault phase."""
     barriers: int = 6
-    """Number of barriers that random nodes request during the fault phase."""
     real_signatures: bool = False
-    """Whether to use Ed25519 instead of simulated signatures, which are faster and also unforgeable."""
 
 
 _MAX_FAULTS = {

@@ -47,13 +47,16 @@ class Journal:
 
     Args:
         describe: Summarises a message. By default, the summary lists the message's fields.
+
+    Attributes:
+        entries: The events that have been collected, oldest first.
+        peek: Decodes a frame.
     """
 
     def __init__(self, describe: Callable[[Any], str] | None = None) -> None:
         self._describe = describe or _words
         self.entries: list[JournalEntry] = []
         self.peek: Callable[[bytes], Any] = lambda frame: frame
-        """Decodes a frame."""
 
     def line(self, at_us: int, kind: str, who: int, number: int, what: Any) -> None:
         """Record a trace event.

@@ -40,6 +40,9 @@ class BlockingLock:
         margin: How many seconds before the lease expires to set `lost`.
         clock: Returns the Unix time in seconds.
 
+    Attributes:
+        lost: Is set when the block must stop, because renewal has failed or the client was closed.
+
     Raises:
         TypeError, ValueError: As for `Lock`.
     """
@@ -59,7 +62,6 @@ class BlockingLock:
         self._held: tuple[Background, Future[None], anyio.Event] | None = None
         self._in_use = threading.Lock()
         self.lost: threading.Event = threading.Event()
-        """Is set when the block must stop, because renewal has failed or the client was closed."""
 
     def __enter__(self) -> Lease:
         """Wait for the lock and return its lease, with the errors of `Lock`. Ctrl-C ends the wait."""

@@ -4,7 +4,11 @@ from bftkit import Replicated, command, query
 
 
 class Counter(Replicated):
-    """A replicated counter that starts at 0."""
+    """A replicated counter that starts at 0.
+
+    Attributes:
+        total: The current value.
+    """
 
     total: int = 0
 

@@ -28,6 +28,9 @@ class Dict(Replicated):
     """A replicated mapping from strings to strings.
 
     Expired keys are treated as absent.
+
+    Attributes:
+        entries: The value of each key, with its expiry if it has one. An expired row remains until it is deleted.
     """
 
     entries: Table[str, str | Expiring]

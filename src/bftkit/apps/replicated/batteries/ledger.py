@@ -18,27 +18,37 @@ MAX_SUPPLY = 1 << 53
 
 
 class Account(msgspec.Struct):
-    """A balance that can be spent with the signatures of `threshold` owners."""
+    """A balance that can be spent with the signatures of `threshold` owners.
+
+    Attributes:
+        owners: The owners' raw Ed25519 public keys, 32 bytes each.
+        threshold: The number of owners that must sign a transfer.
+        balance: The amount that the account holds.
+        nonce: Number of transfers made from this account.
+
+            Each order includes the nonce to prevent replays.
+    """
 
     owners: list[bytes]
-    """The owners' raw Ed25519 public keys, 32 bytes each."""
     threshold: int
     balance: int = 0
     nonce: int = 0
-    """Number of transfers made from this account.
-
-    Each order includes the nonce to prevent replays.
-    """
 
 
 class Transfer(msgspec.Struct, frozen=True):
-    """A transfer order, to be signed by the owners of the source account."""
+    """A transfer order, to be signed by the owners of the source account.
+
+    Attributes:
+        issuer: The `Caller.account` of the ledger's issuer.
+
+            It prevents replay on another ledger, so give the issuer another name on each chain, such as "bank-test".
+        source: The name of the account that pays.
+        target: The name of the account that receives the amount.
+        amount: The amount to transfer.
+        nonce: The current `Account.nonce` of the source account.
+    """
 
     issuer: str
-    """The `Caller.account` of the ledger's issuer.
-
-    It prevents replay on another ledger, so give the issuer another name on each chain, such as "bank-test".
-    """
     source: str
     target: str
     amount: int
@@ -60,16 +70,18 @@ class Ledger(Replicated):
 
         order = await node.call(Ledger.draft, "eve", "bob", 5)
         await node.call(Ledger.transfer, order, {key.public_key: key.sign(order.statement()) for key in owners})
+
+    Attributes:
+        accounts: The accounts, by name.
+        issuer: The `Caller.account` that may create money, under any name.
+        total: The sum of all balances.
+
+            Only `issue` changes it.
     """
 
     accounts: Table[str, Account]
     issuer: str = ""
-    """The `Caller.account` that may create money, under any name."""
     total: int = 0
-    """The sum of all balances.
-
-    Only `issue` changes it.
-    """
 
     @genesis
     def name_issuer(self, issuer: str = "") -> None:

@@ -14,19 +14,21 @@ from bftkit.apps.replicated.execution.blocks import next_number
 
 
 class Lease(msgspec.Struct, frozen=True):
-    """Time-limited ownership of a lock."""
+    """Time-limited ownership of a lock.
+
+    Attributes:
+        holder: The name under which the lock was acquired.
+        token: The fencing token, which is higher than that of any earlier lease on the same lock.
+
+            Renewing a lease does not change its token.
+        until: The expiry, in agreed time.
+
+            Rely on this rather than the TTL: `now()` may have lagged at the time of the grant.
+    """
 
     holder: str
     token: int
-    """The fencing token, which is higher than that of any earlier lease on the same lock.
-
-    Renewing a lease does not change its token.
-    """
     until: datetime
-    """The expiry, in agreed time.
-
-    Rely on this rather than the TTL: `now()` may have lagged at the time of the grant.
-    """
 
 
 class LeaseRow(msgspec.Struct, frozen=True):
@@ -41,6 +43,11 @@ class Locks(Replicated):
     """Named locks for callers that trust each other.
 
     Waiters get a lock in order of arrival. Any caller may renew or release any lease.
+
+    Attributes:
+        leases: The stored leases, by the name of the lock.
+        lock_waiters: The callers that are waiting for a lock.
+        last_token: The most recent fencing token, of any lock.
     """
 
     leases: Table[str, LeaseRow]

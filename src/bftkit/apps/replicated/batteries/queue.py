@@ -28,17 +28,22 @@ JOB_OVERHEAD_BYTES = 256 + MAX_WORKER_BYTES
 
 
 class Job(msgspec.Struct, frozen=True):
-    """A unit of work that has not been acknowledged yet."""
+    """A unit of work that has not been acknowledged yet.
+
+    Attributes:
+        number: The job's identifier, unique across all queues.
+
+            Workers can use it to detect duplicate deliveries.
+        queue: The name of the job's queue.
+        payload: The string that was pushed.
+        due: When the job becomes available: the time it was pushed, or the end of its last visibility timeout.
+        deliveries: How many times the job has been delivered to a worker.
+    """
 
     number: int
-    """The job's identifier, unique across all queues.
-
-    Workers can use it to detect duplicate deliveries.
-    """
     queue: str
     payload: str
     due: datetime
-    """When the job becomes available: the time it was pushed, or the end of its last visibility timeout."""
     deliveries: int = 0
 
 
@@ -56,6 +61,11 @@ class Queue(Replicated):
     """Named job queues.
 
     Each queue delivers the job that has been due the longest to the worker that has waited the longest.
+
+    Attributes:
+        jobs: The jobs that have not been acknowledged, by number.
+        job_waiters: The workers that are waiting for a job.
+        last_number: The number of the most recent job, in any queue.
     """
 
     jobs: Annotated[Table[int, JobRow], Index("queue", "state", "worker", "deliveries"), Index("queue", "state", "due")]

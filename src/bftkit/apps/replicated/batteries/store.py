@@ -9,6 +9,10 @@ class Store(Dict):
     """A `Dict` with `Locks` and `Queue` as its parts.
 
     Call it with the methods of those three classes.
+
+    Attributes:
+        locks: The part that holds the locks.
+        queue: The part that holds the job queues.
     """
 
     locks: Locks

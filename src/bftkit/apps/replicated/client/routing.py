@@ -21,6 +21,9 @@ class RoutingClient(Generic[C]):
     Args:
         clusters: A `Client`, `Node` or `Cluster` for each chain, in a list or a tuple.
 
+    Attributes:
+        clusters: The clusters, for watches, proofs, `resubmit`, other timeouts, and queries of every cluster.
+
     Raises:
         ConfigurationError: The list is empty, or has an object twice.
     """
@@ -32,7 +35,6 @@ class RoutingClient(Generic[C]):
         if len(set(listed)) < len(listed):
             raise ConfigurationError("duplicate cluster: each position needs a chain of its own")
         self.clusters: tuple[C, ...] = tuple(clusters)
-        """The clusters, for watches, proofs, `resubmit`, other timeouts, and queries of every cluster."""
         self._router = ShardRouter(len(clusters))
 
     def index_of(self, key: str | bytes) -> int:

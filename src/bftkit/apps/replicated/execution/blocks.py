@@ -27,16 +27,20 @@ _MILLISECOND = timedelta(milliseconds=1)
 
 
 class BlockHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Block metadata that is known before execution and is identical on all nodes."""
+    """Block metadata that is known before execution and is identical on all nodes.
+
+    Attributes:
+        height: The number of blocks with commands or timers so far, including this one, plus 10**12 times the
+            generation.
+        time_ms: The agreed time in milliseconds since 1970.
+        parent: The hash of the previous block of the chain, which the class may not have seen.
+        origin: The public key of the validator that proposed the block, in hexadecimal.
+    """
 
     height: Number = 0
-    """The number of blocks with commands or timers so far, including this one, plus 10**12 times the generation."""
     time_ms: Annotated[int, Meta(ge=0, le=MAX_TIME_MS)] = 0
-    """The agreed time in milliseconds since 1970."""
     parent: OptionalDigest = b""
-    """The hash of the previous block of the chain, which the class may not have seen."""
     origin: Name = ""
-    """The public key of the validator that proposed the block, in hexadecimal."""
 
     @property
     def time(self) -> datetime:

@@ -19,12 +19,14 @@ class Caller(NamedTuple):
     """The sender of a command: an account, and a name in it.
 
     Any key of an account can claim any name in it. To count votes or approvals, count accounts.
+
+    Attributes:
+        account: An organization, such as "acme", or the 64 hexadecimal digits of a key that signs for itself.
+        name: The user or service for which the account has signed. It may be empty.
     """
 
     account: str
-    """An organization, such as "acme", or the 64 hexadecimal digits of a key that signs for itself."""
     name: str = ""
-    """The user or service for which the account has signed. It may be empty."""
 
     @property
     def key(self) -> bytes | None:

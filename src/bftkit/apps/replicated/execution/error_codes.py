@@ -29,15 +29,18 @@ class ErrorCode(StrEnum):
     """Why the library or one of its batteries refused a call, as found in `Rejected.code` and in blocks.
 
     Each value is the name in lowercase with a prefix, such as "bftkit.row_too_large".
+
+    Attributes:
+        template: The message, with a placeholder for each parameter.
     """
 
     template: str
-    """The message, with a placeholder for each parameter."""
 
     def __new__(cls, name: str, template: str = "") -> Self:
         """Create a member from its unprefixed code and its message."""
         member = str.__new__(cls, LIBRARY_CODES + name)
         member._value_, member.template = LIBRARY_CODES + name, template
+        member.__doc__ = f"Its message is ``{template}``."
         return member
 
     # Calls

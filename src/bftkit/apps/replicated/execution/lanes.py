@@ -51,18 +51,21 @@ BUILT_IN_CALLS: Final = 32
 
 
 class Call(WireStruct, frozen=True):
-    """A command with its identity, which stays the same when the call is sent again, also through another node."""
+    """A command with its identity, which stays the same when the call is sent again, also through another node.
+
+    Attributes:
+        name: The caller's name within its account.
+        lane: The idempotency key. Each caller has lanes of its own.
+        number: The call runs only if all earlier calls in its lane have lower numbers.
+        expires_ms: The Unix time in milliseconds from which no block runs the call. It may be at most one hour ahead.
+        command: The result of `encode_call`.
+    """
 
     name: Annotated[str, Meta(max_length=255)]
-    """The caller's name within its account."""
     lane: Annotated[str, Meta(min_length=1, max_length=255)]
-    """The idempotency key. Each caller has lanes of its own."""
     number: Positive
-    """The call runs only if all earlier calls in its lane have lower numbers."""
     expires_ms: Number
-    """The Unix time in milliseconds from which no block runs the call. It may be at most one hour ahead."""
     command: Payload
-    """The result of `encode_call`."""
 
 
 class LaneRow(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):

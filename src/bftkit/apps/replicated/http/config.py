@@ -13,34 +13,40 @@ from bftkit.errors import ConfigurationError
 class HttpConfig:
     """Where a node serves its API, and to whom. By default, every request except the probes needs a token.
 
+    Attributes:
+        listen: The address, as "host:port". Port 0 selects a free port.
+        tokens: The path of a `TokenFile`. The server reloads it when it changes.
+        public: Whether callers without a token have the rights `read` and `relay`. Set this only on a full node.
+        origins: The sites whose pages may call the API from a browser, such as "https://app.example.com", or "*" for
+            all.
+        tls_certificate: The path of a certificate chain in PEM, to serve HTTPS. The server reloads the TLS files when
+            they change.
+        tls_key: The path of its unencrypted private key, unless the key is in the file of the chain.
+        tls_client_ca: The path of the authorities of which each client must show a certificate. The token still names
+            the caller.
+        timeout_s: How long a request waits for the chain, in seconds.
+        max_connections: Maximum number of connections. Keep it below a third of the process's limit on open files,
+            which peers share.
+        max_requests: Maximum number of one token's unanswered requests and open WebSockets. Callers without a token
+            share one limit.
+
+            Keep it at most a quarter of `max_connections`, so that a few tokens cannot take all connections.
+
     Raises:
         ConfigurationError: A setting is invalid.
     """
 
     listen: str = "127.0.0.1:8080"
-    """The address, as "host:port". Port 0 selects a free port."""
     _: KW_ONLY
     tokens: str | os.PathLike[str] | None = None
-    """The path of a `TokenFile`. The server reloads it when it changes."""
     public: bool = False
-    """Whether callers without a token have the rights `read` and `relay`. Set this only on a full node."""
     origins: Collection[str] = ()
-    """The sites whose pages may call the API from a browser, such as "https://app.example.com", or "*" for all."""
     tls_certificate: str | os.PathLike[str] | None = None
-    """The path of a certificate chain in PEM, to serve HTTPS. The server reloads the TLS files when they change."""
     tls_key: str | os.PathLike[str] | None = None
-    """The path of its unencrypted private key, unless the key is in the file of the chain."""
     tls_client_ca: str | os.PathLike[str] | None = None
-    """The path of the authorities of which each client must show a certificate. The token still names the caller."""
     timeout_s: float = 10.0
-    """How long a request waits for the chain, in seconds."""
     max_connections: int = 512
-    """Maximum number of connections. Keep it below a third of the process's limit on open files, which peers share."""
     max_requests: int = 128
-    """Maximum number of one token's unanswered requests and open WebSockets. Callers without a token share one limit.
-
-    Keep it at most a quarter of `max_connections`, so that a few tokens cannot take all connections.
-    """
 
     def __post_init__(self) -> None:
         try:

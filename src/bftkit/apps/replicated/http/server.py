@@ -38,10 +38,13 @@ _logger = logging.getLogger("bftkit.http")
 
 @dataclass(frozen=True)
 class HttpServer:
-    """A running server."""
+    """A running server.
+
+    Attributes:
+        url: Its address, such as `http://127.0.0.1:8080`.
+    """
 
     url: str
-    """Its address, such as `http://127.0.0.1:8080`."""
 
 
 @asynccontextmanager

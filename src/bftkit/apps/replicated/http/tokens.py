@@ -73,11 +73,13 @@ class TokenFile:
 
     Args:
         path: The file, which need not exist yet.
+
+    Attributes:
+        path: The file.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path: Path = Path(path)
-        """The file."""
 
     def add(self, account: str, name: str, *rights: str) -> str:
         """Create a token.

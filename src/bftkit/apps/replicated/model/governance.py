@@ -39,26 +39,29 @@ MAX_KEYS: Final = 64
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A change of a chain, whose parts take effect together. An empty one cancels the pending change."""
+    """A change of a chain, whose parts take effect together. An empty one cancels the pending change.
+
+    Attributes:
+        validators: The new power of some keys. 0 removes a validator, so `{old: 0, new: 1}` replaces a key.
+        accounts: All call keys of some accounts, which may be new. An empty list removes an account.
+        threshold: The number of accounts that must approve a change. With 0, it is more than two thirds of them.
+        application_governs: Whether changes come from `govern` instead of from approvals.
+        limits: New values for some attributes of `Limits`.
+        engine: The engine to swap to.
+        engine_options: The options of `engine` that differ from its defaults.
+        version: The next version of the class.
+        without: The validators whose confirmation the change does not wait for. The others must still be a quorum.
+    """
 
     validators: dict[PublicKey, Annotated[int, Meta(ge=0, le=MAX_POWER)]] = {}
-    """The new power of some keys. 0 removes a validator, so `{old: 0, new: 1}` replaces a key."""
     accounts: dict[str, list[PublicKey]] = {}
-    """All call keys of some accounts, which may be new. An empty list removes an account."""
     threshold: Annotated[int, Meta(ge=0, le=MAX_ACCOUNTS)] | None = None
-    """The number of accounts that must approve a change. With 0, it is more than two thirds of them."""
     application_governs: bool | None = None
-    """Whether changes come from `govern` instead of from approvals."""
     limits: dict[str, int] = {}
-    """New values for some attributes of `Limits`."""
     engine: str | None = None
-    """The engine to swap to."""
     engine_options: dict[str, bool | int | float | str] = {}
-    """The options of `engine` that differ from its defaults."""
     version: int | None = None
-    """The next version of the class."""
     without: list[PublicKey] = []
-    """The validators whose confirmation the change does not wait for. The others must still be a quorum."""
 
     @property
     def needs_validators(self) -> bool:
@@ -126,30 +129,34 @@ class Charter(msgspec.Struct, kw_only=True):
 
 
 class GovernanceStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """Who governs a chain, and which changes are in progress."""
+    """Who governs a chain, and which changes are in progress.
+
+    Attributes:
+        validators: The power of each validator.
+        accounts: The call keys of each account.
+        threshold: The number of accounts that must approve a change.
+        application_governs: Whether changes come from `govern` instead of from approvals.
+        limits: The current limits.
+        version: The active version of the class.
+        has_failed_migration: Whether that version has started without the effects of its migration, which has raised an
+            exception.
+        approvals: The change that each account currently approves.
+        pending: The adopted change that waits for validators.
+        ready: The validators that have confirmed it, each with the digest of its next schema if the version changes.
+        waiting_for: The validators that have not confirmed it, or have confirmed another schema than most.
+    """
 
     validators: dict[bytes, int]
-    """The power of each validator."""
     accounts: dict[str, list[bytes]]
-    """The call keys of each account."""
     threshold: int
-    """The number of accounts that must approve a change."""
     application_governs: bool
-    """Whether changes come from `govern` instead of from approvals."""
     limits: Limits
-    """The current limits."""
     version: int
-    """The active version of the class."""
     has_failed_migration: bool
-    """Whether that version has started without the effects of its migration, which has raised an exception."""
     approvals: dict[str, Change]
-    """The change that each account currently approves."""
     pending: Change | None
-    """The adopted change that waits for validators."""
     ready: dict[bytes, bytes]
-    """The validators that have confirmed it, each with the digest of its next schema if the version changes."""
     waiting_for: list[bytes]
-    """The validators that have not confirmed it, or have confirmed another schema than most."""
 
 
 _ACCOUNTS, _APPROVALS, _CHARTER, _REVISION = (

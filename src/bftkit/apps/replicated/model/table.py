@@ -26,21 +26,22 @@ class Scan(TypedDict, total=False):
     """The options of `Table.items`, `keys` and `values`.
 
     Passing None is the same as omitting an option.
+
+    Attributes:
+        start: Inclusive lower bound.
+
+            With tuple keys, `start` and `stop` may be partial tuples.
+        stop: Exclusive upper bound.
+        prefix: Required key prefix: the start of a string or bytes key, or the leading elements of a tuple key.
+        reverse: Whether to iterate in descending key order.
+        limit: Maximum number of rows to return.
     """
 
     start: Any
-    """Inclusive lower bound.
-
-    With tuple keys, `start` and `stop` may be partial tuples.
-    """
     stop: Any
-    """Exclusive upper bound."""
     prefix: Any
-    """Required key prefix: the start of a string or bytes key, or the leading elements of a tuple key."""
     reverse: bool
-    """Whether to iterate in descending key order."""
     limit: int | None
-    """Maximum number of rows to return."""
 
 
 class Table(MutableMapping[K, V]):

@@ -40,13 +40,15 @@ class Cluster(TypedProofs, anyio.AsyncContextManagerMixin):
         keys: Each node's key.
         factory: Returns a new instance of the class whenever a node starts.
         **options: Further arguments for each `Node`.
+
+    Attributes:
+        genesis: The chain's genesis.
     """
 
     def __init__(
         self, genesis: Genesis, keys: Sequence[PrivateKey], factory: Callable[[], Replicated], **options: Any
     ) -> None:
         self.genesis: Genesis = genesis
-        """The chain's genesis."""
         self._keys, self._factories = list(keys), [factory] * len(keys)
         self._accounts: dict[int, str | None] = {}
         self._ahead_s = 0.0

@@ -37,14 +37,17 @@ READERS_AT_ONCE: Final = 32
 
 
 class EventBlock(msgspec.Struct, frozen=True, array_like=True):
-    """The events of one block."""
+    """The events of one block.
+
+    Attributes:
+        height: The block's height in the chain, after which a reader can resume.
+        time_ms: The block's time in Unix milliseconds.
+        events: In the order of their emission. Only the first event of each kind has its `shape`.
+    """
 
     height: Number
-    """The block's height in the chain, after which a reader can resume."""
     time_ms: Number
-    """The block's time in Unix milliseconds."""
     events: list[BlockEvent]
-    """In the order of their emission. Only the first event of each kind has its `shape`."""
 
 
 class TypedEvents(ABC):

@@ -136,6 +136,11 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         transport: Your own connections to the other nodes, as for `Validator`.
         clock: Returns the Unix time in seconds, as for `Validator`.
 
+    Attributes:
+        call_public_key: The public key that signs this node's calls.
+        account: The account for which this node signs calls, or "" if it has none.
+        validator: The validator, for its status, its blocks, its metrics and hot swaps.
+
     Raises:
         ConfigurationError: The class cannot be replicated, or an argument is invalid.
     """
@@ -165,9 +170,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         if genesis_arguments and initial_state is not None:
             raise ConfigurationError("initial_state excludes genesis_arguments, because @genesis does not run")
         self.call_public_key: bytes = self._call_key.public_key
-        """The public key that signs this node's calls."""
         self.account: str = _account_of(config, self._call_key, account)
-        """The account for which this node signs calls, or "" if it has none."""
         self._machine = machine = state_machine_of(application)
         first = FirstState(_checked_limits(limits, config), genesis_arguments, initial_state)
         self._log = FailureLog(key.public_key.hex()[:8])
@@ -180,7 +183,6 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         self.validator: Validator = Validator(
             config, key, served, transport=transport, mempool=served.mempool, clock=clock
         )
-        """The validator, for its status, its blocks, its metrics and hot swaps."""
         self._meter = CallMeter(self.validator, lambda: self.procedures)
         served.validator = self.validator
         self._lanes = LanePool()

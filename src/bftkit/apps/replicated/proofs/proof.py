@@ -46,22 +46,24 @@ class Proof(WireStruct, frozen=True):
     """The unverified evidence for one row or result. It is plain data, so it can be an argument of a command.
 
     A proof does not say what it is about. Call `verify`, and then name the row or the call that you expect.
+
+    Attributes:
+        changes: The first 64 headers that change the validators, after the request's `since` and before `header`.
+        header: The block after which the node has read its state.
+        certificate: The block's certificate, which contains the app hash.
+        roots: The digest and the size of the library's tree and of the application's tree.
+        path: The Merkle path to the row, or to the place where it would be.
+        schema_path: The Merkle path to the schema of the row's table or field. It is empty for a result.
+        period: The hour since 1970 in which the lane's row was written. It is 0 for the rows of the application.
     """
 
     changes: Annotated[tuple[tuple[Header, Certificate], ...], Meta(max_length=MAX_CHANGES)]
-    """The first 64 headers that change the validators, after the request's `since` and before `header`."""
     header: Header
-    """The block after which the node has read its state."""
     certificate: Certificate
-    """The block's certificate, which contains the app hash."""
     roots: tuple[tuple[Digest, Number], tuple[Digest, Number]]
-    """The digest and the size of the library's tree and of the application's tree."""
     path: Steps
-    """The Merkle path to the row, or to the place where it would be."""
     schema_path: Steps
-    """The Merkle path to the schema of the row's table or field. It is empty for a result."""
     period: Number
-    """The hour since 1970 in which the lane's row was written. It is 0 for the rows of the application."""
 
     def verify(
         self, trusted: Genesis | TrustedHeader, *, trust_period: timedelta | None = None, allow_majority: bool = False
@@ -170,15 +172,16 @@ class VerifiedProof:
         proof: The proof.
         trees: The roots that the block's app hash covers.
         trusted: The block's header.
+
+    Attributes:
+        trusted: The block after which the chain had this state. Keep it for the next proof.
+
+            The node has chosen the block. Compare `trusted.header.height` or `time_ms` with what you require.
     """
 
     def __init__(self, proof: Proof, trees: Trees, trusted: TrustedHeader) -> None:
         self._proof, self._trees = proof, trees
         self.trusted: TrustedHeader = trusted
-        """The block after which the chain had this state. Keep it for the next proof.
-
-        The node has chosen the block. Compare `trusted.header.height` or `time_ms` with what you require.
-        """
 
     def row(self, table: Table[K, V], key: K) -> V | None:
         """Read a row of a table.

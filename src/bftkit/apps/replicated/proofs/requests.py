@@ -27,20 +27,22 @@ EXPIRY_MS = 60_000
 class ProofRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
     """What a node is to prove: either a row of the application, or the last call in a lane.
 
+    Attributes:
+        row: The encoded key of a table's row or of a plain field.
+        lane: The lane of a call.
+        caller: The account and the name to which the lane belongs, or None for those of the requester.
+        since: The height of the verifier's trusted header. The proof has the changes of the validators after it.
+        stale: Whether the node may prove its own state at once, without the barrier.
+
     Raises:
         ValueError: The request has both a row and a lane, or neither.
     """
 
     row: Annotated[bytes, Meta(max_length=MAX_KEY_BYTES)] = b""
-    """The encoded key of a table's row or of a plain field."""
     lane: Name = ""
-    """The lane of a call."""
     caller: tuple[Name, Name] | None = None
-    """The account and the name to which the lane belongs, or None for those of the requester."""
     since: Number = 0
-    """The height of the verifier's trusted header. The proof has the changes of the validators after it."""
     stale: bool = False
-    """Whether the node may prove its own state at once, without the barrier."""
 
     def __post_init__(self) -> None:
         if bool(self.row) == bool(self.lane):

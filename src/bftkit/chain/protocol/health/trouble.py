@@ -7,104 +7,117 @@ from bftkit.chain.protocol.block import FinalBlock
 
 
 class TroubleCode(StrEnum):
-    """What is wrong with this node, a peer or the chain."""
+    """What is wrong with this node, a peer or the chain.
+
+    Attributes:
+        JOINING: This node has not yet found its peers and caught up, since it started or was cut off.
+        CUT_OFF: A validator is not in contact with a quorum, or a full node with any peer that follows the chain.
+        BEHIND: The application lacks a block that has been final for a leader timeout, or needs a snapshot.
+        SILENT: A validator is disconnected, or sends no status.
+        ONE_WAY: This node hears a peer, but the peer does not hear this node.
+        SLOW_LINK: The round trip to a peer takes more than half of the leader timeout.
+        CLOCK: A clock differs from the others by more than `clock_drift_ms`.
+        OTHER_TIMEOUT: A validator has another `leader_timeout_ms` than this one.
+        UNREACHABLE: Nothing answers at the address of a validator or a seed.
+        REFUSED: The node at such an address does not admit this key, has another genesis, or fails the handshake.
+        MISSES_VOTES: A validator has not voted for any of the recent blocks.
+        CANNOT_SIGN: A validator's key has failed, and has not signed since.
+        NO_ENGINE: A validator's engine is not installed, or has failed.
+        RESTORED: A validator was restored from a backup, and the chain has not yet passed the heights that it may have
+            signed.
+        REFUSES_BLOCKS: A validator has refused several blocks in a row that became final.
+        SLOW_DISK: A sync of this node's disk takes more than half of the leader timeout.
+        SLOW_APPLICATION: A call of the application takes longer than the leader timeout.
+        BACKED_OFF: Leaders have failed, so this validator or its engine waits much longer than configured.
+        NO_MARGIN: Validators are missing, so one more crash can halt the chain.
+        NO_QUORUM: The validators that are heard, keep up and can vote are too few for a certificate.
+        SPLIT_RESULTS: The validators' results for the next block differ so much that none can get a certificate.
+        STALLED: This node has work, but has not committed a block for ten seconds.
+    """
 
     JOINING = "joining"
-    """This node has not yet found its peers and caught up, since it started or was cut off."""
     CUT_OFF = "cut-off"
-    """A validator is not in contact with a quorum, or a full node with any peer that follows the chain."""
     BEHIND = "behind"
-    """The application lacks a block that has been final for a leader timeout, or needs a snapshot."""
     SILENT = "silent"
-    """A validator is disconnected, or sends no status."""
     ONE_WAY = "one-way"
-    """This node hears a peer, but the peer does not hear this node."""
     SLOW_LINK = "slow-link"
-    """The round trip to a peer takes more than half of the leader timeout."""
     CLOCK = "clock"
-    """A clock differs from the others by more than `clock_drift_ms`."""
     OTHER_TIMEOUT = "other-timeout"
-    """A validator has another `leader_timeout_ms` than this one."""
     UNREACHABLE = "unreachable"
-    """Nothing answers at the address of a validator or a seed."""
     REFUSED = "refused"
-    """The node at such an address does not admit this key, has another genesis, or fails the handshake."""
     MISSES_VOTES = "misses-votes"
-    """A validator has not voted for any of the recent blocks."""
     CANNOT_SIGN = "cannot-sign"
-    """A validator's key has failed, and has not signed since."""
     NO_ENGINE = "no-engine"
-    """A validator's engine is not installed, or has failed."""
     RESTORED = "restored"
-    """A validator was restored from a backup, and the chain has not yet passed the heights that it may have signed."""
     REFUSES_BLOCKS = "refuses-blocks"
-    """A validator has refused several blocks in a row that became final."""
     SLOW_DISK = "slow-disk"
-    """A sync of this node's disk takes more than half of the leader timeout."""
     SLOW_APPLICATION = "slow-application"
-    """A call of the application takes longer than the leader timeout."""
     BACKED_OFF = "backed-off"
-    """Leaders have failed, so this validator or its engine waits much longer than configured."""
     NO_MARGIN = "no-margin"
-    """Validators are missing, so one more crash can halt the chain."""
     NO_QUORUM = "no-quorum"
-    """The validators that are heard, keep up and can vote are too few for a certificate."""
     SPLIT_RESULTS = "split-results"
-    """The validators' results for the next block differ so much that none can get a certificate."""
     STALLED = "stalled"
-    """This node has work, but has not committed a block for ten seconds."""
 
 
 @dataclass(frozen=True)
 class Trouble:
-    """Something that is wrong now."""
+    """Something that is wrong now.
+
+    Attributes:
+        code: The kind of trouble.
+        text: A sentence for people. Programs must not read it.
+        peer: The public key of the peer that has the trouble, or None for this node or the whole chain.
+        costs_votes: Whether the chain cannot count on that validator meanwhile.
+        prevents_readiness: Whether this node is not ready meanwhile.
+    """
 
     code: TroubleCode
-    """The kind of trouble."""
     text: str
-    """A sentence for people. Programs must not read it."""
     peer: bytes | None = None
-    """The public key of the peer that has the trouble, or None for this node or the whole chain."""
     costs_votes: bool = False
-    """Whether the chain cannot count on that validator meanwhile."""
     prevents_readiness: bool = False
-    """Whether this node is not ready meanwhile."""
 
 
 @dataclass(frozen=True)
 class PeerStatus:
-    """What a node knows about another one. The height and the clock are that peer's claims."""
+    """What a node knows about another one. The height and the clock are that peer's claims.
+
+    Attributes:
+        is_heard: Whether the peer is connected and sends its status.
+        is_voting: Whether it is a validator that is heard, keeps up and can vote.
+        height: Its last final block, or None without a status.
+        round_trip_ms: The time of a message there and back, with both nodes' queues, or None if it is unknown.
+        clock_offset_ms: Its clock minus this node's, to within half of the round trip, or None if it is unknown.
+    """
 
     is_heard: bool
-    """Whether the peer is connected and sends its status."""
     is_voting: bool
-    """Whether it is a validator that is heard, keeps up and can vote."""
     height: int | None
-    """Its last final block, or None without a status."""
     round_trip_ms: int | None
-    """The time of a message there and back, with both nodes' queues, or None if it is unknown."""
     clock_offset_ms: int | None
-    """Its clock minus this node's, to within half of the round trip, or None if it is unknown."""
 
 
 @dataclass(frozen=True)
 class BlockSummary:
-    """A final block without its payload. Keys and hashes are hexadecimal."""
+    """A final block without its payload. Keys and hashes are hexadecimal.
+
+    Attributes:
+        height: The block's height.
+        time_ms: The block's time in Unix milliseconds.
+        hash: The block's hash.
+        engine: The name of the engine that has ordered it.
+        proposer: The proposer's public key.
+        bytes: The length of the payload.
+        signers: The voters in this node's certificate, which needs only a quorum.
+    """
 
     height: int
-    """The block's height."""
     time_ms: int
-    """The block's time in Unix milliseconds."""
     hash: str
-    """The block's hash."""
     engine: str
-    """The name of the engine that has ordered it."""
     proposer: str
-    """The proposer's public key."""
     bytes: int
-    """The length of the payload."""
     signers: tuple[str, ...]
-    """The voters in this node's certificate, which needs only a quorum."""
 
     @classmethod
     def of(cls, final: FinalBlock) -> "BlockSummary":

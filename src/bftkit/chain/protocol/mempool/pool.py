@@ -39,18 +39,21 @@ MAX_SOURCES = 128
 class Admission(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A transaction's place in the mempool. Without any attribute, transactions keep the order of their arrival.
 
+    Attributes:
+        priority: Higher values are proposed first and evicted last, such as the fee for each byte.
+        sender: The account whose transactions are proposed in order, and limited in number.
+        sequence: The transaction's number among those of its sender. For an equal number, the higher priority wins.
+        next_sequence: The number that the state expects next from the sender. A transaction after a gap waits for the
+            missing ones.
+
     Raises:
         TypeError: A value has the wrong type, or a sequence number has no sender.
     """
 
     priority: int = 0
-    """Higher values are proposed first and evicted last, such as the fee for each byte."""
     sender: bytes | str | None = None
-    """The account whose transactions are proposed in order, and limited in number."""
     sequence: int | None = None
-    """The transaction's number among those of its sender. For an equal number, the higher priority wins."""
     next_sequence: int | None = None
-    """The number that the state expects next from the sender. A transaction after a gap waits for the missing ones."""
 
     def __post_init__(self) -> None:
         numbers = self.priority, self.sequence or 0, self.next_sequence or 0

@@ -28,6 +28,10 @@ class Index:
         unique: Whether to reject a command that leaves two rows with the same values. As in SQL, a row is exempt if
             one of the values is None.
 
+    Attributes:
+        attributes: The names of the indexed attributes.
+        unique: Whether the index refuses duplicates.
+
     Raises:
         TypeError: The attributes are not one to eight different names.
     """
@@ -39,9 +43,7 @@ class Index:
                 f'invalid index: expected 1 to {MAX_ATTRIBUTES} different attribute names, as in Index("city", "born")'
             )
         self.attributes: tuple[str, ...] = attributes
-        """The names of the indexed attributes."""
         self.unique: bool = bool(unique)
-        """Whether the index refuses duplicates."""
 
     def __repr__(self) -> str:
         return f"Index({', '.join(map(repr, self.attributes))}{', unique=True' * self.unique})"
