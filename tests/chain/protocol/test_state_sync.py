@@ -474,7 +474,7 @@ def test_a_node_keeps_its_state_if_the_validators_that_offer_a_snapshot_still_ha
             node.ledger.retained = None
         return world.changes
 
-    world, node = stranded(changes=changes)
+    world, node = stranded((2, 2, 2, 2, 0), changes)
     world.drops = lambda _, receiver, message: receiver == NEW and isinstance(message, Blocks)
     node.start()
     world.run(3_000)
@@ -527,6 +527,29 @@ def test_a_void_state_is_never_used_after_a_restart():
     expect_level(world, node)
 
 
+def keep_all(world: ChainWorld):
+    for each in world.nodes[:NEW]:
+        each.ledger.retained = None
+    return world.changes
+
+
+def test_a_named_source_cannot_take_the_state_of_a_validator_that_can_get_its_blocks():
+    """Otherwise the chain would wait for that validator, and the validator for a snapshot that does not exist."""
+    world, node = stranded((2, 2, 0, 2, 2), keep_all)
+    for each in world.nodes[:LIAR]:
+        each.ledger.export = lambda highest: None  # type: ignore[method-assign]
+    claim = node.height + 6
+    liar = world.corrupt(LIAR, lambda _, __, it: [replace(it, first_block=claim) if isinstance(it, Status) else it])
+    liar.ledger.cheats, node.state_sync = True, StateSync(sources=[world.keys[LIAR]])
+    world.drops = lambda _, __, message: isinstance(message, Blocks)
+    node.start()
+    world.run(2_500)
+    liar.crash()
+    world.drops = None
+    world.set_busy(is_busy=True)
+    world.expect_blocks(2, 5_000)
+
+
 def test_a_void_state_is_never_used_although_a_source_then_offers_a_snapshot_that_the_node_has_passed():
     def behaviour(machine, random, message):
         if isinstance(message, Status):
@@ -538,17 +561,12 @@ def test_a_void_state_is_never_used_although_a_source_then_offers_a_snapshot_tha
             return [replace(message, state=msgpack.encode(state), **proof)]
         return [] if isinstance(message, SnapshotOffer) and node.height < old else [message]
 
-    def keep_all(world):
-        for each in world.nodes[:NEW]:
-            each.ledger.retained = None
-        return world.changes
-
     def drops(sender, receiver, message):
         if receiver == NEW and isinstance(message, Blocks) and node.machine.download and node.height < old:
             node.submit(Received(world.keys[sender], CODEC.encode(Blocks(message.blocks[:1]))))
         return isinstance(message, Blocks) or (isinstance(message, SnapshotOffer) and sender != LIAR)
 
-    world, node = stranded(changes=keep_all)
+    world, node = stranded((2, 2, 2, 2, 0), keep_all)
     old = node.height + 4  # the application may have lost three blocks in its crash
     world.corrupt(LIAR, behaviour).ledger.cheats = True
     world.drops, node.state_sync = drops, StateSync(sources=[world.keys[LIAR]])

@@ -351,11 +351,25 @@ class Download:
         if self._may_export:
             self._may_export = False
             return Export(self._own_height)
-        self.is_calling = True
         if self._chunks is None:
+            self.is_calling = True
             return Gather(b"".join([self._manifest[each] for each in split_hashes(self.current.offer.manifest)]))
-        self.is_needed = True
+        if not (self.is_needed or self._may_give_up_state()):
+            return None
+        self.is_calling = self.is_needed = True
         return Restore(self.current.state.height, self.current.offer.size)
+
+    def _may_give_up_state(self) -> bool:
+        """Return False for a validator, unless a correct validator has pruned its next block.
+
+        After a named source's false snapshot, the node needs a true one above its own height. There may be none yet,
+        and the chain may not reach the next one without this validator.
+        """
+        validators, peers = self.validators, self._peers
+        if validators is None or self._context.key not in validators:
+            return True
+        pruned = [key for key in peers.heard() if peers.first_block(key) > self._own_height + 1]
+        return validators.includes_correct(pruned)
 
     def on_gathered(self, gathered: Gathered) -> None:
         """Take the answer to `Gather`."""
