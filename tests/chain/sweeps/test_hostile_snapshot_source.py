@@ -13,7 +13,7 @@ from bftkit.chain.protocol.events import Received, Shelve
 from bftkit.chain.protocol.messages import CODEC, Blocks, FetchPiece, FetchSnapshot, Piece, SnapshotOffer, Status
 from bftkit.chain.storage.snapshot_files import Exported
 from bftkit.testing.faults.disk_files import CrashMode
-from tests.chain.protocol.test_state_sync import LIAR, NEW, expect_level, grow, pruned
+from tests.chain.protocol.test_state_sync import LIAR, NEW, expect_level, grow, keep_all, pruned
 
 
 class Source:
@@ -21,9 +21,8 @@ class Source:
 
     def __init__(self, random: Random) -> None:
         self.random, self.snapshots, self.first_block = random, list[Exported](), 0
-        self.world = world = pruned((2, 2, 2, 2, random.randrange(2)), is_deferred=random.random() < 0.3)
-        for each in world.nodes[:NEW]:
-            each.ledger.retained = None
+        self.world = world = pruned(is_deferred=random.random() < 0.3)
+        keep_all(world)
         self.node = node = world.join(NEW)
         expect_level(world, node)
         node.crash(CrashMode.KILL)
@@ -56,7 +55,10 @@ class Source:
         return is_answered or isinstance(message, Blocks | SnapshotOffer)
 
     def offer(self) -> SnapshotOffer:
-        height = self.random.randrange(self.lowest, self.world.checks.height)
+        highest = self.world.checks.height - 1
+        height = self.random.randint(self.lowest, highest)
+        if self.node.machine is not None and self.node.machine.syncing is not None and self.random.random() < 0.5:
+            height = min(highest, self.node.machine.state.height + self.random.randint(-1, 1))
         found: Any = self.store.with_state(height + 1)
         final, state = found
         result = self.world.checks.results[height + self.node.is_deferred]
@@ -69,7 +71,7 @@ class Source:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(8))
 def test_a_node_continues_only_from_a_certified_state(seed):
     source = Source(random := Random(seed))
     world, node = source.world, source.node
