@@ -1,13 +1,19 @@
 """The RPC's HTTP: what clients rely on, and the bounds on a connection."""
 
+import asyncio
 import re
-from contextlib import suppress
+import socket
+from contextlib import ExitStack, suppress
 
 import anyio
 import pytest
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from websockets.asyncio.client import connect as connect_websocket
 
 from bftkit.apps.abci.home import host_and_port
+from bftkit.apps.abci.rpc import time_slices
 from bftkit.apps.abci.rpc.http_protocol import MAX_HEAD_BYTES, MAX_PIPELINED
+from bftkit.apps.abci.rpc.methods import Methods
 from tests.apps.abci.parts import until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -17,6 +23,9 @@ POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n" % len(CALL)
 GET = b"GET /health HTTP/1.1\r\nHost: a\r\n"
 LAST = GET + b"Connection: close\r\n\r\n"
 UPGRADE = b"Connection: Upgrade\r\nUpgrade: %b\r\n\r\n"
+HANDSHAKE = GET.replace(b"health", b"websocket") + b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: %b==\r\n" % (
+    b"A" * 22
+)
 
 
 async def connect(node):
@@ -69,6 +78,9 @@ REFUSED = {
     "head": GET + b"a: " + b"a" * 2 * MAX_HEAD_BYTES + b"\r\nConnection: close\r\n\r\n",
     "folded header": GET + b"a: a" + b"\r\n a" * 100 + b"\r\nConnection: close\r\n\r\n",
     "WebSocket behind a request": GET + b"\r\n" + GET.replace(b"health", b"websocket") + UPGRADE % b"websocket",
+    "long list in a handshake": HANDSHAKE
+    + b"Sec-WebSocket-Protocol: %b\r\n" % (b"a," * 2_000)
+    + UPGRADE % b"websocket",
     "tunnel": b"CONNECT a:1 HTTP/1.1\r\n\r\n",
 }
 
@@ -96,3 +108,50 @@ async def test_a_connection_is_not_read_while_a_request_waits_in_its_pipeline(no
         await node.rpc("health")
         answer.set()
         assert statuses(await stream.receive())[0] == 200
+
+
+@pytest.fixture(params=["asyncio", "uvloop"])
+def event_loop_options(request):
+    return {"use_uvloop": request.param == "uvloop" and bool(pytest.importorskip("uvloop"))}
+
+
+class TestOnEachEventLoop:
+    @pytest.fixture
+    def anyio_backend(self, anyio_backend, event_loop_options, monkeypatch):
+        monkeypatch.setattr(time_slices, "SLICE_S", 0)  # any work uses up its slice
+        return anyio_backend, event_loop_options
+
+    async def test_clients_share_one_time_slice_in_each_iteration(self, node, monkeypatch):
+        iteration, work, on_url = 0, [], HttpToolsProtocol.on_url
+
+        async def health(_):
+            work.append(iteration)
+            return {}
+
+        monkeypatch.setattr(Methods, "health", health)
+        monkeypatch.setattr(HttpToolsProtocol, "on_url", lambda *given: work.append(iteration) or on_url(*given))
+        batch = b"[%b]" % b",".join([CALL] * 3)
+        with ExitStack() as stack:
+            for _ in range(8):
+                client = stack.enter_context(socket.create_connection(host_and_port(node.home.settings().rpc)))
+                client.sendall(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(batch), batch))
+            while len(work) < 8 * 4:
+                iteration += 1
+                await asyncio.sleep(0)
+        assert max(map(work.count, work)) <= 2  # a slice may be renewed in the middle of an iteration
+
+    async def test_long_requests_arrive_whole_although_their_parsing_waits(self, node):
+        call = b'{"id":7,"method":"health","params":{"unused":"%b"}}' % (b"a" * 1_400_000)
+
+        async def over_http():
+            post = b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(call), call)
+            assert statuses(await replies(node, post * 2 + LAST)) == [200] * 3
+
+        async def over_a_websocket():
+            async with connect_websocket(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:
+                await websocket.send(call), await websocket.send(call)
+                assert ["result" in await websocket.recv() for _ in range(2)] == [True, True]
+
+        async with anyio.create_task_group() as tasks:
+            for client in (over_http, over_a_websocket) * 2:
+                tasks.start_soon(client)

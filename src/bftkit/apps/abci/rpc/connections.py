@@ -3,6 +3,7 @@
 Uvicorn has none of these bounds, and a node without a free file descriptor would fail at its next write.
 """
 
+import asyncio  # noqa: TID251 - a callback of uvicorn's protocol has no task group
 import math
 import socket
 import time
@@ -17,6 +18,7 @@ from starlette.types import Scope
 
 from bftkit import ConfigurationError
 from bftkit.apps.abci.rpc.arguments import RpcError
+from bftkit.apps.abci.rpc.time_slices import TimeSlices
 
 MAX_CONNECTIONS = 500
 BACKLOG = 128
@@ -111,10 +113,11 @@ class Clients:
     def __init__(self) -> None:
         self._clients: dict[tuple[object, ...], _Client] = {}
         self._waiting = self._buffered = self._held = self._frames = 0
+        self.slices: TimeSlices = TimeSlices()
 
     def bounded(self, protocol: Any, *, is_http: bool = False) -> Any:
         """Return a subclass of an asyncio protocol, whose connections count towards the bounds."""
-        clients, trim = self._clients, self._trim
+        clients, trim, slices = self._clients, self._trim, self.slices
 
         class Bounded(protocol):  # type: ignore[misc]
             def connection_made(self, transport: Any) -> None:
@@ -128,6 +131,20 @@ class Clients:
                     transport.abort()
 
             def data_received(self, data: bytes) -> None:
+                if slices.is_free():
+                    self.__parse(data)
+                else:
+                    # Uvicorn pauses only while it parses, so it cannot resume before this data has been parsed.
+                    self.__client.transport.pause_reading()
+                    self.__parsing = asyncio.create_task(self.__parse_later(data))
+
+            async def __parse_later(self, data: bytes) -> None:
+                await slices.wait()
+                if not self.__client.transport.is_closing():
+                    self.__client.transport.resume_reading()
+                    self.__parse(data)
+
+            def __parse(self, data: bytes) -> None:
                 self.__client.received += len(data)
                 recent = self.__client.tail + data.translate(_TO_SPACES)
                 self.__client.tail = recent[-len(_TOO_BLANK) :]

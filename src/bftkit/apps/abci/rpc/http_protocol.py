@@ -10,6 +10,9 @@ MAX_HEAD_BYTES = 1 << 20
 MAX_PIPELINED = 32
 """Number of requests that may wait behind a connection's current one."""
 
+MAX_COMMAS = 1_024
+"""Number of commas in a request's headers. A WebSocket's handshake parses lists in Python, and cannot be paused."""
+
 
 class _Reply:
     """Takes the place of the transport for one reply, and sends its head together with its body."""
@@ -69,6 +72,8 @@ def adapted(protocol: Any) -> Any:
         def on_headers_complete(self) -> None:
             if len(self.pipeline) >= MAX_PIPELINED:
                 raise ValueError("too many requests are pipelined")  # stops the parser
+            if sum(value.count(b",") for _, value in self.headers) > MAX_COMMAS:
+                raise ValueError("the headers have too many commas")
             if not self.parser.should_upgrade():
                 # Uvicorn cannot split a URL above 64 KiB, and a transaction in a query may be longer.
                 self.url: bytes

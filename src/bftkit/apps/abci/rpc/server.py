@@ -21,7 +21,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 from bftkit import BftkitError
 from bftkit.apps.abci.rpc import arguments
 from bftkit.apps.abci.rpc.arguments import RpcError, parse_arguments
-from bftkit.apps.abci.rpc.connections import BACKLOG, MAX_CONNECTIONS, SHORT_BYTES, Clients, EmbeddedServer
+from bftkit.apps.abci.rpc.connections import BACKLOG, MAX_CONNECTIONS, Clients, EmbeddedServer
 from bftkit.apps.abci.rpc.documents import Document
 from bftkit.apps.abci.rpc.http_protocol import adapted
 from bftkit.apps.abci.rpc.methods import NO_LIGHT_CLIENTS, PARAMETERS, READ_FROM_DISK, SHORT_REPLIES, Methods
@@ -86,6 +86,8 @@ async def _answer(body: bytes, call: Call, clients: Clients) -> tuple[bytes, int
             if (size := sum(map(len, replies))) > MAX_BATCH_BYTES:
                 raise RpcError("the batch's replies are too long; send this request separately")
             with clients.holding(size):
+                if replies:
+                    await clients.slices.wait()
                 if (result := await call(request.method, request.params, request.id)) is not None:
                     replies.append(_reply(request.id, result))
         except RpcError as error:
@@ -112,7 +114,6 @@ class Rpc:
         self._events = Events(methods)
         self._reading, self._matching = anyio.Lock(), anyio.Lock()
         """One call and one subscriber at a time may hold blocks in memory. Calls never queue behind subscribers."""
-        self._parsing = anyio.Lock()
         self._in_progress = {"http": 0, "websocket": 0}
         """A call outlives its connection, so the limit on connections does not bound the calls."""
 
@@ -146,9 +147,7 @@ class Rpc:
         size = self.clients.on_complete(scope) + len(body)
         try:
             with self.clients.holding(size):
-                if size > SHORT_BYTES:
-                    async with self._parsing:  # lets one long request pass in each iteration of the event loop
-                        await checkpoint()
+                await self.clients.slices.wait()
                 await send(*await respond(body))
         except RpcError as error:
             await send(_reply(None, error), 503)
