@@ -211,6 +211,25 @@ async def test_clients_that_do_not_read_hold_a_bounded_number_of_replies(node, m
     assert max(built) <= 100_000
 
 
+async def test_queries_that_wait_together_do_not_share_the_room_for_one_reply(node, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_UNSENT_BYTES", 10)
+    (_, released), begun, unsent = hold(node.application, "query"), [], []
+    on_complete, sending = connections.Clients.on_complete, connections.Clients.sending
+
+    def record(clients, data):
+        unsent.append(clients._waiting + clients._buffered)
+        return sending(clients, data)
+
+    monkeypatch.setattr(connections.Clients, "on_complete", lambda *given: begun.append(1) or on_complete(*given))
+    monkeypatch.setattr(connections.Clients, "sending", record)
+    async with anyio.create_task_group() as tasks:
+        for _ in range(2):
+            tasks.start_soon(node.rpc, "abci_query")
+        await until(lambda: len(begun) == 2)
+        released.set()
+    assert unsent == [0, 0]
+
+
 async def test_a_websocket_cannot_send_pings_without_end(node, monkeypatch):
     monkeypatch.setattr(connections, "MAX_RECEIVED_BYTES", 2_000)
     async with connect(node.url.replace("http", "ws") + "/websocket", proxy=None) as websocket:

@@ -105,6 +105,16 @@ def _bounded_search(advice: str) -> Iterator[None]:
         raise RpcError(f"the page has more than {MAX_PAGE_BYTES:,} bytes; use a lower per_page") from None
 
 
+@contextmanager
+def waiting_for_application() -> Iterator[None]:
+    """Cancel a call that waits too long for the application, and raise RpcError."""
+    try:
+        with anyio.fail_after(TIMEOUT_S):
+            yield
+    except TimeoutError:
+        raise RpcError("timed out waiting for the application") from None
+
+
 def _check_length(tx: bytes) -> None:
     if not tx:
         raise RpcError("tx is missing or empty")
@@ -324,7 +334,7 @@ class Methods:
     async def abci_info(self) -> Document:
         """Call `Info`."""
         self._check_queries()
-        with anyio.move_on_after(TIMEOUT_S):
+        with waiting_for_application():
             info = await ask_info(self._application.connections, self.version)
             fields = {
                 "data": text(info.data),
@@ -334,18 +344,15 @@ class Methods:
                 "last_block_app_hash": info.last_block_app_hash,
             }
             return {"response": {name: value for name, value in fields.items() if value}}
-        raise RpcError("timed out waiting for the application")
 
     async def abci_query(self, path: str = "", data: bytes = b"", height: int = 0, prove: bool = False) -> Document:
-        """Call `Query`."""
+        """Call `Query`. The server passes one query at a time, and bounds the wait."""
         self._check_queries()
-        with anyio.move_on_after(TIMEOUT_S):
-            connection = self._application.connections.query
-            response = await connection.call("query", path=path, data=data, height=height, prove=prove)
-            if response.ByteSize() > MAX_RESULT_BYTES:
-                raise RpcError(f"the application's response has more than {MAX_RESULT_BYTES:,} bytes")
-            return {"response": documents.query_result(response)}
-        raise RpcError("timed out waiting for the application")
+        connection = self._application.connections.query
+        response = await connection.call("query", path=path, data=data, height=height, prove=prove)
+        if response.ByteSize() > MAX_RESULT_BYTES:
+            raise RpcError(f"the application's response has more than {MAX_RESULT_BYTES:,} bytes")
+        return {"response": documents.query_result(response)}
 
     # --- Transactions ------------------------------------------------------------------------------------------------
 
@@ -407,9 +414,8 @@ class Methods:
         """Call `CheckTx`, without adding the transaction to the mempool."""
         _check_length(tx)
         self._check_queries()
-        with anyio.move_on_after(TIMEOUT_S):
+        with waiting_for_application():
             return documents.tx_result(await self._application.probe(tx), self.version)
-        raise RpcError("timed out waiting for the application")
 
     async def num_unconfirmed_txs(self) -> Document:
         """Report the size of the mempool."""

@@ -24,7 +24,14 @@ from bftkit.apps.abci.rpc.arguments import RpcError, parse_arguments
 from bftkit.apps.abci.rpc.connections import BACKLOG, MAX_CONNECTIONS, Clients, EmbeddedServer
 from bftkit.apps.abci.rpc.documents import Document
 from bftkit.apps.abci.rpc.http_protocol import adapted
-from bftkit.apps.abci.rpc.methods import NO_LIGHT_CLIENTS, PARAMETERS, READ_FROM_DISK, SHORT_REPLIES, Methods
+from bftkit.apps.abci.rpc.methods import (
+    NO_LIGHT_CLIENTS,
+    PARAMETERS,
+    READ_FROM_DISK,
+    SHORT_REPLIES,
+    Methods,
+    waiting_for_application,
+)
 from bftkit.apps.abci.rpc.query import Query
 from bftkit.apps.abci.rpc.subscriptions import Events, check_events
 
@@ -114,6 +121,8 @@ class Rpc:
         self._events = Events(methods)
         self._reading, self._matching = anyio.Lock(), anyio.Lock()
         """One call and one subscriber at a time may hold blocks in memory. Calls never queue behind subscribers."""
+        self._querying = anyio.Lock(fast_acquire=True)
+        """A query looks for room only after the previous one's reply has been counted."""
         self._in_progress = {"http": 0, "websocket": 0}
         """A call outlives its connection, so the limit on connections does not bound the calls."""
 
@@ -159,8 +168,10 @@ class Rpc:
             reason = f"{method} needs the WebSocket at /websocket" if method in _SUBSCRIPTION_METHODS else reason
             raise RpcError(reason, arguments.METHOD_NOT_FOUND)
         function = partial(getattr(self.methods, method), **parse_arguments(given, PARAMETERS[method]))
-        lock = self._reading if method in READ_FROM_DISK else None
-        result: Document = await self._build(function, lock, waits=method not in SHORT_REPLIES)
+        is_query = method == "abci_query"
+        lock = self._querying if is_query else self._reading if method in READ_FROM_DISK else None
+        with waiting_for_application() if is_query else nullcontext():
+            result: Document = await self._build(function, lock, waits=method not in SHORT_REPLIES)
         return result
 
     async def events(self, query: Query, height: int, first: int) -> list[tuple[int, Document]]:
