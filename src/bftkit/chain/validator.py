@@ -669,7 +669,8 @@ class Validator(anyio.AsyncContextManagerMixin):
     def _start(
         self, machine: Machine, verifier: SignatureVerifier, disk: WorkerThread, caller: Caller, tasks: TaskGroup
     ) -> None:
-        store, config, measurements, self._tasks = self._store, self._config, self._measurements, tasks
+        store, config, measurements = self._store, self._config, self._measurements
+        self._start_task: Callable[..., object] = lambda *task: tasks.start_soon(self._reporter.noting_failure, *task)
         measurements.syncs = store.syncs
         self._outboxes = outboxes = Outboxes(self._transport, store, tasks, self._report, measurements.count)
         self._announce(machine)
@@ -686,16 +687,16 @@ class Validator(anyio.AsyncContextManagerMixin):
             caller.admit = self._link.admitter()
         self._is_running = True
         self._driver.submit(events.Configured(self._config.engine_choice))
-        tasks.start_soon(self._reporter.noting_failure, self._driver.turns.run)
+        self._start_task(self._driver.turns.run)
         if self._tls is not None:
             self._driver.follow(self._tls)
         else:
-            tasks.start_soon(self._reporter.noting_failure, partial(self._driver.receive, self._transport))
-        tasks.start_soon(self._reporter.watch, machine, self._watcher.check if self._watcher else None)
-        tasks.start_soon(self._workers.run)
-        tasks.start_soon(measurements.sample_lag)
+            self._start_task(self._driver.receive, self._transport)
+        self._start_task(self._reporter.watch, machine, self._watcher.check if self._watcher else None)
+        self._start_task(self._workers.run)
+        self._start_task(measurements.sample_lag)
         if config.monitor is not None:
-            tasks.start_soon(self._reporter.read_blocks, machine, store.read)
+            self._start_task(self._reporter.read_blocks, machine, store.read)
 
     def _perform(self, output: Notice) -> None:
         if isinstance(output, Progress):
@@ -714,7 +715,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             function = partial(work, self._link.intake.check if self._link else len, output.scope)
             self._workers.submit(output.shard, function, output.tasks, partial(self._on_worked, output))
         elif isinstance(output, events.Sign):
-            self._tasks.start_soon(self._sign, output)
+            self._start_task(self._sign, output)
         elif self._link is not None:
             self._link.on_outcome(output)
 

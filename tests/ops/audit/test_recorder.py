@@ -114,6 +114,21 @@ async def test_a_failure_of_the_validator_or_of_the_program_is_recorded(home):
     assert "has stopped after KeyError" in bftkit("status", home.path, code=3)["nodes"][0]["error"]
 
 
+@pytest.mark.parametrize("task", ["runtime.workers.Workers.run", "monitoring.reporter.Reporter.watch"])
+async def test_an_error_in_a_task_of_the_validator_is_not_a_regular_stop(home, monkeypatch, task):
+    async def fail(*_):
+        await may_fail.wait()
+        raise ExceptionGroup("of a task group", [OSError()])
+
+    may_fail = anyio.Event()
+    monkeypatch.setattr(f"bftkit.chain.{task}", fail)
+    with pytest.raises(OSError):
+        async with open_node(home) as validator, operate(validator, home):
+            may_fail.set()
+            await anyio.sleep_forever()
+    assert [each.text for each in entries(home, "node.stopped")] == ["the node has stopped after OSError"]
+
+
 async def test_a_swap_and_a_change_of_power_are_recorded(home):
     class Changing(Ticker):
         def execute(self, block):

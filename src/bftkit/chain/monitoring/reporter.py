@@ -24,7 +24,7 @@ from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.status import ValidatorStatus, status_of
 from bftkit.chain.protocol.validator_set import short
-from bftkit.errors import StorageError
+from bftkit.errors import StorageError, single_error
 from bftkit.log_lines import log_event
 
 if TYPE_CHECKING:
@@ -107,10 +107,11 @@ class Reporter:
         self.log(logging.INFO, "start", text, details={"genesis_hash": genesis.hash.hex()})
         self._begin_at(machine.state)
 
-    async def noting_failure(self, task: Callable[[], Awaitable[object]]) -> None:
+    async def noting_failure(self, task: Callable[..., Awaitable[object]], *arguments: object) -> None:
         """Run a task whose error stops the validator. The event comes before the program's block is cancelled."""
         try:
-            await task()
+            with single_error():
+                await task(*arguments)
         except Exception as error:
             self.log(
                 logging.INFO,
