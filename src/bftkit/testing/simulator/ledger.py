@@ -6,7 +6,7 @@ from io import BytesIO
 from typing import Any, BinaryIO
 
 from bftkit.chain.protocol.application import Executed, ProposalContext
-from bftkit.chain.protocol.block import Block, BlockParameters, Certificate
+from bftkit.chain.protocol.block import PIECE_BYTES, Block, BlockParameters, Certificate
 from bftkit.chain.protocol.mempool.pool import Admission
 from bftkit.errors import ApplicationError, TransactionRejected
 from bftkit.testing.simulator.checks import INVALID
@@ -58,6 +58,8 @@ class Ledger:
         """Whether this application proposes and accepts invalid payloads, and exports false snapshots."""
         self.censors: bool = False
         """Whether this application always proposes an empty payload."""
+        self.pads: bool = False
+        """Whether this application always proposes a payload of two pieces, if the limit allows that."""
         self.accepts: Callable[[Block], bool] = lambda block: True
         """The part of `validate` that depends on the clock or on a local view."""
         self.parameters: Callable[[int], BlockParameters | None] = lambda height: None
@@ -81,6 +83,8 @@ class Ledger:
         """Return the mempool's transactions, or else the oldest one in `pool` that is not pending."""
         if self.censors:
             return b""
+        if self.pads and context.max_payload_bytes > PIECE_BYTES:
+            return (b"long %d" % context.time_ms).ljust(PIECE_BYTES + 1)
         waiting = (each for each in self.pool if all(each != block.payload for block in context.pending))
         payload = next(waiting, b"load %d" % context.time_ms if self.is_busy else None)
         if any(each.startswith(POISONOUS) for each in context.transactions):

@@ -1,7 +1,7 @@
 """Strategies with which a Byzantine validator attacks progress and fairness, under any engine.
 
 A strategy steers an ordinary machine: it changes the node's settings, acts before each of its turns, and may replace
-its messages. Its engine keeps the protocol, so nothing but the lack of blocks gives such a leader away.
+or delay its messages. Its engine keeps the protocol, so nothing but the lack of blocks gives such a leader away.
 """
 
 from collections.abc import Sequence
@@ -11,13 +11,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from bftkit.chain.protocol.block import Block, Header
+from bftkit.chain.protocol.block import Block, FinalBlock, Header
 from bftkit.chain.protocol.consensus.proposals import Proposals
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import (
     Blocks,
     Certified,
     EngineMessage,
+    Missing,
+    Piece,
     Proposal,
     SignedHeight,
     Status,
@@ -35,7 +37,7 @@ FOR_EVER_MS = 86_400_000
 
 
 class Strategy:
-    """A validator that behaves correctly. Subclasses override its three hooks."""
+    """A validator that behaves correctly. Subclasses override its four hooks."""
 
     def __init__(self, node: ChainNode, random: Random) -> None:
         self.node: ChainNode = node
@@ -57,6 +59,10 @@ class Strategy:
     def send(self, machine: Machine, random: Random, message: Any) -> list[Any]:
         """Return what one peer gets in place of a message."""
         return [message]
+
+    def delay_ms(self, machine: Machine, peer: bytes, message: Any) -> int | None:
+        """Return how long a message for a peer is held back, or None if that peer never gets it."""
+        return 0
 
 
 def _bend(machine: Machine, rule: str, value: int) -> None:
@@ -214,6 +220,77 @@ class KeepsCertificates(Strategy):
         return [] if isinstance(message, Certified | Blocks) else [message]
 
 
+def _victim(machine: Machine) -> bytes:
+    return next((key for key in machine.state.validators.keys if key != machine.context.key), b"")
+
+
+class KeepsPieces(KeepsCertificates):
+    """Shows the certificates of its long blocks to one validator, which gets neither a proposal nor a piece from it."""
+
+    _own: Sequence[Block] = ()
+
+    def before_turn(self, machine: Machine) -> None:
+        """Answer the victim's request as soon as an own block is final here."""
+        self.node.ledger.pads, certificate = True, machine.state.certificate
+        for block in self._own:
+            if block.hash == certificate.block_hash:
+                machine.context.send([_victim(machine)], Blocks((FinalBlock(block, certificate),)))
+        whole = machine.proposals.whole() if machine.proposals else ()
+        self._own = [block for block in whole if block.proposer == machine.context.key]
+        super().before_turn(machine)
+
+    def send(self, machine: Machine, random: Random, message: Any) -> list[Any]:
+        """Claim to be far ahead, leave out all payloads, and cast no finality vote."""
+        if isinstance(message, Status):
+            return [replace(message, height=message.height + 1_000)]
+        if isinstance(message, Blocks):
+            return [Blocks(tuple(replace(each, block=replace(each.block, payload=b"")) for each in message.blocks))]
+        return [] if isinstance(message, Vote | Missing) else super().send(machine, random, message)
+
+    def delay_ms(self, machine: Machine, peer: bytes, message: Any) -> int | None:
+        """Send final blocks only to the victim, and proposals and pieces only to the others."""
+        return None if isinstance(message, Proposal | Piece if peer == _victim(machine) else Blocks) else 0
+
+
+class NamesDecoys(KeepsCertificates):
+    """Keeps one validator busy with requests for blocks that do not exist, while that validator lacks a payload."""
+
+    _parent: bytes = b""
+    _decoys: Sequence[Proposal] = ()
+
+    def before_turn(self, machine: Machine) -> None:
+        """Offer children of each own block, and send them to no validator."""
+        super().before_turn(machine)
+        proposals = machine.proposals
+        if proposals is None or proposals.ordering.ordered[0] > machine.state.height:
+            return
+        own = proposals.candidates.get(proposals.ordering.parent_hash)
+        if own is not None and own.block.hash != self._parent:
+            self._parent = own.block.hash
+            place = {"height": own.block.height + 1, "parent_hash": self._parent}
+            self._decoys = [forge(machine, proposals, self.random.randbytes(8), **place) for _ in range(FLOOD)]
+            _publish(machine, proposals, [], self._decoys)
+
+    def send(self, machine: Machine, random: Random, message: Any) -> list[Any]:
+        """Leave out the payloads, add a refusal to each piece, and cast no finality vote."""
+        if isinstance(message, Piece):
+            return [message, Missing(message.request)]
+        if isinstance(message, Proposal):
+            message = replace(message, block=replace(message.block, payload=b""))
+        return [] if isinstance(message, Vote) else super().send(machine, random, message)
+
+    def delay_ms(self, machine: Machine, peer: bytes, message: Any) -> int | None:
+        """Give the decoys a head start at the victim, and refuse its requests just before they would be late."""
+        tick_ms, is_victim = machine.context.tick_ms, peer == _victim(machine)
+        if isinstance(message, Missing):
+            return -machine.context.now % (4 * tick_ms // 5) if is_victim else None
+        if is_victim:
+            return None if isinstance(message, Piece) else tick_ms * isinstance(message, Proposal)
+        if isinstance(message, EngineMessage):
+            return None if any(each.block.header.fields_hash in message.data for each in self._decoys) else tick_ms
+        return 0
+
+
 class Framer(Strategy):
     """Suspects every other leader, and gives transactions to all validators but the leader."""
 
@@ -289,6 +366,8 @@ STRATEGIES: dict[str, type[Strategy]] = {
     "floods rivals": FloodsRivals,
     "proposes out of turn": Greedy,
     "keeps certificates": KeepsCertificates,
+    "keeps pieces": KeepsPieces,
+    "names decoys": NamesDecoys,
     "frames leaders": Framer,
     "frames in private": PrivateFramer,
     "looks absent": LooksAbsent,

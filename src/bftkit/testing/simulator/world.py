@@ -91,6 +91,7 @@ class ChainWorld:
         self.timeout_ms: int = timeout_ms
         self.behaviours: dict[int, Behaviour] = {}
         """What each Byzantine instance makes of its messages."""
+        self._strategies: dict[int, Strategy] = {}
         self.replayers: list[int] = []
         """The instances that resend the messages of others as their own."""
         self.drops: Callable[[int, int, Any], bool] | None = None
@@ -150,8 +151,9 @@ class ChainWorld:
 
     def attack(self, instance: int, strategy: type[Strategy]) -> ChainNode:
         """Let a node follow a Byzantine strategy, and return the node."""
-        steering = strategy(self.nodes[instance], self._random)
-        node = self.corrupt(instance, None if strategy.send is Strategy.send else steering.send)
+        self._strategies[instance] = steering = strategy(self.nodes[instance], self._random)
+        is_passive = (strategy.send, strategy.delay_ms) == (Strategy.send, Strategy.delay_ms)
+        node = self.corrupt(instance, None if is_passive else steering.send)
         node.before_turn = steering.before_turn
         return node
 
@@ -242,8 +244,13 @@ class ChainWorld:
             if behaviour is None or sender.machine is None:
                 self.network.send(instance, node.instance, data)
             else:
+                strategy = self._strategies.get(instance)
                 for message in behaviour(sender.machine, self._random, CODEC.decode(data)):
-                    self.network.send(instance, node.instance, canonical(message))
+                    send = partial(self.network.send, instance, node.instance, canonical(message))
+                    if delay_ms := strategy.delay_ms(sender.machine, node.key, message) if strategy else 0:
+                        self.environment.events.after(1_000 * delay_ms, send)
+                    elif delay_ms is not None:
+                        send()
 
     def _deliver(self, sender: int, receiver: int, data: bytes) -> None:
         if self.drops is None or not self.drops(sender, receiver, _peek(data)):
