@@ -9,12 +9,14 @@ from msgspec.structs import replace
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import PIECE_BYTES, Certificate, FinalBlock
 from bftkit.chain.protocol.messages import CODEC, Blocks, FetchBlocks, FetchPiece, Piece, Proposal, Status, Vote
+from bftkit.testing.simulator.strategies import KeepsPieces, NamesDecoys
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import TICK, TIMEOUT, Lone
-from tests.chain.progress.scripts import byzantine_engines
+from tests.chain.progress.scripts import byzantine_engines, leader_of
 from tests.chain.progress.test_patient_attacks import tell
 from tests.chain.protocol import test_state_sync as sync
 from tests.chain.protocol.test_fetching import detached, numbered
+from tests.chain.test_costs import steady
 from tests.chain.worlds import EXACT
 
 
@@ -50,6 +52,15 @@ def test_a_secret_certificate_does_not_keep_a_validator_from_fetching_the_propos
     world.run(5)
     tell(world, 0, [3], without_payloads([FinalBlock(blocks[result.block_hash], certificate)]))
     world.expect("the block", lambda: all(node.height for node in world.correct), within_ms=10_000)
+
+
+@byzantine_engines
+@pytest.mark.parametrize("strategy", [KeepsPieces, NamesDecoys])
+def test_a_leader_that_starves_one_validator_does_not_halt_the_chain(engine, strategy):
+    """The leader casts no finality vote, so the others need that validator's."""
+    world = steady(engine, delay_ms=10, block_interval_ms=200, term_ms=0, depth=2)
+    world.attack(leader_of(world), strategy)
+    world.expect_blocks(5, 8_000)
 
 
 @pytest.mark.full

@@ -1,6 +1,7 @@
 """The rules for fetching proposals, blocks and snapshots, broken on purpose."""
 
 from bftkit.chain import StateSync
+from bftkit.testing.simulator.strategies import NamesDecoys
 from tests.chain import test_attacks as attacks
 from tests.chain.progress import test_hostile_sources as hostile, test_open_blocks as blocks
 from tests.chain.protocol import (
@@ -61,8 +62,10 @@ _RULES = {
          _PIECES),
         ("a detached block is not accepted", "Proposals.judge", " or is_detached(candidate.block)", "",
          proposals.test_a_verdict_does_not_apply_to_a_copy_of_the_block_without_its_payload),
-        ("only a needed block is assembled", "Proposals._needed", "in self._targets()", "in self.candidates",
+        ("only a needed block is assembled", "Proposals.attach", "self._targets()", "self.candidates",
          fetching.test_a_block_that_nothing_needs_is_not_assembled_from_known_pieces),
+        ("an ordered block is fetched before all others", "Proposals.wants", "self._wants(decided, fetcher) or ", "",
+         hostile.test_a_leader_that_starves_one_validator_does_not_halt_the_chain, "pbft", NamesDecoys),
         ("joined pieces match their header", "Proposals.attach", "fetcher.has_right_lengths(block)", "True",
          fetching.test_pieces_of_other_lengths_make_no_block),
         ("a payload beyond the limit is not fetched", "Proposals.add", ">= context.max_payload_bytes", "< 0",

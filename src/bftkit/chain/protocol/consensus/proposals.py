@@ -262,27 +262,32 @@ class Proposals:
         self._begun = {block.hash: None for block in blocks}
         return blocks
 
-    def _needed(self) -> list[Block]:
-        """List the detached blocks that this validator needs within the depth, lowest first."""
-        if not self._has_detached:
-            return []
+    def _needed(self, targets: Iterable[bytes]) -> list[Block]:
+        """List the detached blocks within the depth that some targets need, lowest first."""
         highest = self._state.height + self._context.genesis.depth
-        blocks = {each.block.hash: each.block for key in self._targets() for each in self._ancestry(key)[0]}
+        blocks = {each.block.hash: each.block for key in targets for each in self._ancestry(key)[0]}
         needed = [block for block in blocks.values() if is_detached(block) and block.height <= highest]
         return sorted(needed, key=lambda block: block.height)
 
     def wants(self, fetcher: Fetcher) -> list[Want]:
-        """List the missing blocks, and the missing pieces of the needed blocks."""
-        if not ((needed := self._needed()) or self._missing):
+        """List the missing blocks and pieces. While a certified or ordered block is incomplete, the others wait.
+
+        No clock judges the leader then, so it could name blocks that do not exist, and keep the node busy with them.
+        """
+        if not (self._has_detached or self._missing):
             return []
+        decided = [*filter(None, (self.certified, self.ordering.ordered[1]))]
+        return self._wants(decided, fetcher) or self._wants(self._targets(), fetcher)
+
+    def _wants(self, targets: list[bytes], fetcher: Fetcher) -> list[Want]:
         validators, leader = self._state.validators, self.ordering.leader
         everyone = fetcher.draw(validators.keys, validators)
         wants: list[Want] = [
-            (FetchProposal(key), sorted(everyone, key=(first or b"").__ne__))
-            for key, first in self._missing.items()
-            if key not in self.candidates
+            (FetchProposal(root), sorted(everyone, key=(self._missing[root] or b"").__ne__))
+            for root in dict.fromkeys(self._ancestry(key)[1] for key in targets)
+            if root in self._missing and root != self._state.certificate.block_hash
         ]
-        for block in needed:
+        for block in self._needed(targets):
             # Until a block is ordered, the other validators are probably still fetching it themselves.
             is_new = block.proposer == leader and block.height > self.ordering.ordered[0] and not self.certified
             sources = [block.proposer] if is_new and not fetcher.is_failing(block.proposer) else everyone
@@ -291,7 +296,7 @@ class Proposals:
 
     def attach(self, fetcher: Fetcher) -> bool:
         """Complete a needed block whose pieces are all here, and return whether there was one."""
-        for detached in self._needed():
+        for detached in self._needed(self._targets()) if self._has_detached else ():
             if detached.hash not in self._begun:
                 self._begun[detached.hash] = None
                 fetcher.borrow([detached], self.whole())
