@@ -8,7 +8,18 @@ from msgspec.structs import replace
 
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import PIECE_BYTES, Certificate, FinalBlock
-from bftkit.chain.protocol.messages import CODEC, Blocks, FetchBlocks, FetchPiece, Piece, Proposal, Status, Vote
+from bftkit.chain.protocol.fetching import MAX_DOUBLINGS
+from bftkit.chain.protocol.messages import (
+    CODEC,
+    Blocks,
+    FetchBlocks,
+    FetchPiece,
+    Missing,
+    Piece,
+    Proposal,
+    Status,
+    Vote,
+)
 from bftkit.testing.simulator.strategies import KeepsPieces, NamesDecoys
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import TICK, TIMEOUT, Lone
@@ -139,3 +150,37 @@ def test_blocks_that_repeat_one_piece_are_not_all_assembled_at_once():
         events.Received(lone.keys[1], CODEC.encode(Piece(lone.sent(FetchPiece)[0], piece))), 0, 0
     )
     assert 1 <= sum(len(each.blocks) for each in outputs if isinstance(each, events.Store)) <= 2
+
+
+def test_two_sources_cannot_keep_a_request_by_making_a_correct_one_look_busy():
+    """They refuse it in turns, just in time, while the correct peer 3 owes answers to less urgent requests."""
+    lone, urgent = Lone(), FetchBlocks(1)
+    context, fetcher, keys = lone.machine.context, lone.machine.fetcher, lone.keys
+    for height in range(1, 100):
+        decoy = FetchPiece(height, bytes(32)), [keys[3]]
+        fetcher.fetch([decoy])
+        fetcher.fetch([(urgent, fetcher.draw(keys[1:4], lone.state.validators)), decoy])
+        if fetcher.is_asked(keys[3], urgent):
+            return
+        context.now += TICK - 1
+        fetcher.tick()
+        [holder] = [key for key in keys[1:3] if fetcher.is_asked(key, urgent)]
+        fetcher.on_reply(holder, urgent, has_supplied=False)
+        fetcher.on_reply(keys[3], decoy[0], has_supplied=False)
+    pytest.fail("the correct peer was never asked")
+
+
+def test_false_claims_on_an_idle_chain_do_not_delay_the_next_block():
+    """Two validators pass the request for a block that does not exist back and forth, which doubles its wait."""
+    lone, request = Lone((1,) * 7), FetchBlocks(1)
+    for peer in (1, 2):
+        lone.hear(peer, Status(100))
+    while len(asked := lone.receivers(request)) <= MAX_DOUBLINGS:
+        if len(asked) > 1:
+            lone.hear(asked[-2], Missing(request))
+        lone.now += TICK
+        lone.step(events.Tick())
+    lone.hear(3, Status(100))
+    lone.now += TICK
+    lone.step(events.Tick())
+    assert lone.receivers(request)[-1] == 3

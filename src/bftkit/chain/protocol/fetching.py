@@ -75,8 +75,8 @@ class Fetcher:
         self._order: tuple[object, list[bytes]] = None, []
         """The validators in their drawn order, after the period and the set for which it holds."""
         self._links: dict[bytes, _Link] = {}
-        self._asked: dict[Request, tuple[_Link, int]] = {}
-        """The peer that has each wanted request now, and how often the request has moved to a validator."""
+        self._asked: dict[Request, tuple[_Link, int, frozenset[bytes]]] = {}
+        """The peer that has each wanted request now, how often it has moved to a validator, and its sources then."""
         self._window, self._prompt_at = MIN_WINDOW, 0
         """The number of requests that may be in flight, and when a reply has last come without waiting in a queue."""
         self._reply_ms = 0
@@ -117,16 +117,22 @@ class Fetcher:
         lists = {id(sources): sources for _, sources in wants}  # most requests share one list
         sets = {number: frozenset(sources) for number, sources in lists.items()}
         in_flight = Counter(sets[id(sources)] for request, sources in wants if request in self._asked)
+        # Less urgent requests are no load, or hostile sources could keep a request by making the others look busy.
+        later = set(self._asked)
         for request, sources in wants:
+            later.discard(request)
+            group = sets[id(sources)]
             if (asked := self._asked.get(request)) is None:
-                if in_flight[group := sets[id(sources)]] < self._window and (able := self._able(request, sources)):
+                if in_flight[group] < self._window and (able := self._able(request, sources)):
                     in_flight[group] += 1
-                    self._ask(min(able, key=self._load), request, 0)
-            elif context.has_come((since := asked[0].owed[request]) + (context.tick_ms << asked[1])):
+                    self._ask(min(able, key=lambda peer: self._load(peer, later)), request, 0, group)
+                continue
+            moves = asked[1] * (group <= asked[2])  # a new source does not wait for the failures of the others
+            if context.has_come((since := asked[0].owed[request]) + (context.tick_ms << moves)):
                 for peer in self._able(request, sources):
                     if not self._load(peer) and context.has_come(since + self._patience_ms(self._links.get(peer))):
                         is_validator = peer in self._order[1]  # other keys cost nothing, and must not prolong the wait
-                        self._ask(peer, request, min(asked[1] + is_validator, MAX_DOUBLINGS))
+                        self._ask(peer, request, min(moves + is_validator, MAX_DOUBLINGS), group)
                         break
 
     def _able(self, request: Request, sources: Iterable[bytes]) -> list[bytes]:
@@ -138,8 +144,8 @@ class Fetcher:
 
         return list(islice(filter(is_able, sources), MAX_SOURCES))
 
-    def _load(self, peer: bytes) -> int:
-        return len(self._links[peer].owed) if peer in self._links else 0
+    def _load(self, peer: bytes, ignored: Collection[Request] = ()) -> int:
+        return sum(each not in ignored for each in self._links[peer].owed) if peer in self._links else 0
 
     def _patience_ms(self, link: _Link | None) -> int:
         reply_ms = self._reply_ms if link is None or link.reply_ms is None else link.reply_ms
@@ -148,10 +154,10 @@ class Fetcher:
     def _is_late(self, link: _Link) -> bool:
         return bool(link.owed) and self._context.now >= link.progress_at + self._patience_ms(link)
 
-    def _ask(self, peer: bytes, request: Request, moves: int) -> None:
+    def _ask(self, peer: bytes, request: Request, moves: int, sources: frozenset[bytes]) -> None:
         link, now = self._links.setdefault(peer, _Link()), self._context.now
         link.progress_at = link.progress_at if link.owed else now
-        link.owed[request], self._asked[request] = now, (link, moves)
+        link.owed[request], self._asked[request] = now, (link, moves, sources)
         self._context.send([peer], request)
 
     # --- Replies -----------------------------------------------------------------------------------------------------
