@@ -8,10 +8,12 @@ from bftkit.testing import run_schedule
 from bftkit.testing.faults.profile import profile_of
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.simulator.schedule import ChainSchedule
-from tests.mutants.chain.progress import MUTANTS
+from tests.mutants.chain import fetching, progress
 from tests.mutants.runner import applied
 
 MOST_SEEDS = 150
+
+MUTANTS = (*progress.MUTANTS, *fetching.MUTANTS)
 
 # Each rule has the role that attacks it. Seeds without that role are skipped, only to save time.
 ROLES = {
@@ -23,6 +25,7 @@ ROLES = {
     "a term is a time": "is slow",
     "all validators watch the term": "is slow",
     "a vote that waits goes to all": "keeps certificates",
+    "an only source cannot fill the window of others": "keeps pieces",
     "one voucher is too few": "lies",
     "a view that no quorum has reached is not timed": "frames in private",
     "a block that nothing needs is dropped": "floods rivals",
@@ -40,7 +43,7 @@ def has_role(seed: int, role: str) -> bool:
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ROLES)
 def test_a_random_schedule_fails_under_the_simpler_rule_and_passes_without_it(rule):
-    role, (mutant,) = ROLES[rule], [each for each in MUTANTS if each.name == f"progress: {rule}"]
+    role, (mutant,) = ROLES[rule], [each for each in MUTANTS if each.name.endswith(f": {rule}")]
     profile = "calm" if role is None else "byzantine"
     seeds = islice((seed for seed in count() if role is None or has_role(seed, role)), MOST_SEEDS)
     with applied(mutant):
