@@ -3,6 +3,7 @@
 from functools import partial
 from hashlib import sha256
 from itertools import cycle, pairwise
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -29,6 +30,7 @@ from bftkit.chain.protocol.messages import (
     Voucher,
 )
 from bftkit.chain.protocol.status import status_of
+from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core import statement_bytes
 from bftkit.core.ids import ZERO_DIGEST, canonical
 from bftkit.testing.simulator.strategies import Censor, Mute, Patient, forge
@@ -443,6 +445,34 @@ def test_a_validator_that_serves_each_certificate_first_does_not_keep_the_timeou
     world.set_busy(is_busy=True)
     world.expect_blocks(20)
     assert max(node.machine.watchdog.timeout_ms for node in world.correct) <= 2_000
+
+
+@pytest.mark.parametrize("engine", ["pbft", pytest.param("hotstuff", marks=pytest.mark.full)])
+def test_a_substitute_with_fast_blocks_does_not_keep_the_timeout_too_short_for_the_correct_leaders(engine):
+    """Their blocks take 1.5 timeouts. It proposes empty ones, and chooses its power so that it leads each view 1."""
+    world = idle(engine, (1_005, 1_010, 1_020, 1_030), term_ms=0)
+    send = world.network.send
+
+    def send_slowly(sender, receiver, data):
+        is_long = sender != 0 and isinstance(CODEC.decode(data), Proposal)
+        world.environment.events.after(1_500_000 * is_long, send, sender, receiver, data)
+
+    def move_stake(height):
+        state, last = world.checks.state, SimpleNamespace(header=SimpleNamespace(ends_term=True))
+        for power in (1_005, 1_015, 1_025, 1_500):
+            validators = ValidatorSet.of(world.stakes((power, 1_010, 1_020, 1_030)))
+            serial, first, _ = state._next_turn(last, validators)
+            leaders = replace(state.handoff, validators=validators, serial=serial, first_leader=first).leaders()
+            if 0 in (leaders.leader(0), leaders.leader(1)):
+                break
+        return validators.powers, None
+
+    world.network.send, world.changes = send_slowly, move_stake
+    world.corrupt(0).ledger.censors = True
+    world.set_busy(is_busy=True)
+    world.expect_blocks(2)
+    world.submit(b"censored", 1, 2, 3)
+    world.expect("the transaction", lambda: is_final(world), within_ms=10_000)
 
 
 def test_a_validator_that_relays_a_proposal_first_cannot_displace_it():

@@ -597,6 +597,7 @@ class Machine:
         """Store certified blocks, and begin the height after them."""
         self.context.outputs.append(events.Store(tuple(blocks), state))
         self.execution.on_stored(blocks)
+        self.watchdog.on_blocks(blocks, self.state)
         if self.proposals is not None and (candidate := self.proposals.candidates.get(blocks[0].block.hash)):
             self.watchdog.on_final(self.context.now - candidate.arrived_at)  # a peer may be faster than the votes
         self.health.on_final(blocks, self.state, self.proposals)

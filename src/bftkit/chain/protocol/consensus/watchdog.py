@@ -5,9 +5,12 @@ counts, or another view or leader, restarts the clock. Nothing else that a leade
 """
 
 from collections import Counter
+from collections.abc import Sequence
 
+from bftkit.chain.protocol.block import FinalBlock
 from bftkit.chain.protocol.consensus.ordering import Ordering
 from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.state import ChainState
 
 FAST_DIVISOR = 4
 """A block that becomes final within this fraction (1/N) of the timeout halves the timeout."""
@@ -34,6 +37,12 @@ class Watchdog:
         """
         self.suspected: Counter[bytes] = Counter()
         """The number of times that each validator has been suspected."""
+        self._proposers: dict[bytes, None] = {}
+        """The proposers of the final blocks since they last included a correct validator."""
+        self._replaced: dict[bytes, None] = {}
+        """The first leaders whose epochs have had a block of a substitute in that time."""
+        self._is_too_short = False
+        """Whether those leaders include a correct one. The timeout then does not shrink."""
         self._watched: tuple[int, int, bytes | None] | None = None
         """The last ordered height, the view and the leader."""
         self._since: int | None = None
@@ -51,9 +60,24 @@ class Watchdog:
         """Give the new term the grace that the current timeout allows."""
         self.grace_ms = self.timeout_ms
 
+    def on_blocks(self, blocks: Sequence[FinalBlock], before: ChainState) -> None:
+        """Note who has proposed the final blocks after a state, and whether correct leaders are losing their turns.
+
+        Byzantine leaders can always make fast blocks. If those kept the timeout too short for the correct leaders,
+        the Byzantine ones could make all blocks as their substitutes.
+        """
+        validators, proposers = before.validators, [final.block.proposer for final in blocks]
+        first = validators.keys[before.handoff.first_leader]
+        replaced = [] if proposers[0] == first else [first]
+        self._proposers = {key: None for key in (*self._proposers, *proposers) if key in validators}
+        self._replaced = {key: None for key in (*self._replaced, *replaced) if key in validators}
+        if validators.includes_correct(self._proposers):
+            self._proposers, self._replaced = {}, {}
+        self._is_too_short = bool(self._replaced) and validators.includes_correct(self._replaced)
+
     def on_final(self, took_ms: int) -> None:
         """Note how long a block has taken from its arrival to its certificate."""
-        if FAST_DIVISOR * took_ms < self.timeout_ms:
+        if FAST_DIVISOR * took_ms < self.timeout_ms and not self._is_too_short:
             self.timeout_ms = max(self._context.timeout_ms, self.timeout_ms // 2)
             self.grace_ms = min(self.grace_ms, self.timeout_ms)
 
