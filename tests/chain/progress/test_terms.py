@@ -6,7 +6,7 @@ import pytest
 
 from bftkit.chain.protocol.messages import CODEC, EngineMessage
 from bftkit.testing.simulator.progress import expect_progress
-from bftkit.testing.simulator.strategies import STRATEGIES, Censor, Greedy, Mute, Slow
+from bftkit.testing.simulator.strategies import STRATEGIES, Censor, Greedy, Late, Mute, Slow
 from bftkit_pbft.messages import PrePrepare, Suspect
 from tests.chain.progress.scripts import byzantine_engines, leader_of, suspicions
 from tests.chain.test_costs import engines, rate, steady
@@ -31,6 +31,15 @@ def test_a_leader_that_does_not_end_its_term_is_replaced(engine, strategy):
     world = steady(engine)
     world.attack(leader_of(world), strategy)
     expect_progress(world, 4)
+
+
+@byzantine_engines
+@pytest.mark.full
+def test_late_blocks_that_end_their_epochs_prolong_no_term(engine):
+    world = steady(engine, delay_ms=10, block_interval_ms=200, term_ms=1_000, collect_above=2, depth=2)
+    world.attack(leader_of(world), Late)
+    expect_progress(world, 6)
+    assert sum(result.next_parameters is not None for result in world.checks.results.values()) >= 3
 
 
 @pytest.mark.parametrize("late_ms", [800, 1_150])

@@ -39,6 +39,9 @@ FOR_EVER_MS = 86_400_000
 class Strategy:
     """A validator that behaves correctly. Subclasses override its four hooks."""
 
+    ends_epochs: bool = False
+    """Whether each block of its terms changes something, as a transaction that moves stake does."""
+
     def __init__(self, node: ChainNode, random: Random) -> None:
         self.node: ChainNode = node
         self.random: Random = random
@@ -291,6 +294,56 @@ class NamesDecoys(KeepsCertificates):
         return 0
 
 
+class ServesFirst(Strategy):
+    """Claims to be ahead and keeps its votes, so that the others fetch its certificates as final blocks."""
+
+    _height = 0
+
+    def before_turn(self, machine: Machine) -> None:
+        """Announce each final block at once."""
+        state = machine.state
+        if state.height > self._height:
+            self._height = state.height
+            machine.context.send(state.validators.keys, Status(state.height))
+
+    def send(self, machine: Machine, random: Random, message: Any) -> list[Any]:
+        """Raise the height in each status, and drop the votes and the certificates."""
+        if isinstance(message, Status):
+            return [replace(message, height=message.height + machine.context.genesis.depth + 1)]
+        return [] if isinstance(message, Vote | Certified) else [message]
+
+
+class Late(ServesFirst):
+    """Never ends its term, and proposes just before the end of the grace and of each further timeout.
+
+    The others accept such a block in time, but order it too late. The block ends its epoch, and so their suspicions.
+    """
+
+    ends_epochs = True
+    _term_ms: int | None = None
+    _term = -1, 0
+    """The serial number of the term, and when it began."""
+    _offered_at: int | None = None
+    _ordering_ms = 0
+    """How long the engine has needed for this leader's last block."""
+
+    def before_turn(self, machine: Machine) -> None:
+        """Let the builder return half of the engine's time before the next deadline."""
+        super().before_turn(machine)
+        context, ordering = machine.context, machine.ordering
+        self._term_ms = term_ms = context.genesis.term_ms if self._term_ms is None else self._term_ms
+        _bend(machine, "term_ms", FOR_EVER_MS)
+        machine.watchdog.timeout_ms = FOR_EVER_MS
+        if self._term[0] != machine.state.handoff.serial:
+            self._term = machine.state.handoff.serial, context.now
+        if ordering is not None and ordering.parent_hash != ordering.ordered[1]:
+            self._offered_at = context.now if self._offered_at is None else self._offered_at
+        elif self._offered_at is not None:
+            self._ordering_ms, self._offered_at = context.now - self._offered_at, None
+        wait_ms = (self._term[1] + term_ms - self._ordering_ms // 2 - context.now) % context.timeout_ms
+        self.node.call_us["propose"] = 1_000 * wait_ms * (_leads(machine) and self._ordering_ms > 0)
+
+
 class Framer(Strategy):
     """Suspects every other leader, and gives transactions to all validators but the leader."""
 
@@ -372,5 +425,7 @@ STRATEGIES: dict[str, type[Strategy]] = {
     "frames in private": PrivateFramer,
     "looks absent": LooksAbsent,
     "lies": Liar,
+    "serves certificates first": ServesFirst,
+    "orders late": Late,
 }
 """The strategies by name."""

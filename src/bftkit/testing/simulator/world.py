@@ -155,7 +155,20 @@ class ChainWorld:
         is_passive = (strategy.send, strategy.delay_ms) == (Strategy.send, Strategy.delay_ms)
         node = self.corrupt(instance, None if is_passive else steering.send)
         node.before_turn = steering.before_turn
+        if strategy.ends_epochs:
+            self.parameters = partial(self._change_parameters, node.key, self.parameters)
         return node
+
+    def _change_parameters(
+        self, key: bytes, planned: Callable[[int], BlockParameters | None], height: int
+    ) -> BlockParameters | None:
+        """Return other parameters than the current ones while a key is the first leader, and else the planned ones."""
+        state = self.checks.state
+        if state.validators.keys[state.handoff.first_leader] != key:
+            return planned(height)
+        limit = state.parameters.max_payload_bytes
+        limit += 1 if limit % 2 else -1
+        return msgspec.structs.replace(planned(height) or state.parameters, max_payload_bytes=limit)
 
     def set_busy(self, *, is_busy: bool) -> None:
         """Give all applications endless work, or none."""
