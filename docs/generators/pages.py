@@ -1,6 +1,7 @@
 """Expand a page for the site. In the repository, a page is plain Markdown, with these conventions.
 
 * A line ``<!-- generate NAME WORD ... -->`` is replaced by the output of that entry in `GENERATORS`.
+* The list directly below a line ``<!-- generate api ... -->`` is an index for a checkout, which the site omits.
 * A line ``This page is [FILE](PATH).`` becomes that file, and links to the file lead to this page.
 * The pages that an `index.md` links to in its section are the table of contents, in this order.
 * A link to another file of the repository becomes a download (programs, plain text), or its text with the path.
@@ -24,6 +25,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "engine-options": configuration.engine_options,
 }
 GENERATE = re.compile(r"^<!-- generate (.+) -->$", re.MULTILINE)
+API_INDEX = re.compile(r"^(?P<marker><!-- generate api (?P<words>.+) -->\n)(?:[* ] .*\n)*", re.MULTILINE)
 _INCLUDE = re.compile(r"^This page is \[.+\]\((.+)\)\.$", re.MULTILINE)
 _CODE_OR_LINK = re.compile(
     r"^ *```(?s:.*?)^ *```$|`[^`\n]*`|\[(?P<text>[^\[\]]+)\]\((?P<path>[^():#\s]+)(?P<anchor>#[^()\s]*)?\)",
@@ -35,6 +37,7 @@ _DOWNLOADS = {".ipynb", ".json", ".py"}
 
 def complete(page: Path, text: str, docs: Path = DOCS) -> str:
     """Return the expanded text of a page, ready for Sphinx."""
+    text = API_INDEX.sub(r"\g<marker>", text)
     if line := _INCLUDE.search(text):
         file = (page.parent / line[1]).resolve()
         _title, _, body = file.read_text(encoding="utf-8").partition("\n")

@@ -13,7 +13,7 @@ import pytest
 
 from bftkit import errors, load_engine
 from bftkit.cli import main
-from docs.generators import api, command_line, configuration
+from docs.generators import api, api_index, command_line, configuration
 from docs.generators.markdown import escaped
 from docs.generators.pages import DOCS, GENERATE, complete
 from docs.generators.source import constant_docstrings, origin
@@ -40,6 +40,20 @@ def test_every_public_name_is_described_once():
     assert [name for name, count in described.items() if count > 1] == []
     for module, name in described:
         assert name in constant_docstrings(module) or getattr(import_module(module), name).__doc__, name
+
+
+@pytest.mark.parametrize("page", api_index.PAGES, ids=lambda page: page.name)
+def test_the_index_for_a_checkout_is_current(page):
+    text = page.read_text(encoding="utf-8")
+    assert text == api_index.indexed(page), "run `python -m docs.generators.api_index`"
+    sources = re.findall(r"\]\((\S+\.py)\)", text)
+    assert sources
+    assert [path for path in sources if not (page.parent / path).is_file()] == []
+    assert ".py)" not in generated(page.name)
+
+
+def test_the_index_has_the_first_sentence():
+    assert api_index.first_sentence("Runs `a.B`\nin ``with``. It ends.\n\nMore.") == "Runs `a.B` in `with`."
 
 
 def test_a_choice_of_no_name_is_an_error():
