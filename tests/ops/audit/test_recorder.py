@@ -268,7 +268,7 @@ def test_the_commands_show_and_verify_a_log(home, capsys):
 
     command("verify", code=2)
     anyio.run(run_once)
-    assert command("show", "--action=application.event").endswith("application.event   paid?FAIL (account alice)\n")
+    assert command("show", "--action=application.event").endswith("application.event   paid\\nFAIL (account alice)\n")
     assert json.loads(command("show", "--last=1", "--json"))["entries"][0]["action"] == "node.stopped"
     command("show", "--action=nothing", code=2)
     anchor = json.loads(command("verify", "--json"))["logs"][0]["anchor"]
