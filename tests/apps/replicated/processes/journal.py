@@ -19,12 +19,22 @@ class Journal(Replicated, events=[Written]):
 
     registers: Table[int, str]
     entries: Table[int, str]
+    written: int = 0
+    kept: int = 0
+
+    @command
+    def keep(self, entries: int) -> None:
+        """From now on, delete an entry when so many later ones exist."""
+        self.kept = entries
 
     @command
     def swap(self, key: int, text: str) -> tuple[int, str]:
         """Write a register, and return the write's place in the journal and the previous text."""
-        place, previous = len(self.entries), self.registers.get(key, "")
+        place, previous = self.written, self.registers.get(key, "")
         self.registers[key] = self.entries[place] = text
+        self.written += 1
+        if self.kept:
+            self.entries.pop(place - self.kept, None)
         emit(Written(place, text))
         return place, previous
 
@@ -42,11 +52,11 @@ class Journal(Replicated, events=[Written]):
 
     @query
     def length(self) -> int:
-        return len(self.entries)
+        return self.written
 
     @query
     def page(self, first: int) -> list[str]:
-        return [self.entries[place] for place in range(first, min(first + PAGE, len(self.entries)))]
+        return [self.entries[place] for place in range(first, min(first + PAGE, self.written))]
 
     @query
     def scan(self, rows: int) -> int:

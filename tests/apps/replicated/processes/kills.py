@@ -170,6 +170,12 @@ class Run:
             async for length in lengths:
                 self.history.lengths.append(length)
 
+    async def read_journal(self, client: Client) -> list[str]:
+        journal: list[str] = []
+        while len(page := await client.within(PATIENCE_S).call(Journal.page, len(journal))) == PAGE:
+            journal += page
+        return journal + page
+
     # --- Governance ---
 
     async def govern(self, rounds: int) -> None:
@@ -284,10 +290,7 @@ class Run:
                 self.is_ending = True
             for index in nodes.all:
                 async with nodes.client(index) as client:
-                    history.journals.append(journal := [])
-                    while len(page := await client.within(PATIENCE_S).call(Journal.page, len(journal))) == PAGE:
-                        journal += page
-                    journal += page
+                    history.journals.append(await self.read_journal(client))
                     history.counts["blocks"] = (await client.status())["height"]
             length = min(map(len, history.journals))
             await nodes.until(lambda: all(len(each) >= length for each in history.events), "last event")

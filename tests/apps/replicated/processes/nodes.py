@@ -40,10 +40,16 @@ class Layout(msgspec.Struct, frozen=True):
     """The number of WebSockets for which each node needs further room."""
     is_proxied: bool = False
     """Whether the nodes reach each other only through `Links`."""
+    in_namespaces: bool = False
+    """Whether each node has its own network namespace and address."""
+    keep_blocks: int = 100_000
 
     @property
     def size(self) -> int:
         return self.validators + self.full_nodes
+
+    def host(self, index: int) -> str:
+        return f"10.0.{index}.2" if self.in_namespaces else "127.0.0.1"
 
     def genesis(self) -> Genesis:
         keys = [key.public_key.hex() for key in KEYS]
@@ -64,7 +70,7 @@ class Nodes:
         self.home, self.layout, self.all = home, layout, range(layout.size)
         self.ports = choose_ports(3 * layout.size)
         """The ports for the peers, then those for HTTP, and then those of the proxies."""
-        self.urls = [f"http://127.0.0.1:{port}" for port in self.ports[layout.size : 2 * layout.size]]
+        self.urls = [f"http://{layout.host(index)}:{self.ports[layout.size + index]}" for index in self.all]
         tokens = TokenFile(home / "tokens.json")
         self.tokens = [tokens.add(each, each, "read", "write", "relay", "govern") for each in ACCOUNTS]
         self.running: dict[int, subprocess.Popen[bytes]] = {}
@@ -76,6 +82,8 @@ class Nodes:
             arguments = msgspec.json.encode([str(self.home), self.layout, index, self.ports.start, self.version])
             with (self.home / f"{index}.log").open("ab") as log:
                 command = [sys.executable, "-m", __name__, arguments.decode()]
+                if self.layout.in_namespaces:
+                    command = ["ip", "netns", "exec", f"node{index}", *command]
                 self.running[index] = subprocess.Popen(
                     command, cwd=ROOT, stdin=subprocess.PIPE, stderr=log, start_new_session=True
                 )
@@ -158,23 +166,25 @@ async def connect_as(index: int, ips: list[str], port: int):
 async def run_node(home: str, layout: Layout, index: int, port: int, version: int) -> None:
     if layout.is_proxied:
         tls.connect = partial(connect_as, index)
-    addresses = [f"127.0.0.1:{port + 2 * layout.size * layout.is_proxied + each}" for each in range(layout.size)]
+    advertised = port + 2 * layout.size * layout.is_proxied
+    addresses = [f"{layout.host(each)}:{advertised + each}" for each in range(layout.size)]
     config = ValidatorConfig(
         layout.genesis(),
         Path(home, str(index)),
-        listen=f"127.0.0.1:{port + index}",
+        listen=f"{layout.host(index)}:{port + index}",
         advertise=addresses.pop(index),
         seeds=addresses,
         allowed_peers=[key.public_key for key in KEYS],
         workers=0,
     )
     http = HttpConfig(
-        f"127.0.0.1:{port + layout.size + index}",
+        f"{layout.host(index)}:{port + layout.size + index}",
         tokens=Path(home, "tokens.json"),
         max_connections=512 + layout.readers,
         max_requests=256 + layout.readers,
     )
-    async with Node(config, KEYS[index], Journal() if version == 1 else Upgraded()) as node, serve(node, http):
+    journal = Journal() if version == 1 else Upgraded()
+    async with Node(config, KEYS[index], journal, keep_blocks=layout.keep_blocks) as node, serve(node, http):
         await anyio.wait_readable(sys.stdin.fileno())
 
 

@@ -9,6 +9,7 @@ from bftkit.testing.linearizability import Operation
 from tests.apps.replicated.processes.journal import Journal, Written
 from tests.apps.replicated.processes.kills import LINK_FAULTS, History, kills
 from tests.apps.replicated.processes.nodes import PATIENCE_S, Layout, started
+from tests.apps.replicated.processes.soak import stalls
 
 
 @pytest.mark.processes
@@ -66,3 +67,7 @@ def test_the_check_finds_each_kind_of_fault(words):
     FAULTS[words](history)
     with pytest.raises(AssertionError, match=words):
         history.check()
+
+
+def test_a_stall_counts_only_the_time_in_which_a_quorum_is_up():
+    assert stalls([0, 1, 20, 21], [(3, 14)]) == [(14, 20), (1, 3), (0, 1), (20, 21)]
