@@ -1,7 +1,8 @@
 """Find and load the engines that are installed as plugins.
 
 An engine is a module with a function `bftkit_engine` marked with `@hookimpl`, listed in the entry-point group `bftkit`
-under the engine's name. A plugin is imported only when it is loaded by name.
+under the engine's name. A plugin is imported only when it is loaded by name. It is trusted code, which runs in the
+node's process and can read its key.
 """
 
 import importlib

@@ -3,7 +3,7 @@
 The engine's leader sends its block to all validators. Each one validates the block, and only then lets its engine vote.
 When the engine has ordered a block that a validator has accepted, the validator executes it and signs the result. A
 quorum of these votes makes the block final, and the application commits it. Up to `depth` blocks are on this way at
-once. Safety rests on the votes alone, whatever the engine does.
+once. Safety rests on the votes alone, even if the engine returns wrong outputs.
 
 Invariants, each with its check in `bftkit.testing.simulator.checks`:
 

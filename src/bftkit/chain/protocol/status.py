@@ -54,8 +54,8 @@ class ValidatorStatus:
         tolerated_byzantine: How many of those may be Byzantine without halting the chain: none under Raft, or if the
             engine is not installed.
 
-            Unless `trusts_validators`, validators with less than a third of the power cannot fork the chain with any
-            engine.
+            Unless `trusts_validators`, validators with less than a third of the power cannot fork the chain, even if
+            the engine is faulty.
         waiting_for: What this node is waiting for, or an empty string if the chain is idle.
         waiting_on: The public keys of the peers that it is waiting for.
         is_ready: Whether this node follows the chain: it is in contact with it, and is not behind. `troubles` says why

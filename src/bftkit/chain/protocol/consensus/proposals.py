@@ -3,7 +3,7 @@
 The blocks form a tree on the last final block. A validator judges a block only when its engine needs it, and only if
 the block is at most `depth` above the last committed one. A refusal expires with the next tick. An acceptance is logged
 and never taken back. A validator also accepts a block for which a third of the power vouches. So a final block was
-accepted by a correct application whatever the engine does, and a block that an engine has locked does not halt the
+accepted by a correct application even under a faulty engine, and a block that an engine has locked does not halt the
 chain when the applications change their minds.
 
 A long block arrives detached. Its pieces are fetched only while the block is needed, and it is judged when it is whole.
