@@ -97,7 +97,7 @@ def test_every_block_is_proved_everywhere_within_its_message_delays(engine, powe
 
 
 @pytest.mark.parametrize(("engine", "delays"), [("raft", 6.5), ("pbft", 6.5), ("hotstuff", 9.5)])
-def test_at_depth_1_a_transaction_is_proved_within_the_published_delays(engine, delays):
+def test_at_depth_1_a_transaction_is_proved_within_a_few_message_delays(engine, delays):
     """It reaches all validators of a busy chain, at each phase of a block in turn. The mean counts."""
     world, period_ms, waits = steady(engine, term_ms=ONE_TERM), DELAYS[engine] * DELAY_MS, []
     for step in range(20):
@@ -108,7 +108,7 @@ def test_at_depth_1_a_transaction_is_proved_within_the_published_delays(engine, 
 
 
 @pytest.mark.parametrize(("engine", "delays"), [("raft", 1.3), ("pbft", 1.3), ("hotstuff", 2)])
-def test_at_depth_4_blocks_follow_within_the_published_delays(engine, delays):
+def test_at_depth_4_blocks_follow_within_one_or_two_message_delays(engine, delays):
     world = steady(engine, term_ms=ONE_TERM, depth=4)
     world.run(2_000)
     assert 1_000 / rate(world, 6_000) <= delays * DELAY_MS
