@@ -188,8 +188,9 @@ class Soak(Run):
 
     def report(self, history: History, *, must_level: bool) -> list[str]:
         """Print the longest stalls and the samples. Return the problems."""
-        writes = [each for each in history.operations if each.input is not None and each.returned is not None]
-        gaps = stalls([each.returned / 1e9 for each in writes], self.outages)
+        gaps = stalls(
+            [each.returned / 1e9 for each in history.operations if each.input and each.returned], self.outages
+        )
         lines = ["Longest times without a successful call while a quorum was up:", *map(self.describe, gaps[:5])]
         lines.append("Median/peak in each third of the run:")
         for (name, kind), thirds in sorted(self.samples.items()):
