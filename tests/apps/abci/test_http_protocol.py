@@ -3,6 +3,8 @@
 import asyncio
 import re
 import socket
+import struct
+import sys
 from contextlib import ExitStack, suppress
 
 import anyio
@@ -11,10 +13,10 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from websockets.asyncio.client import connect as connect_websocket
 
 from bftkit.apps.abci.home import host_and_port
-from bftkit.apps.abci.rpc import time_slices
+from bftkit.apps.abci.rpc import connections, time_slices
 from bftkit.apps.abci.rpc.http_protocol import MAX_HEAD_BYTES, MAX_PIPELINED
 from bftkit.apps.abci.rpc.methods import Methods
-from tests.apps.abci.parts import until
+from tests.apps.abci.parts import hold, members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -108,6 +110,27 @@ async def test_a_connection_is_not_read_while_a_request_waits_in_its_pipeline(no
         await node.rpc("health")
         answer.set()
         assert statuses(await stream.receive())[0] == 200
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs the address of a reset connection at once")
+async def test_a_reset_connection_counts_although_another_has_its_address(tmp_path, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_CONNECTIONS", 1)
+    monkeypatch.setattr(connections, "WRITE_TIMEOUT_S", 300)
+    async with members(tmp_path) as [node]:
+        await node.start()
+        (called, released), place = hold(node.application, "query"), host_and_port(node.home.settings().rpc)
+        with socket.create_connection(place) as first:
+            first.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            first.sendall(GET.replace(b"health", b"abci_query") + b"\r\n" + LAST)
+            await called.wait()  # the node has stopped reading, so it does not see the reset
+            address = first.getsockname()
+        received = b""
+        with suppress(ConnectionError), socket.create_connection(place, source_address=address) as second:
+            second.sendall(LAST)
+            await anyio.wait_readable(second)
+            received = second.recv(100)
+        released.set()
+    assert not received
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])

@@ -16,6 +16,7 @@ from tests.apps.abci import (
     test_client as client,
     test_faults as faults,
     test_generated as generated,
+    test_http_protocol as http_protocol,
     test_stopping as stopping,
 )
 from tests.mutants.runner import Mutant, fails, rewriting
@@ -55,6 +56,12 @@ def _commits_a_block_that_has_begun() -> None:
     with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setattr(logging.getLogger("bftkit"), "handlers", [logging.StreamHandler(log)])
         anyio.run(test, Path(directory), monkeypatch, log, "0.38", "finalize_block", False)
+
+
+def _counts_a_reset_connection() -> None:
+    test = http_protocol.test_a_reset_connection_counts_although_another_has_its_address
+    with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as monkeypatch:
+        anyio.run(test, Path(directory), monkeypatch)
 
 
 def _awaits_a_long_response() -> None:
@@ -141,5 +148,17 @@ MUTANTS = (
         "bftkit.apps.abci.rpc.server:_Request",
         _with_any_identifier,
         fails(generated.test_every_request_gets_a_short_and_well_formed_reply, "post"),
+    ),
+    Mutant(
+        "abci: connections are counted by their addresses",
+        "A client cannot make the node keep any number of sockets by resetting them and using its port again.",
+        "bftkit.apps.abci.rpc.connections:Clients.bounded",
+        rewriting(
+            "clients.pop(transport, None)",
+            'clients.pop(transport.get_extra_info("peername"), None)',
+            "clients[transport]",
+            'clients[transport.get_extra_info("peername")]',
+        ),
+        fails(_counts_a_reset_connection),
     ),
 )

@@ -103,15 +103,12 @@ class _Client:
         return self.lines > MAX_LINES or self.separators > MAX_SEPARATORS
 
 
-def _ends(remote: Any, local: Any) -> tuple[object, ...]:
-    return *(remote or ())[:2], *(local or ())[:2]
-
-
 class Clients:
-    """The connections by their addresses, their requests, and the replies that have not been sent."""
+    """The connections, their requests, and the replies that have not been sent."""
 
     def __init__(self) -> None:
-        self._clients: dict[tuple[object, ...], _Client] = {}
+        self._clients: dict[object, _Client] = {}
+        """By transport. A client that resets a connection can use its address again while that socket is still open."""
         self._waiting = self._buffered = self._held = self._frames = 0
         self.slices: TimeSlices = TimeSlices()
 
@@ -122,11 +119,11 @@ class Clients:
         class Bounded(protocol):  # type: ignore[misc]
             def connection_made(self, transport: Any) -> None:
                 super().connection_made(transport)
-                address = _ends(transport.get_extra_info("peername"), transport.get_extra_info("sockname"))
                 self.__client = _Client(transport, time.monotonic() + WRITE_TIMEOUT_S)
-                clients.pop(address, None)  # a WebSocket continues an HTTP connection
+                self.app_state = {"client": self.__client}  # uvicorn copies this to the "state" of each request
+                clients.pop(transport, None)  # a WebSocket continues an HTTP connection
                 if len(clients) < MAX_CONNECTIONS:
-                    clients[address] = self.__client
+                    clients[transport] = self.__client
                 else:
                     transport.abort()
 
@@ -158,8 +155,7 @@ class Clients:
                         trim()
 
             def connection_lost(self, error: Exception | None) -> None:
-                for address in [key for key, each in clients.items() if each is self.__client]:
-                    del clients[address]
+                clients.pop(self.__client.transport, None)
                 super().connection_lost(error)
 
         return Bounded
@@ -199,16 +195,14 @@ class Clients:
 
     def on_request(self, scope: Scope) -> None:
         """Note that a request has begun, or a WebSocket has delivered a message. A WebSocket may stay idle."""
-        if client := self._clients.get(_ends(scope["client"], scope["server"])):
-            timeout = REQUEST_TIMEOUT_S if scope["type"] == "http" else math.inf
-            client.lines = client.separators = 0
-            client.next_request_by = time.monotonic() + timeout
+        client: _Client = scope["state"]["client"]
+        client.lines = client.separators = 0
+        client.next_request_by = time.monotonic() + (REQUEST_TIMEOUT_S if scope["type"] == "http" else math.inf)
 
     def on_complete(self, scope: Scope) -> int:
         """Note that a request or a WebSocket's message has been read, and return the size of its head."""
         size = len(scope["raw_path"]) + len(scope["query_string"]) + sum(len(a) + len(b) for a, b in scope["headers"])
-        if client := self._clients.get(_ends(scope["client"], scope["server"])):
-            client.received = size
+        scope["state"]["client"].received = size
         return size
 
     @contextmanager
