@@ -8,16 +8,17 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from hashlib import sha256
+from hashlib import sha256, sha384
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec.structs import replace
 
 from bftkit import SigningKey
-from bftkit.chain.network.handshake import Identity, proof_statement
+from bftkit.chain.network.handshake import KNOCK_BYTES, Identity, proof_statement
 from bftkit.chain.network.tls_stream import HANDSHAKE, HEADER, MESSAGE, WANTED
 from bftkit.chain.protocol.messages import CODEC, FetchBlocks, FetchHeight, Status
 
@@ -59,25 +60,28 @@ def join(port: int, who: Identity, source: str = "127.0.0.1") -> ssl.SSLSocket:
     return peer
 
 
+def expand(secret: bytes, label: bytes, size: int, context: bytes = b"") -> bytes:
+    """Return HKDF-Expand-Label (RFC 8446 §7.1)."""
+    info = size.to_bytes(2) + vector(1, b"tls13 " + label) + vector(1, context)
+    return hmac.digest(secret, info + b"\1", "sha384")[:size]
+
+
 class Records:
-    """Encrypts a client's TLS records, which `ssl` cannot do for a KeyUpdate (RFC 8446 §4.6.3 and §7)."""
+    """Encrypts TLS records that `ssl` would not send, such as a KeyUpdate (RFC 8446 §4.6.3 and §7)."""
 
     def __init__(self, secret: bytes, number: int) -> None:
         self._secret, self._number = secret, number
 
-    def _expand(self, label: bytes, size: int) -> bytes:
-        return hmac.digest(self._secret, b"\0%c%ctls13 %b\0\1" % (size, len(label) + 6, label), "sha384")[:size]
-
     def seal(self, content: bytes, kind: bytes = b"\x17") -> bytes:
-        nonce, self._number = int.from_bytes(self._expand(b"iv", 12)) ^ self._number, self._number + 1
+        nonce, self._number = int.from_bytes(expand(self._secret, b"iv", 12)) ^ self._number, self._number + 1
         header = b"\x17\3\3" + (len(content) + 17).to_bytes(2)
-        return header + AESGCM(self._expand(b"key", 32)).encrypt(nonce.to_bytes(12), content + kind, header)
+        return header + AESGCM(expand(self._secret, b"key", 32)).encrypt(nonce.to_bytes(12), content + kind, header)
 
     def key_updates(self, number: int) -> bytes:
         records = []
         for _ in range(number):
             records.append(self.seal(b"\x18\0\0\1\0", b"\x16"))
-            self._secret, self._number = self._expand(b"traffic upd", 48), 0
+            self._secret, self._number = expand(self._secret, b"traffic upd", 48), 0
         return b"".join(records)
 
 
@@ -87,6 +91,42 @@ def join_for_records(port: int, who: Identity) -> tuple[socket.socket, Records]:
         peer = join(port, who)
         secret = [line.split()[2] for line in log.read_text().splitlines() if line.startswith("CLIENT_TRAFFIC")][-1]
     return socket.socket(fileno=peer.detach()), Records(bytes.fromhex(secret), 2)
+
+
+def der(tag: int, *parts: bytes) -> bytes:
+    data = b"".join(parts)
+    return bytes([tag]) + (vector(1, data) if len(data) < 128 else b"\x82" + vector(2, data))
+
+
+def costly_certificate() -> bytes:
+    """Return a certificate with a curve of its own and two compressed points.
+
+    OpenSSL takes a square root for each point while it parses. That is slow modulo a prime of this form.
+    """
+    prime = 97 * 2**652 + 1
+    x = next(x for x in count(2) if pow(x**3 + x + 1, prime // 2, prime) == 1)
+    point, one, ansi = b"\2" + x.to_bytes(83), der(2, b"\1"), bytes.fromhex("2a8648ce3d")
+    field = der(48, der(6, ansi, b"\1\1"), der(2, prime.to_bytes(83)))
+    curve = der(48, one, field, der(48, der(4, b"\1") * 2), der(4, point), der(2, b"\7"), one)
+    key = der(48, der(48, der(6, ansi, b"\2\1"), curve), der(3, b"\0", point))
+    algorithm, validity = der(48, der(6, b"\x2b\x65\x70")), der(48, der(23, b"000101000000Z") * 2)
+    return der(48, der(48, one, algorithm, der(48), validity, der(48), key), algorithm, der(3, b"\0"))
+
+
+def answer_with(client: socket.socket, certificates: list[bytes]) -> None:
+    """Answer a dial on a blocking socket, up to the Certificate message."""
+    length = client.recv(KNOCK_BYTES + 5, socket.MSG_WAITALL)[-2:]
+    hello, key = client.recv(int.from_bytes(length), socket.MSG_WAITALL), X25519PrivateKey.generate()
+    if not (share := hello.partition(b"\0\x1d\0\x20")[2][:32]):
+        raise ConnectionResetError("the client has left")
+    extensions = b"\0\x2b\0\2\3\4\0\x33" + vector(2, b"\0\x1d" + vector(2, key.public_key().public_bytes_raw()))
+    reply = b"\2" + vector(3, b"\3\3" + bytes(32) + hello[38 : 39 + hello[38]] + b"\x13\2\0" + vector(2, extensions))
+    salt = expand(hmac.digest(bytes(48), bytes(48), "sha384"), b"derived", 48, sha384().digest())
+    secret = hmac.digest(salt, key.exchange(X25519PublicKey.from_public_bytes(share)), "sha384")
+    records = Records(expand(secret, b"s hs traffic", 48, sha384(hello + reply).digest()), 0)
+    chain = vector(3, b"".join(vector(3, each) + b"\0\0" for each in certificates))
+    messages = b"\x08" + vector(3, b"\0\0") + b"\x0b" + vector(3, b"\0" + chain)
+    client.sendall(b"\x16\3\3" + vector(2, reply) + records.seal(messages, b"\x16"))
 
 
 def stranger(network: bytes) -> Identity:
@@ -209,11 +249,23 @@ def light_messages(port: int, network: bytes, key: SigningKey) -> None:
     light_flood(port, network, b"".join(frame(CODEC.encode(each)) for each in messages) * 150)
 
 
+def light_certificates(port: int, network: bytes, key: SigningKey) -> None:
+    """Advertise an address as three light validators, and answer each dial with one or many costly certificates."""
+    certificate = costly_certificate()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        for each in LIGHT_KEYS[:3]:
+            with join(port, Identity(each, network, f"127.0.0.1:{server.getsockname()[1]}", 1)):
+                time.sleep(0.2)
+        for number in count():
+            with suppress(OSError), server.accept()[0] as client:
+                answer_with(client, [certificate] * (20 if number % 4 else 1))
+
+
 ATTACKS = {
     each.__name__: each
     for each in (
         *(hellos, forged_knocks, silence, key_updates),
         *(squatters, requests, listed_key_updates, listed_reconnects),
-        *(light_frames, light_messages),
+        *(light_frames, light_messages, light_certificates),
     )
 }

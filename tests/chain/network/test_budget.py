@@ -220,6 +220,16 @@ async def test_the_handshake_with_a_seed_has_a_bounded_length():
             assert list(node.reports) == ["peer-malformed"]
 
 
+async def test_openssl_gets_no_chain_of_costly_certificates():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        async with Node(0, at(f"127.0.0.1:{server.getsockname()[1]}")) as node:
+            await anyio.wait_readable(server)
+            with server.accept()[0] as client:
+                await anyio.to_thread.run_sync(attacks.answer_with, client, [attacks.costly_certificate()] * 2)
+            await until(lambda: node.reports)
+            assert "the handshake is too long" in node.reports.get("peer-malformed", "")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("public", [False, True], ids=["closed", "public"])
 @pytest.mark.parametrize("attack", attacks.ATTACKS)

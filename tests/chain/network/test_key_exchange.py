@@ -1,4 +1,4 @@
-"""A peer cannot choose an expensive key exchange."""
+"""A peer cannot choose an expensive key exchange, or compress its certificates."""
 
 import os
 import ssl
@@ -60,6 +60,11 @@ def test_a_server_accepts_only_x25519(group):
 @pytest.mark.full
 def test_a_client_offers_only_x25519():
     assert extension(10, vector(2, X25519)) in first_flight(b"")
+
+
+def test_a_client_accepts_no_compressed_certificates():
+    """Only some builds of OpenSSL can compress, so the ClientHello would not show that on every machine."""
+    assert Identity(SigningKey.generate(), bytes(32), "", 1).client_context.options >> 33 & 1
 
 
 def test_a_python_that_cannot_restrict_the_groups_is_refused(monkeypatch):

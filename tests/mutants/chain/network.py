@@ -42,8 +42,10 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
     "network.tls_stream": [
         ("a frame is bounded", "TlsStream.next_frame", "(limit if", "(1 << 32 if",
          network.test_an_oversized_or_unknown_frame_closes_the_connection, (0, network.LIMIT + 1)),
-        ("a handshake is bounded", "TlsStream.advance", "self._handshake_bytes >= MAX_HANDSHAKE_BYTES", "False",
+        ("a handshake is bounded", "TlsStream._read_until", "left -= self.read", "self.read",
          network.test_a_handshake_has_a_bounded_length),
+        ("a server cannot send many certificates", "TlsStream._read_until", "MAX_STEP_BYTES", "8_192",
+         budget.test_openssl_gets_no_chain_of_costly_certificates),
     ],
     "network.budget": [
         ("handshakes are bounded", "Budget.take_place", "len(rivals) >= self.places", "False", _PLACES),

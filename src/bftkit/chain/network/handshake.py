@@ -44,6 +44,8 @@ HANDSHAKE_TIMEOUT_S: Final = 10.0
 KNOCK_BYTES: Final = 512
 """Size of a knock on the wire: two bytes for its length, its encoding, and padding."""
 
+_OP_NO_RX_CERTIFICATE_COMPRESSION: Final = 1 << 33  # since OpenSSL 3.2; `ssl` has no name for it
+
 
 class Knock(WireStruct, frozen=True):
     """The first bytes of a client."""
@@ -134,8 +136,7 @@ class Identity:
         with budget:
             self._check_record(record)
             stream, nonce = TlsStream(client, self.server_context, budget), os.urandom(32)
-        while stream.tls.version() is None:
-            await stream.advance()
+        await stream.complete_tls()
         stream.write(HANDSHAKE, nonce)
         data = await stream.receive()
         with budget:
@@ -177,6 +178,7 @@ def _context(protocol: int) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # TLS still proves that the server holds its certificate's key. The server's record says whose certificate it is.
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.options |= _OP_NO_RX_CERTIFICATE_COMPRESSION  # compression would evade `MAX_STEP_BYTES`
     # Otherwise the peer chooses the key exchange, and one with ffdhe8192 blocks the event loop for about 0.1 s.
     try:
         context.set_ecdh_curve("X25519")

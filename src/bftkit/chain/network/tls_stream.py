@@ -3,8 +3,9 @@
 import socket
 import ssl
 import struct
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
 import anyio
 
@@ -21,10 +22,16 @@ MAX_CONTROL_BYTES: Final = 2_048
 SHORT_READ_BYTES: Final = 4_096
 """Size of a read from a stranger or a light validator. As KeyUpdate records, it takes a few milliseconds."""
 
-MAX_HANDSHAKE_BYTES: Final = 8_192
-"""Number of bytes within which a peer must have authenticated itself."""
+MAX_STEP_BYTES: Final = 640
+"""Number of bytes within which a peer must complete TLS, and then each frame of the handshake.
+
+A correct server needs 564. OpenSSL parses all certificates that a server sends in one call, and a crafted certificate
+of 370 bytes takes about 0.2 s.
+"""
 
 _RECORD_BYTES: Final = 16_384  # RFC 8446 §5.1
+
+_T = TypeVar("_T")
 
 
 class TlsStream:
@@ -43,7 +50,7 @@ class TlsStream:
         self.budget: Budget = budget
         self.unsent: bytearray = bytearray(knock)
         """The encrypted bytes that the kernel has not taken yet."""
-        self._received, self._handshake_bytes = bytearray(), 0
+        self._received = bytearray()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls: ssl.SSLObject = context.wrap_bio(self._incoming, self._outgoing, server_side=not knock)
         with suppress(ssl.SSLWantReadError):
@@ -101,18 +108,24 @@ class TlsStream:
         del received[:end]  # a bytearray only advances its start
         return kind, payload
 
-    async def advance(self) -> None:
-        """Wait for more bytes of the handshake, and process them. Replies are so short that the kernel takes them."""
-        if self._handshake_bytes >= MAX_HANDSHAKE_BYTES:
-            raise FrameTooLarge("the handshake is too long")
-        await anyio.wait_readable(self.socket)
-        await self.budget.wait()
-        with self.budget:
-            self._handshake_bytes += self.read(SHORT_READ_BYTES)
-            self.flush()
+    async def complete_tls(self) -> None:
+        """Wait for the end of TLS's own handshake."""
+        await self._read_until(self.tls.version)
 
     async def receive(self) -> bytes:
         """Wait for the payload of the handshake's next frame."""
-        while (frame := self.next_frame(0)) is None:
-            await self.advance()
-        return frame[1]
+        await self.complete_tls()
+        return (await self._read_until(lambda: self.next_frame(0)))[1]
+
+    async def _read_until(self, step: Callable[[], _T | None]) -> _T:
+        """Process bytes until a step of the handshake has a result. Replies are so short that the kernel takes them."""
+        left = MAX_STEP_BYTES
+        while (result := step()) is None:
+            if not left:
+                raise FrameTooLarge("the handshake is too long")
+            await anyio.wait_readable(self.socket)
+            await self.budget.wait()
+            with self.budget:
+                left -= self.read(left)
+                self.flush()
+        return result
