@@ -220,6 +220,20 @@ async def test_the_handshake_with_a_seed_has_a_bounded_length():
             assert list(node.reports) == ["peer-malformed"]
 
 
+async def test_the_dials_of_a_seed_have_one_budget_and_the_seeds_divide_one_share():
+    budgets = []
+
+    async def refuse(client, budget, address, expected):
+        budgets.append(budget)
+        node.set_allowed_peers([])  # derives the budgets again
+        raise ConnectionResetError
+
+    async with Node(1) as first, Node(2) as second, Node(0, first, second) as node:
+        node._identity.connect = refuse
+        await until(lambda: len(budgets) >= 6)
+    assert sum(each.share for each in set(budgets)) <= tls.SHARE
+
+
 async def test_openssl_gets_no_chain_of_costly_certificates():
     with socket.create_server(("127.0.0.1", 0)) as server:
         async with Node(0, at(f"127.0.0.1:{server.getsockname()[1]}")) as node:

@@ -158,7 +158,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._sockets = SocketQuota(open_file_limits()[0] // 2)
         self._lender = Budget(SHARE)
         self._budgets: dict[_Target, Budget] = {}
-        """The budget of each known key, which outlasts its connections."""
+        """The budget of each known key and of each seed's dials, which outlasts their connections."""
         self._connections: dict[bytes, Connection] = {}
         """At most one connection for each key, in the order of `peers`."""
         self._backoff: dict[_Target, tuple[float, float]] = {}
@@ -361,6 +361,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         named = self._allowed | dialled.intersection(self._seeds.values())
         known, old = self._admitted | named, self._budgets
         self._budgets = {key: old.get(key) or Budget(0, 1, self._lender) for key in known}
+        for seed in self._seeds:
+            self._budgets[seed] = old.get(seed) or Budget(SHARE / len(self._seeds), 0, self._lender)
         for key in known:
             self._budgets[key].share = max(self._validators.get(key, 0), SHARE / len(named) if key in named else 0)
         order = sorted(self._connections, key=lambda key: (key not in dialled, key not in known))
@@ -435,8 +437,9 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         # It is normal that a full node is refused by the validators that do not list it.
         is_alone = not self._connections and self._ticks > ALONE_TICKS
         is_needed = not expected or self._own in self._validators or is_alone
-        # A seed has no key yet. Its backoff and the length of a handshake bound what its new budgets can cost.
-        budget, longest_s = self._budgets.get(target) or Budget(SHARE), MAX_BACKOFF_S
+        if (budget := self._budgets.get(target)) is None:
+            return  # the key has lost its admission since this task was started
+        longest_s = MAX_BACKOFF_S
         with self._reporting(address, is_needed=is_needed), CancelScope() as scope, ExitStack() as stack:
             self._dials[scope] = target
             try:
