@@ -1,11 +1,13 @@
 """The RPC's HTTP: what clients rely on, and the bounds on a connection."""
 
 import asyncio
+import gc
 import re
 import socket
 import struct
 import sys
-from contextlib import ExitStack, suppress
+import weakref
+from contextlib import AsyncExitStack, ExitStack, suppress
 
 import anyio
 import pytest
@@ -131,6 +133,31 @@ async def test_a_reset_connection_counts_although_another_has_its_address(tmp_pa
             received = second.recv(100)
         released.set()
     assert not received
+
+
+async def test_a_closed_connection_is_freed_after_many_bytes_however_few_objects_it_has(tmp_path, monkeypatch):
+    monkeypatch.setattr(connections, "COLLECTION_BYTES", 10_000, raising=False)
+    monkeypatch.setattr(connections, "SWEEP_S", 0.01)
+    protocols, on_url = [], HttpToolsProtocol.on_url
+
+    def record(protocol, url):
+        protocol.timeout_keep_alive = 300
+        protocols.append(weakref.ref(protocol))
+        on_url(protocol, url)
+
+    monkeypatch.setattr(HttpToolsProtocol, "on_url", record)
+    async with members(tmp_path) as [node], AsyncExitStack() as stack:
+        await node.start()
+        stack.callback(gc.enable)
+        gc.disable()
+        with socket.create_connection(host_and_port(node.home.settings().rpc)) as client:
+            client.sendall(GET + b"\r\n")
+            await anyio.wait_readable(client)  # closing with an unread reply resets the connection
+        for _ in range(20):
+            if protocols[0]() is not None:
+                await node.rpc("health", unused="a" * 10_000)
+                await anyio.sleep(2 * connections.SWEEP_S)
+        assert protocols[0]() is None
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])

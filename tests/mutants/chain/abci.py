@@ -58,10 +58,17 @@ def _commits_a_block_that_has_begun() -> None:
         anyio.run(test, Path(directory), monkeypatch, log, "0.38", "finalize_block", False)
 
 
-def _counts_a_reset_connection() -> None:
-    test = http_protocol.test_a_reset_connection_counts_although_another_has_its_address
+def _run(test: Any) -> None:
     with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as monkeypatch:
         anyio.run(test, Path(directory), monkeypatch)
+
+
+def _counts_a_reset_connection() -> None:
+    _run(http_protocol.test_a_reset_connection_counts_although_another_has_its_address)
+
+
+def _frees_a_closed_connection() -> None:
+    _run(http_protocol.test_a_closed_connection_is_freed_after_many_bytes_however_few_objects_it_has)
 
 
 def _awaits_a_long_response() -> None:
@@ -160,5 +167,19 @@ MUTANTS = (
             'clients[transport.get_extra_info("peername")]',
         ),
         fails(_counts_a_reset_connection),
+    ),
+    Mutant(
+        "abci: closed connections wait for Python's collector",
+        "The requests of closed connections do not pile up in reference cycles.",
+        "bftkit.apps.abci.rpc.connections:Clients.sweep",
+        rewriting("gc.collect()", "pass"),
+        fails(_frees_a_closed_connection),
+    ),
+    Mutant(
+        "abci: a reset connection keeps its timer",
+        "A connection that no longer counts towards the bounds holds no request.",
+        "bftkit.apps.abci.rpc.http_protocol:adapted",
+        rewriting("self._unset_keepalive_if_required()  # after", "# after"),
+        fails(_frees_a_closed_connection),
     ),
 )
