@@ -1,0 +1,150 @@
+"""Run small chains, and keep all that they leave behind. `record.py` is the program."""
+
+import json
+import shutil
+import tarfile
+from contextlib import closing
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import anyio
+
+from bftkit import SigningKey
+from bftkit.chain import ScheduledSwap, write_genesis
+from bftkit.chain.keys.link import REPLY, REQUEST, Reply, Request
+from bftkit.chain.network.handshake import Identity
+from bftkit.chain.protocol.block import vote_bytes
+from bftkit.chain.protocol.messages import CODEC, Vote
+from bftkit.chain.signer.directory import create_signer
+from bftkit.chain.storage.files import FileStorage
+from bftkit.chain.storage.store import ChainStore
+from bftkit.core.ids import canonical
+from bftkit.ops import Home, homes_at, operate
+from bftkit.plugins import load_engine
+from tests.apps.abci.parts import members
+from tests.ops.commands import bftkit
+from tests.ops.in_process import node_in
+from tests.ops.networks import new_testnet
+from tests.releases import wire
+from tests.releases.applications import STOPS, validators_in
+
+
+def record(directory: Path) -> None:
+    seeds = (f"insecure test key {number}".encode().ljust(32) for number in count())
+    with TemporaryDirectory() as name, patch.object(SigningKey, "generate", lambda: SigningKey(next(seeds))):
+        root = Path(name)
+        facts = {"links": wire.link_bytes(), **_record_chain(root), **_record_signer(root)}
+        _record_class(root)
+        facts |= anyio.run(_record_abci, root)
+        directory.mkdir(exist_ok=True)
+        with tarfile.open(directory / "files.tar.xz", "w:xz") as archive:
+            for path in sorted(root.iterdir()):
+                archive.add(path, path.name, filter=_anonymous)
+    (directory / "facts.json").write_text(json.dumps(facts, indent=1) + "\n")
+    lines = (
+        {"union": union, "type": type(each).__name__, "bytes": canonical(each).hex(), "values": wire.values_of(each)}
+        for union, each in wire.examples()
+    )
+    (directory / "messages.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+
+
+def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    return member.replace(mtime=0, uid=0, gid=0, uname="", gname="", deep=False)
+
+
+def epoch_of(home: Home) -> dict[str, object]:
+    """Return what the engines of all validators must derive alike from a stopped node's last block."""
+    with closing(ChainStore(FileStorage(home.data_dir), home.config().genesis, home.public_key())) as store:
+        handoff = store.state.handoff
+    leaders = [handoff.leaders().leader(view) for view in range(8)]
+    return {"domain": handoff.domain(load_engine(handoff.engine.name).version).hex(), "leaders": leaders}
+
+
+class _WithoutLastVote:
+    """A transport that loses the finality votes of one height, so that this block stays in the logs."""
+
+    def __init__(self, transport, height: int, votes: dict) -> None:
+        self.peers, self.receive = transport.peers, transport.receive
+        self._transport, self._height, self._votes = transport, height, votes
+
+    async def send(self, peer: bytes, data: bytes) -> None:
+        if isinstance(message := CODEC.decode(data), Vote) and message.height == self._height:
+            self._votes[self] = message
+        else:
+            await self._transport.send(peer, data)
+
+
+async def _save_backup(validator, file: Path) -> None:
+    file.write_bytes(b"".join([part async for part in validator.backup()]))
+
+
+async def _run_until_voted(homes: list[Home], height: int, backup: Path) -> Vote:
+    votes = {}
+    async with validators_in(homes, lambda transport: _WithoutLastVote(transport, height, votes)) as validators:
+        while len(votes) < len(homes):
+            await anyio.sleep(0.01)
+        await _save_backup(validators[0], backup)
+    return votes.popitem()[1]
+
+
+def _record_chain(root: Path) -> dict:
+    """Run four validators through all engines, and copy their homes once under each."""
+    homes, facts = new_testnet(root / "running", "--embedded"), {}
+    swaps = [ScheduledSwap(engine, height=height - 3) for engine, height in list(STOPS.items())[1:]]
+    genesis = replace(homes[0].config().genesis, engine="pbft", swaps=swaps, block_interval_ms=10, term_ms=60_000)
+    for home in homes:
+        home.genesis_file.unlink()
+        write_genesis(genesis, home.genesis_file)
+    for engine, height in STOPS.items():
+        vote = anyio.run(_run_until_voted, homes, height, root / "chain.backup")
+        shutil.copytree(root / "running", root / engine)
+        facts[engine] = {"voted_block": vote.result.block_hash.hex(), "epoch": epoch_of(homes[0])}
+    bftkit("prove", root / "block.proof", "--home", homes[0].path)
+    bftkit("verify", root / "block.proof", "--genesis", homes[0].genesis_file, "--save", root / "trusted.header")
+    client = Identity(homes[0].key(), genesis.hash, "192.0.2.1:26656", 1)
+    return facts | {"knock": client.knock(homes[1].public_key(), "192.0.2.2:26656").hex()}
+
+
+def _record_signer(root: Path) -> dict:
+    """Move a key into a signer, and note the answer to a second result at its last height, and to the next vote."""
+    home, height = homes_at(root / "running")[0], STOPS["hotstuff"]
+    key, genesis_hash = home.key(), home.config().genesis.hash
+    create_signer(root / "signer", "192.0.2.3:26650", node=(home.config(), home.key_file))
+    shutil.rmtree(root / "running")
+    votes = tuple(vote_bytes(genesis_hash, each, wire.DIGEST) for each in (height, height + 1))
+    request, reply = Request(genesis_hash, votes), Reply((b"", key.sign(votes[1])), "", height + 1)
+    return {"signer": {"request": REQUEST.encode(request).hex(), "reply": REPLY.encode(reply).hex()}}
+
+
+def _record_class(root: Path) -> None:
+    [home] = new_testnet(root / "class", "--class", "tests.releases.applications:Shop", validators=1)
+    home.edit(application=home.application() | {"python_path": None})
+    at = "--home", home.path
+    with node_in(home, tools=operate):
+        bftkit("call", *at, "deliver", "tea", 200, "--id", "first")
+        bftkit("call", *at, "put", "colour", "blue")
+        bftkit("call", *at, "deliver", "tea", 0, code=1)
+        bftkit("call", *at, "put_for", "offer", "cheap", 3600)
+        bftkit("call", *at, "acquire", "door", "ann", 3600)
+        bftkit("call", *at, "push", "orders", "tea")
+        for _ in range(10):
+            (root / "class.backup").unlink(missing_ok=True)
+            if bftkit("backup", "save", home.path, root / "class.backup")["snapshot_height"]:
+                break
+            bftkit("call", *at, "put", "colour", "blue")
+        bftkit("prove", root / "row.proof", *at, "items", '["tea", 2]')
+        bftkit("prove", root / "result.proof", *at, "deliver", "tea", 200, "--id", "first")
+    bftkit("state", "export", home.path, root / "class.jsonl")
+
+
+async def _record_abci(root: Path) -> dict:
+    async with members(root / "abci", empty_blocks=True) as [member]:
+        await member.start()
+        height = await member.commit(b"colour=blue")
+        await member.validator.wait_for_height(12)  # the application takes a snapshot every 10 blocks
+        await _save_backup(member.validator, root / "abci.backup")
+        await member.stop()
+    return {"abci_height": height}

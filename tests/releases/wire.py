@@ -1,0 +1,98 @@
+"""An example of each message and log record, and the other bytes that two processes must compute alike."""
+
+from collections.abc import Iterator
+from hashlib import sha256
+from itertools import count
+from typing import Any, get_args
+
+import msgspec
+from msgspec import inspect
+
+from bftkit import SigningKey
+from bftkit.chain import BlockParameters, EngineChoice, ValidatorSet
+from bftkit.chain.keys import link
+from bftkit.chain.network import handshake, tls_stream
+from bftkit.chain.network.address_book import NodeRecord
+from bftkit.chain.protocol.messages import Message
+from bftkit.chain.protocol.records import Record
+from bftkit.core import statement_bytes
+from bftkit.core.statement import SignedMessage
+from bftkit.plugins import load_engine
+from tests.releases.applications import STOPS
+
+DIGEST = bytes(range(32))
+
+_VALID = {
+    ValidatorSet: ValidatorSet.of({SigningKey(DIGEST).public_key: 3}),
+    EngineChoice: EngineChoice.of("pbft", {"retransmit_ms": 200}),
+    BlockParameters: BlockParameters(1, 2, 1 << 20),
+}
+"""The types whose constructors check more than the bounds of their fields."""
+
+
+def unions() -> dict[str, Any]:
+    """Return the type as which each kind of message or record is decoded."""
+    found = {"peer": Message, "log": Record, "knock": handshake.Knock, "address": NodeRecord}
+    found |= {"signer request": link.Request, "signer reply": link.Reply}
+    for spec in map(load_engine, STOPS):
+        found |= {f"{spec.name} {spec.version} message": spec.messages, f"{spec.name} {spec.version} log": spec.records}
+    return found
+
+
+def members(union: Any) -> tuple[Any, ...]:
+    return get_args(union) or (union,)
+
+
+def examples() -> Iterator[tuple[str, msgspec.Struct]]:
+    """Yield a value of each type in each union. No field is absent, and neighbouring fields have different values."""
+    for name, union in unions().items():
+        yield from ((name, _example(inspect.type_info(kind), count(1))) for kind in members(union))
+
+
+def _example(kind: Any, numbers: Iterator[int]) -> Any:
+    number = next(numbers)
+    match kind:
+        case inspect.StructType() | inspect.NamedTupleType():
+            fields = {field.name: _example(field.type, numbers) for field in kind.fields}
+            return _VALID[kind.cls] if kind.cls in _VALID else kind.cls(**fields)
+        case inspect.UnionType():
+            return _example(next(each for each in kind.types if not isinstance(each, inspect.NoneType)), numbers)
+        case inspect.TupleType():
+            return tuple(_example(each, numbers) for each in kind.item_types)
+        case inspect.CollectionType():
+            return (_example(kind.item_type, numbers),)
+        case inspect.BytesType():
+            return bytes([number % 256]) * (kind.min_length or min(kind.max_length or 4, 32))
+        case inspect.IntType():
+            return number if kind.le is None else min(number, kind.le)
+        case inspect.EnumType() | inspect.LiteralType():
+            return list(kind.cls if isinstance(kind, inspect.EnumType) else kind.values)[-1]
+        case inspect.StrType():
+            return f"s{number}"
+        case inspect.BoolType():
+            return number % 2 == 0
+    raise TypeError(f"no example of {kind}")
+
+
+def values_of(value: Any, path: str = "") -> dict[str, Any]:
+    """Return a message's values by their paths, and what is signed. Equal bytes do not rule out swapped fields."""
+    if isinstance(value, msgspec.Struct | tuple | list):
+        fields: dict[Any, Any]
+        fields = msgspec.structs.asdict(value) if isinstance(value, msgspec.Struct) else dict(enumerate(value))
+        if isinstance(value, SignedMessage):
+            fields["signed"] = sha256(statement_bytes(DIGEST, value.statement())).digest()
+        return {key: leaf for name, each in fields.items() for key, leaf in values_of(each, f"{path}/{name}").items()}
+    return {path: value.hex() if isinstance(value, bytes) else msgspec.to_builtins(value)}
+
+
+def link_bytes() -> dict[str, str]:
+    """Return the parts of the two handshakes, and the frames, that are not messages."""
+    record = NodeRecord(DIGEST, 1, DIGEST[::-1], bytes(32), "192.0.2.1:26656", bytes(64))
+    kinds = tls_stream.MESSAGE, tls_stream.HANDSHAKE, tls_stream.ADDRESS, tls_stream.WANTED
+    found = {
+        "peer frames": b"".join(tls_stream.HEADER.pack(kind, 258) for kind in kinds),
+        "peer proof": handshake.proof_statement(record, DIGEST, DIGEST[::-1]),
+        "signer frame": link.framed(b"request"),
+        "signer knock": link.knock_of(DIGEST, DIGEST[::-1]),
+    }
+    return {name: data.hex() for name, data in found.items()}
