@@ -5,7 +5,6 @@
 
 import json
 import re
-import shutil
 from hashlib import sha256, sha512
 from types import SimpleNamespace
 
@@ -190,12 +189,18 @@ def test_the_library_accepts_the_valid_and_refuses_the_invalid_vectors():
             )
 
 
-@pytest.mark.processes
-@pytest.mark.page("docs/reference/chain-format.md")
-def test_the_verifier_on_the_page_accepts_the_valid_and_refuses_the_invalid_vectors(page):
-    assert not re.search(r"(from|import) bftkit", page.text)
-    shutil.copy(VECTORS, page.directory)
-    page.run()
+def test_the_verifier_on_the_page_accepts_the_valid_and_refuses_the_invalid_vectors():
+    assert not re.search(r"(from|import) bftkit", text_of(PAGE))
+    broken_rule, vectors = page_verifier().broken_rule, json.loads(VECTORS.read_text(encoding="utf-8"))
+    chain = {block["header"]["height"]: (block["header"], block["certificate"]) for block in vectors["blocks"]}
+    assert (len(vectors["valid"]), len(vectors["invalid"])) == (5, 17)
+    for case in vectors["valid"]:
+        headers = [chain[height] for height in case["heights"]]
+        assert broken_rule(vectors["genesis"], headers, case["allow_majority"]) is None
+    for case in vectors["invalid"]:
+        last = chain[case["height"]][0] | case["changes"], case["certificate"]
+        headers = [*(chain[height] for height in case["after"]), last]
+        assert broken_rule(vectors["genesis"], headers, case["allow_majority"]) == case["rule"]
 
 
 def page_verifier() -> SimpleNamespace:
