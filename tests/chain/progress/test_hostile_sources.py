@@ -20,7 +20,7 @@ from bftkit.chain.protocol.messages import (
     Status,
     Vote,
 )
-from bftkit.testing.simulator.strategies import KeepsPieces, NamesDecoys
+from bftkit.testing.simulator.strategies import KeepsCertificates, KeepsPieces, NamesDecoys
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import TICK, TIMEOUT, Lone
 from tests.chain.progress.scripts import byzantine_engines, leader_of
@@ -72,6 +72,56 @@ def test_a_leader_that_starves_one_validator_does_not_halt_the_chain(engine, str
     world = steady(engine, delay_ms=10, block_interval_ms=200, term_ms=0, depth=2)
     world.attack(leader_of(world), strategy)
     world.expect_blocks(5, 8_000)
+
+
+class KeepsProposals(KeepsCertificates):
+    """Casts no finality vote and claims no block. The first other validator gets no proposal and no refusal."""
+
+    def send(self, machine, random, message):
+        if isinstance(message, Status):
+            return [replace(message, height=0)]
+        return [] if isinstance(message, Vote | Missing) else super().send(machine, random, message)
+
+    def delay_ms(self, machine, peer, message):
+        victim = next(key for key in machine.state.validators.keys if key != machine.context.key)
+        return None if peer == victim and isinstance(message, Proposal) else 0
+
+
+class KeepsAllPayloads(KeepsPieces):
+    """Detaches the payloads of its proposals too, so that the victim wants each piece for two reasons."""
+
+    def send(self, machine, random, message):
+        if isinstance(message, Proposal):
+            message = replace(message, block=replace(message.block, payload=b""))
+        return super().send(machine, random, message)
+
+    def delay_ms(self, machine, peer, message):
+        delay_ms = super().delay_ms(machine, peer, message)
+        return 100 if delay_ms is None and isinstance(message, Proposal) else delay_ms
+
+
+@byzantine_engines
+@pytest.mark.parametrize("strategy", [KeepsProposals, KeepsAllPayloads])
+def test_a_leader_cannot_keep_a_request_by_making_it_count_as_lost(engine, strategy):
+    """It reconnects twice between the victim's ticks, so that the request is always sent anew before it would move."""
+    world = steady(engine, delay_ms=10, block_interval_ms=200, term_ms=0)
+    leader = leader_of(world)
+    victim, witness, _ = (each for each in range(4) if each != leader)
+
+    def reconnect():
+        world.network.reset(leader, victim)
+        for after_us in (0, 25_000):
+            world.environment.events.after(after_us, world.nodes[victim].submit, events.Tick())
+
+    def drops(sender, receiver, message) -> bool:
+        if (sender, receiver) == (victim, witness) and isinstance(message, Status):
+            for after_us in (30_000, 140_000):
+                world.environment.events.after(after_us, reconnect)
+        return False
+
+    world.attack(leader, strategy)
+    world.drops = drops
+    world.expect_blocks(8, 15_000)
 
 
 @pytest.mark.full

@@ -19,6 +19,7 @@ _CHANGE = sync.test_a_forged_change_of_the_validators_is_not_followed
 _NAMED = sync.test_a_false_snapshot_of_a_named_source_only_delays
 _PIECES = fetching.test_a_long_proposal_is_judged_only_when_all_its_pieces_have_come_from_the_leader
 _LOST = fetching.test_a_request_is_repeated_only_when_a_later_message_shows_that_it_is_lost
+_KEEPS = hostile.test_a_leader_cannot_keep_a_request_by_making_it_count_as_lost
 _REUSED = fetching.test_the_pieces_of_a_proposal_are_not_fetched_again
 _STRANGERS = machine.test_a_full_node_finds_its_only_source_among_strangers_and_then_stays_with_it
 _ONE_BLOCK = blocks.test_a_strangers_false_height_does_not_keep_a_validator_from_fetching_the_one_block_that_it_lacks
@@ -36,7 +37,7 @@ _RULES = {
         ("a peer that has supplied nothing gets a turn", "Fetcher.draw", "if period % 5:", "if True:",
          hostile.test_a_stranger_that_sends_each_block_just_in_time_does_not_hide_a_faster_peer),
         ("an only source cannot fill the window of others", "Fetcher.fetch", "frozenset(sources)", "frozenset()",
-         hostile.test_a_secret_certificate_does_not_keep_a_validator_from_fetching_the_proposal, "pbft"),
+         hostile.test_the_only_source_of_pruned_blocks_does_not_keep_a_node_from_a_snapshot),
         ("less urgent requests are no load", "Fetcher.fetch", "self._load(peer, later)", "self._load(peer)",
          hostile.test_two_sources_cannot_keep_a_request_by_making_a_correct_one_look_busy),
         ("a new source is asked soon", "Fetcher.fetch", " * (group <= asked[2])", "",
@@ -68,8 +69,10 @@ _RULES = {
          proposals.test_a_verdict_does_not_apply_to_a_copy_of_the_block_without_its_payload),
         ("only a needed block is assembled", "Proposals.attach", "self._targets()", "self.candidates",
          fetching.test_a_block_that_nothing_needs_is_not_assembled_from_known_pieces),
-        ("an ordered block is fetched before all others", "Proposals.wants", "self._wants(decided, fetcher) or ", "",
-         hostile.test_a_leader_that_starves_one_validator_does_not_halt_the_chain, "pbft", NamesDecoys),
+        ("an ordered block is fetched before all others", "Proposals.wants", "self._wants(decided, None, fetcher) or ",
+         "", hostile.test_a_leader_that_starves_one_validator_does_not_halt_the_chain, "pbft", NamesDecoys),
+        ("the leader is not asked first for an ordered block", "Proposals.wants", "decided, None",
+         "decided, self.ordering.leader", _KEEPS, "pbft", hostile.KeepsProposals),
         ("joined pieces match their header", "Proposals.attach", "fetcher.has_right_lengths(block)", "True",
          fetching.test_pieces_of_other_lengths_make_no_block),
         ("a payload beyond the limit is not fetched", "Proposals.add", ">= context.max_payload_bytes", "< 0",
@@ -88,6 +91,8 @@ _RULES = {
          attacks.test_a_level_validator_stops_asking_a_stranger_that_it_has_asked_before),
     ],
     "protocol.catch_up": [
+        ("level validators are asked for a final block's pieces", "CatchUp.wants", "0 if is_voting else 1", "1",
+         _KEEPS, "hotstuff", hostile.KeepsAllPayloads),
         ("a fetched block has a certificate", "CatchUp._on_blocks", "problem = certificate_problem(",
          "problem = None and certificate_problem(", _FALSE, "too few votes"),
         ("a fetched certificate is for its block", "CatchUp._on_blocks", "!= (block.height, block.hash)", "is None",

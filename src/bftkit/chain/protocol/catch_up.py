@@ -84,7 +84,8 @@ class CatchUp:
         lead = self._context.genesis.depth + 1 if is_voting and state.height != self._overdue_height else 1
         wants: list[Want] = []
         if self.waiting:
-            sources = fetcher.draw(self._peers.holders(first), state.validators)
+            # A hostile peer may be alone with the certificate. Level validators serve the pieces of their proposals.
+            sources = fetcher.draw(self._peers.holders(first, 0 if is_voting else 1), state.validators)
             wants += [(request, sources) for block in self.detached() for request in fetcher.missing(block)]
         elif committed + 1 >= state.height and self._peers.highest >= state.height + lead:
             wants.append((FetchBlocks(first), fetcher.draw(self._peers.holders(first, lead), state.validators)))

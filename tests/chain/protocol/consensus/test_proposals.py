@@ -48,7 +48,7 @@ def test_a_block_is_judged_only_when_the_engine_needs_it():
 
 def test_a_missing_block_is_requested_from_the_leader_and_then_by_power():
     lone = Lone((1, *[1] * 40, 10_000))
-    lone.decide(block := lone.block())
+    lone.name(block := lone.block())
     lone.wait(2 * TICK)
     assert lone.receivers(FetchProposal(block.hash))[:2] == [1, 41]
 

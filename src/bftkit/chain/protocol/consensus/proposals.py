@@ -78,8 +78,8 @@ class Proposals:
         self.refusal: str = ""
         """Why a block was last refused."""
         self._proposed: tuple[bytes | None, int, bytes] | None = None
-        self._missing: dict[bytes, bytes | None] = {}
-        """The needed blocks that were missing at the last tick, each with the validator to ask first."""
+        self._missing: set[bytes] = set()
+        """The needed blocks that were missing at the last tick, and their parents."""
         self._has_detached = False
         self._begun: dict[bytes, None] = {}
         """The detached blocks that have been needed. Only these cost more than their own bytes."""
@@ -185,9 +185,8 @@ class Proposals:
             self._has_detached |= is_detached(block)
             self.candidates[block.hash] = Candidate(proposal, peer, context.now, self.ordering.view)
             self._evict()
-            parent = block.header.parent_hash
             if block.hash in self._missing and block.height > state.height + 1:
-                self._missing[parent] = peer  # a branch must not cost a tick for each block
+                self._missing.add(block.header.parent_hash)  # a branch must not cost a tick for each block
 
     def add_draft(self, proposal: Proposal) -> None:
         """Store this leader's new block."""
@@ -235,7 +234,7 @@ class Proposals:
 
     def repair(self) -> None:
         """Ask who has accepted each block that is refused, and note the blocks that are missing."""
-        context, state, self._missing = self._context, self._state, {}
+        context, state, self._missing = self._context, self._state, set()
         # A refusal's cause often applies to the descendants too, and a branch must not cost a tick for each block.
         doubtful = dict.fromkeys(first.block.hash for first, _ in self._unaccepted())
         for branch in (self.branch(target) or [] for target in self._targets()):
@@ -248,7 +247,7 @@ class Proposals:
             branch, root = self._ancestry(target)
             is_joined = branch[0].block.height == state.height + 1 if branch else root == state.certificate.block_hash
             if not is_joined:
-                self._missing[root] = self.ordering.leader
+                self._missing.add(root)
 
     # --- Fetching --------------------------------------------------------------------------------------------------
 
@@ -272,24 +271,25 @@ class Proposals:
     def wants(self, fetcher: Fetcher) -> list[Want]:
         """List the missing blocks and pieces. While a certified or ordered block is incomplete, the others wait.
 
-        No clock judges the leader then, so it could name blocks that do not exist, and keep the node busy with them.
+        No clock judges the leader then, so it could keep the node busy with blocks that do not exist. Nor is the leader
+        asked first, because it could make the request count as lost again and again, and so keep it.
         """
         if not (self._has_detached or self._missing):
             return []
         decided = [*filter(None, (self.certified, self.ordering.ordered[1]))]
-        return self._wants(decided, fetcher) or self._wants(self._targets(), fetcher)
+        return self._wants(decided, None, fetcher) or self._wants(self._targets(), self.ordering.leader, fetcher)
 
-    def _wants(self, targets: list[bytes], fetcher: Fetcher) -> list[Want]:
-        validators, leader = self._state.validators, self.ordering.leader
+    def _wants(self, targets: list[bytes], first: bytes | None, fetcher: Fetcher) -> list[Want]:
+        validators = self._state.validators
         everyone = fetcher.draw(validators.keys, validators)
         wants: list[Want] = [
-            (FetchProposal(root), sorted(everyone, key=(self._missing[root] or b"").__ne__))
+            (FetchProposal(root), sorted(everyone, key=(first or b"").__ne__))
             for root in dict.fromkeys(self._ancestry(key)[1] for key in targets)
             if root in self._missing and root != self._state.certificate.block_hash
         ]
         for block in self._needed(targets):
             # Until a block is ordered, the other validators are probably still fetching it themselves.
-            is_new = block.proposer == leader and block.height > self.ordering.ordered[0] and not self.certified
+            is_new = block.proposer == first and block.height > self.ordering.ordered[0] and not self.certified
             sources = [block.proposer] if is_new and not fetcher.is_failing(block.proposer) else everyone
             wants += [(request, sources) for request in fetcher.missing(block)]
         return wants
