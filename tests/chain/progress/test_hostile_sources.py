@@ -14,6 +14,7 @@ from bftkit.chain.protocol.messages import (
     Blocks,
     FetchBlocks,
     FetchPiece,
+    FetchProposal,
     Missing,
     Piece,
     Proposal,
@@ -72,6 +73,16 @@ def test_a_leader_that_starves_one_validator_does_not_halt_the_chain(engine, str
     world = steady(engine, delay_ms=10, block_interval_ms=200, term_ms=0, depth=2)
     world.attack(leader_of(world), strategy)
     world.expect_blocks(5, 8_000)
+
+
+def test_no_named_block_is_requested_while_an_ordered_one_is_incomplete():
+    lone = Lone(depth=2)
+    ordered, decoy = lone.branch(2)
+    lone.decide(lone.propose(detached(ordered)))
+    lone.name(decoy)
+    lone.wait(2 * TICK)
+    assert lone.sent(FetchPiece)
+    assert not lone.sent(FetchProposal)
 
 
 class KeepsProposals(KeepsCertificates):

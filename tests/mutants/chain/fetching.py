@@ -1,7 +1,6 @@
 """The rules for fetching proposals, blocks and snapshots, broken on purpose."""
 
 from bftkit.chain import StateSync
-from bftkit.testing.simulator.strategies import NamesDecoys
 from tests.chain import test_attacks as attacks
 from tests.chain.progress import test_hostile_sources as hostile, test_open_blocks as blocks
 from tests.chain.protocol import (
@@ -70,7 +69,7 @@ _RULES = {
         ("only a needed block is assembled", "Proposals.attach", "self._targets()", "self.candidates",
          fetching.test_a_block_that_nothing_needs_is_not_assembled_from_known_pieces),
         ("an ordered block is fetched before all others", "Proposals.wants", "self._wants(decided, None, fetcher) or ",
-         "", hostile.test_a_leader_that_starves_one_validator_does_not_halt_the_chain, "pbft", NamesDecoys),
+         "", hostile.test_no_named_block_is_requested_while_an_ordered_one_is_incomplete),
         ("the leader is not asked first for an ordered block", "Proposals.wants", "decided, None",
          "decided, self.ordering.leader", _KEEPS, "pbft", hostile.KeepsProposals),
         ("joined pieces match their header", "Proposals.attach", "fetcher.has_right_lengths(block)", "True",
