@@ -109,7 +109,7 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          network.test_a_node_that_knows_only_old_validators_reaches_the_new_ones_through_its_seed),
         ("a seed is dialled again while validators are missing", "TlsTransport._targets", "(lacks_validators and",
          "(False and", _SEED),
-        ("a peer's record causes no lookup", "TlsTransport._dial", "if expected else", "if False else",
+        ("a peer's record causes no lookup", "TlsTransport._dial", "] if expected", "] if False",
          network.test_a_peers_record_causes_no_lookup_and_cannot_stop_a_node, "silent.test:1"),
         ("the newest record wins", "TlsTransport._learn", "record.serial >", "record.serial !=", _BOOK),
         ("gossip is verified", "TlsTransport._learn", "not record.is_signed(self._network)", "False",
