@@ -253,9 +253,11 @@ def light_certificates(port: int, network: bytes, key: SigningKey) -> None:
     """Advertise an address as three light validators, and answer each dial with one or many costly certificates."""
     certificate = costly_certificate()
     with socket.create_server(("127.0.0.1", 0)) as server:
-        for each in LIGHT_KEYS[:3]:
-            with join(port, Identity(each, network, f"127.0.0.1:{server.getsockname()[1]}", 1)):
-                time.sleep(0.2)
+        keys, address = LIGHT_KEYS[:3], f"127.0.0.1:{server.getsockname()[1]}"
+        while keys:  # the node may be restarting
+            time.sleep(0.1)
+            with suppress(OSError), join(port, Identity(keys[-1], network, address, 1)):
+                keys.pop()
         for number in count():
             with suppress(OSError), server.accept()[0] as client:
                 answer_with(client, [certificate] * (20 if number % 4 else 1))
