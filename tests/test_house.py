@@ -373,6 +373,14 @@ def test_the_architecture_is_short():
     assert len((ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").splitlines()) <= 150
 
 
+def test_the_documentation_is_short():
+    def words(*pages):
+        return sum(len(page.read_text(encoding="utf-8").split()) for page in pages)
+
+    assert words(*(page for page in (ROOT / "docs").rglob("*.md") if page.parent.name != "decisions")) <= 50_000
+    assert words(ROOT / "SECURITY.md") <= 1_500
+
+
 def test_every_cited_decision_exists():
     existing = {path.name[:4] for path in ROOT.glob("docs/**/decisions/*.md")}
     citation = re.compile(r"\bdecision(?:s|\srecords?)?[\s#/]+((?:\d{4}\b(?:,|\s|and|or|to)*)+)", re.IGNORECASE)
