@@ -515,14 +515,29 @@ def test_a_node_that_has_kept_all_blocks_gives_them_up_only_if_its_operator_has_
     assert world.environment.counters["state syncs"] == (settings is not None)
 
 
+def spoil_next_restore(node: ChainNode) -> None:
+    def restore(height, file):
+        del node.ledger.restore
+        return node.ledger.restore(height, BytesIO(b"half of a snapshot"))
+
+    node.ledger.restore = restore  # type: ignore[method-assign]
+
+
+def test_a_node_behind_a_named_source_keeps_its_state_until_its_operator_names_a_header():
+    world, node = stranded((2, 2, 2, 2, 0, 0))
+    world.drops = lambda sender, receiver, _: receiver == NEW and sender != 5
+    node.state_sync = StateSync(sources=[world.keys[5]])
+    node.start()
+    world.run(3_000)
+    assert "a newer trusted header" in status(node).waiting_for and node.machine.syncing is None
+    expect_level(world, join(world, sources=[world.keys[5]]))
+
+
 def test_a_void_state_is_never_used_after_a_restart():
     world, node = stranded()
-    world.corrupt(LIAR).ledger.cheats = True
-    only_the_liar_is_heard(world, 3_000)
-    node.state_sync = StateSync(sources=[world.keys[LIAR]])
+    spoil_next_restore(node)
     node.start()
     world.expect("the false state", lambda: "unusable-snapshot" in codes(node))
-    node.state_sync = None
     node.crash(down_us=1_000)
     expect_level(world, node)
 
@@ -533,15 +548,22 @@ def keep_all(world: ChainWorld):
     return world.changes
 
 
-def test_a_named_source_cannot_take_the_state_of_a_validator_that_can_get_its_blocks():
-    """Otherwise the chain would wait for that validator, and the validator for a snapshot that does not exist."""
-    world, node = stranded((2, 2, 0, 2, 2), keep_all)
+@pytest.mark.parametrize("known_power", [3, 0], ids=["a validator", "a validator in blocks that it lacks"])
+def test_a_named_source_cannot_take_the_state_of_a_node(known_power):
+    """Otherwise the chain could wait for that node, and the node for a snapshot that does not exist."""
+
+    def changes(world):
+        keep_all(world)
+        last = world.checks.height + 13  # after the last snapshot
+        return lambda height: (world.stakes((3, 3, 0, 2, 3)) if height >= last else None, None)
+
+    world, node = stranded((3, 3, 0, 2, known_power), changes)
     for each in world.nodes[:LIAR]:
         each.ledger.export = lambda highest: None  # type: ignore[method-assign]
     claim = node.height + 6
     liar = world.corrupt(LIAR, lambda _, __, it: [replace(it, first_block=claim) if isinstance(it, Status) else it])
     liar.ledger.cheats, node.state_sync = True, StateSync(sources=[world.keys[LIAR]])
-    world.drops = lambda _, __, message: isinstance(message, Blocks)
+    world.drops = lambda _, __, message: isinstance(message, Blocks | Changes)
     node.start()
     world.run(2_500)
     liar.crash()
@@ -550,26 +572,28 @@ def test_a_named_source_cannot_take_the_state_of_a_validator_that_can_get_its_bl
     world.expect_blocks(2, 5_000)
 
 
-def test_a_void_state_is_never_used_although_a_source_then_offers_a_snapshot_that_the_node_has_passed():
-    def behaviour(machine, random, message):
-        if isinstance(message, Status):
-            return [replace(message, first_block=old + 1 if "unusable-snapshot" in codes(node) else old + 2)]
-        if isinstance(message, SnapshotOffer) and "unusable-snapshot" in codes(node):
+def test_a_void_state_is_never_used_although_the_validators_then_offer_a_snapshot_that_the_node_has_passed():
+    def changes(world):
+        world.corrupt(LIAR).ledger.retained = None
+        return world.changes
+
+    def drops(sender, receiver, message):
+        if receiver != NEW:
+            return False
+        if isinstance(message, Blocks) and node.machine.download and node.machine.state.height < old:
+            node.submit(Received(world.keys[sender], CODEC.encode(Blocks(message.blocks[:1]))))
+        if is_stale := isinstance(message, SnapshotOffer) and "unusable-snapshot" in codes(node):
             found: Any = world.nodes[LIAR]._store.with_state(old + 1)
             final, state = found
             proof = {"block": replace(final.block, payload=b""), "certificate": final.certificate}
-            return [replace(message, state=msgpack.encode(state), **proof)]
-        return [] if isinstance(message, SnapshotOffer) and node.height < old else [message]
+            offer = replace(message, state=msgpack.encode(state), **proof)
+            node.submit(Received(world.keys[sender], CODEC.encode(offer)))
+        return is_stale or isinstance(message, Blocks) or (isinstance(message, Piece) and node.height < old)
 
-    def drops(sender, receiver, message):
-        if receiver == NEW and isinstance(message, Blocks) and node.machine.download and node.height < old:
-            node.submit(Received(world.keys[sender], CODEC.encode(Blocks(message.blocks[:1]))))
-        return isinstance(message, Blocks) or (isinstance(message, SnapshotOffer) and sender != LIAR)
-
-    world, node = stranded((2, 2, 2, 2, 0), keep_all)
+    world, node = stranded((2, 2, 2, 2, 0), changes)
     old = node.height + 4  # the application may have lost three blocks in its crash
-    world.corrupt(LIAR, behaviour).ledger.cheats = True
-    world.drops, node.state_sync = drops, StateSync(sources=[world.keys[LIAR]])
+    world.drops = drops
+    spoil_next_restore(node)
     node.start()
     world.expect("the false state", lambda: "unusable-snapshot" in codes(node))
     world.run(1_000)

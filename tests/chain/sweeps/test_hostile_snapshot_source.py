@@ -9,7 +9,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from bftkit.chain import StateSync
-from bftkit.chain.protocol.events import Received, Shelve
+from bftkit.chain.protocol.events import MarkVoid, Received, Shelve
 from bftkit.chain.protocol.messages import CODEC, Blocks, FetchPiece, FetchSnapshot, Piece, SnapshotOffer, Status
 from bftkit.chain.storage.snapshot_files import Exported
 from bftkit.testing.faults.disk_files import CrashMode
@@ -19,12 +19,15 @@ from tests.chain.protocol.test_state_sync import LIAR, NEW, expect_level, grow, 
 class Source:
     """Answers in the liar's name. The node gets no other offers, and blocks only slowly while it seeks a snapshot."""
 
-    def __init__(self, random: Random) -> None:
+    def __init__(self, random: Random, *, has_state: bool) -> None:
         self.random, self.snapshots, self.first_block = random, list[Exported](), 0
         self.world = world = pruned(is_deferred=random.random() < 0.3)
         keep_all(world)
         self.node = node = world.join(NEW)
         expect_level(world, node)
+        store: Any = node._store
+        if not has_state:  # as after a crash during `restore`
+            store.chunks.write(MarkVoid(), store.state.height)
         node.crash(CrashMode.KILL)
         self.lowest = world.checks.height
         grow(world, 16)
@@ -71,12 +74,14 @@ class Source:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
-def test_a_node_continues_only_from_a_certified_state(seed):
-    source = Source(random := Random(seed))
+@pytest.mark.parametrize("has_state", [False, True], ids=["void", "with a state"])
+@pytest.mark.parametrize("seed", range(4))
+def test_a_node_continues_only_from_a_certified_state(seed, has_state):
+    source = Source(random := Random(seed), has_state=has_state)
     world, node = source.world, source.node
     for _ in range(12):
         world.run(random.randrange(500))
+        assert not (has_state and node.machine and node.machine.syncing), "the source has taken the node's state"
         node.barrier()
         if random.random() < 0.1:
             node.crash(random.choice([CrashMode.KILL, CrashMode.TORN]), 1_000)

@@ -193,11 +193,10 @@ class CatchUp:
 
         The validators that this node knows may all have left, so any peer's word counts while the node gets no block.
         """
-        peers, settings = self._peers, self._context.state_sync
+        peers = self._peers
         pruned = [key for key in peers.heard() if peers.first_block(key) > state.height + 1]
         return bool(pruned) and (
             ((self.download and self.download.validators) or state.validators).includes_correct(pruned)
-            or (settings is not None and any(key in settings.sources for key in pruned))
             or (is_stuck and not peers.is_latest(state.height))
         )
 

@@ -39,6 +39,7 @@ class StateSync:
         max_bytes: The size of the largest snapshot that this node downloads, at most 256 GiB. Its disk must have room
             for one.
         sources: The public keys of peers whose snapshot is taken even if no more than a third of the power offers it.
+            They count only while the node has no state, or is below `trusted_height`.
         automatic: Whether a node whose peers have pruned its next block replaces its state and its blocks with a
             snapshot.
 

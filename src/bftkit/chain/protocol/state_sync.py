@@ -2,7 +2,8 @@
 
 The node starts from trusted validators: those of a header that its operator names, or its own last ones. It follows
 their changes as a light client does. It then takes a snapshot that more than a third of the power offers, because one
-of those validators is correct, or one from a source that its operator names. No other peer can cost it any time.
+of those validators is correct. A node without a state also takes one from a source that its operator names. No other
+peer can cost it any time.
 
 An offer comes with the certificate of the block after the snapshot, whose result states the hash of the consensus
 state, and so the app hash that `restore` must return. A correct validator must have signed or offered that result. The
@@ -163,7 +164,8 @@ class Download:
                 "a trusted header in state_sync, because this node's last block or genesis predates the trust period",
                 [],
             )
-        who = "that more than a third of the power offers, or a peer in state_sync.sources"
+        other = "a peer in state_sync.sources" if self.is_needed else "sources and a newer trusted header in state_sync"
+        who = f"that more than a third of the power offers, or {other}"
         return f"a snapshot at height {self._lowest} or later {who}{self._problem}", []
 
     # --- Trust -------------------------------------------------------------------------------------------------------
@@ -203,7 +205,14 @@ class Download:
             self._choose()
 
     def _may_offer(self, peer: bytes) -> bool:
-        return self.validators is None or peer in self.validators or peer in self._settings.sources
+        return self.validators is None or peer in self.validators or self._is_named(peer)
+
+    def _is_named(self, peer: bytes) -> bool:
+        """Return whether a peer is a named source. None counts while a false snapshot would destroy a state.
+
+        The chain may need this node to reach the next true snapshot: the blocks that it lacks may make it a validator.
+        """
+        return self.is_needed and peer in self._settings.sources
 
     # --- Offers ------------------------------------------------------------------------------------------------------
 
@@ -285,7 +294,7 @@ class Download:
         lowest = -1 if self.is_needed else self._own_height + 1
         keys = [key for key in peers if key in heard and lowest < first_block(key) <= height + 1]
         return (
-            (validators.includes_correct(keys) or any(key in self._settings.sources for key in keys))
+            (validators.includes_correct(keys) or any(map(self._is_named, keys)))
             and validators.includes_correct([*keys, *snapshot.offer.certificate.signers])
             and (height < self._since or snapshot.state.validators == validators)  # no change is left out
         )
@@ -351,25 +360,11 @@ class Download:
         if self._may_export:
             self._may_export = False
             return Export(self._own_height)
+        self.is_calling = True
         if self._chunks is None:
-            self.is_calling = True
             return Gather(b"".join([self._manifest[each] for each in split_hashes(self.current.offer.manifest)]))
-        if not (self.is_needed or self._may_give_up_state()):
-            return None
-        self.is_calling = self.is_needed = True
+        self.is_needed = True
         return Restore(self.current.state.height, self.current.offer.size)
-
-    def _may_give_up_state(self) -> bool:
-        """Return False for a validator, unless a correct validator has pruned its next block.
-
-        After a named source's false snapshot, the node needs a true one above its own height. There may be none yet,
-        and the chain may not reach the next one without this validator.
-        """
-        validators, peers = self.validators, self._peers
-        if validators is None or self._context.key not in validators:
-            return True
-        pruned = [key for key in peers.heard() if peers.first_block(key) > self._own_height + 1]
-        return validators.includes_correct(pruned)
 
     def on_gathered(self, gathered: Gathered) -> None:
         """Take the answer to `Gather`."""
