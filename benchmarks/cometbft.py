@@ -1,0 +1,185 @@
+"""Compare four ABCI nodes with four of CometBFT 0.38 on one application: `python -m benchmarks.cometbft`.
+
+The script needs CometBFT's programs `cometbft` and `abci-cli`, whose `kvstore` is the application of both sides.
+Each measurement has a new chain, and the two sides alternate. CPU time is that of the nodes, without the applications
+and the callers. Neither side pauses between blocks, or makes blocks while it is idle.
+"""
+
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from base64 import b64encode
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import psutil
+
+from benchmarks.networks import disk_directory, markdown, rounded
+from benchmarks.publishing import origin, report, series_parser
+from bftkit.apps.abci.home import AbciHome, host_and_port
+from bftkit.bench.plan import WARM_UP_S
+from bftkit.cli.applications.abci import AbciKind
+from bftkit.ops import create_testnet
+from tests.ports import choose_ports
+
+NODES = 4
+LOADS = ("broadcast_tx_commit", 1), ("broadcast_tx_commit", 60), ("broadcast_tx_sync", 60)
+START_S = 60
+SETTINGS = {
+    "CONSENSUS_CREATE_EMPTY_BLOCKS": "false",
+    "CONSENSUS_TIMEOUT_COMMIT": "0s",
+    "CONSENSUS_SKIP_TIMEOUT_COMMIT": "true",
+    "CONSENSUS_PEER_GOSSIP_SLEEP_DURATION": "5ms",
+    "P2P_FLUSH_THROTTLE_TIMEOUT": "1ms",
+    "P2P_SEND_RATE": "1000000000",
+    "P2P_RECV_RATE": "1000000000",
+    "LOG_LEVEL": "error",
+}
+"""CometBFT's settings that differ from its defaults, which suit a public network."""
+
+Address = tuple[str, int]
+Plan = list[tuple[list[str], Address, Address]]
+"""For each node, its command and the addresses of its application and its RPC."""
+Figures = tuple[float, float, float]
+"""Committed transactions a second, the median latency of a call in ms, and the CPU time for a transaction in ms."""
+
+
+def plan_bftkit(directory: Path) -> Plan:
+    pace: dict[str, Any] = {"block_interval_ms": 0, "empty_block_interval_ms": None}
+    created = create_testnet(directory, AbciKind(), {}, first_port=choose_ports(4 * NODES).start, **pace)
+    return [
+        (
+            [sys.executable, "-m", "bftkit", "node", "run", str(home.path)],
+            (settings := AbciHome(home.path).settings()).application_address(),
+            host_and_port(settings.rpc),
+        )
+        for home in created
+    ]
+
+
+def plan_cometbft(directory: Path) -> Plan:
+    def run(*words: str) -> str:
+        return subprocess.check_output(["cometbft", *words], text=True).strip()
+
+    run("testnet", f"--v={NODES}", f"--o={directory}", f"--home={directory}")
+    homes, ports = [f"--home={directory}/node{index}" for index in range(NODES)], choose_ports(3 * NODES)
+    peers = [f"{run('show-node-id', home)}@127.0.0.1:{port}" for home, port in zip(homes, ports, strict=False)]
+    plan = []
+    for index, home in enumerate(homes):
+        peer, application, rpc = ports[index::NODES]
+        others = ",".join(peers[:index] + peers[index + 1 :])
+        addresses = {"p2p.laddr": peer, "proxy_app": application, "rpc.laddr": rpc}
+        options = [f"--{name}=tcp://127.0.0.1:{port}" for name, port in addresses.items()]
+        command = ["cometbft", "start", home, f"--p2p.persistent_peers={others}", *options]
+        plan.append((command, ("127.0.0.1", application), ("127.0.0.1", rpc)))
+    return plan
+
+
+@contextmanager
+def running(command: list[str]) -> Iterator[psutil.Popen]:
+    settings = {f"CMT_{name}": value for name, value in SETTINGS.items()}
+    quiet = subprocess.DEVNULL
+    with psutil.Popen(command, env=os.environ | settings, stdout=quiet, stderr=quiet) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+class Connection:
+    """One HTTP connection for JSON-RPC. A full client would take more of the cores than the nodes."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self._writer, self.close = reader, writer, writer.close
+
+    @classmethod
+    async def open(cls, address: Address) -> "Connection":
+        async with asyncio.timeout(START_S):
+            while True:
+                with suppress(ConnectionRefusedError):
+                    return cls(*await asyncio.open_connection(*address))
+                await asyncio.sleep(0.1)
+
+    async def call(self, method: str, **parameters: str) -> dict[str, Any]:
+        """Return the result, or nothing after an error such as a full mempool."""
+        body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}).encode()
+        self._writer.write(b"POST / HTTP/1.1\r\nhost: node\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
+        head = (await self._reader.readuntil(b"\r\n\r\n")).lower()
+        reply = await self._reader.readexactly(int(head.partition(b"content-length:")[2].split()[0]))
+        return dict(json.loads(reply).get("result", {}))
+
+    async def committed(self) -> int:
+        return int(json.loads((await self.call("abci_info"))["response"]["data"])["size"])
+
+
+async def load(rpcs: list[Address], nodes: list[psutil.Popen], method: str, callers: int, seconds: int) -> Figures:
+    numbers, latencies = count(), list[float]()
+
+    async def send(address: Address) -> None:
+        with closing(await Connection.open(address)) as connection:
+            while True:
+                began, transaction = time.monotonic(), b"%016d=%111d" % (number := next(numbers), number)
+                if await connection.call(method, tx=b64encode(transaction).decode()):
+                    latencies.append(time.monotonic() - began)
+                else:
+                    await asyncio.sleep(0.05)
+
+    async def counters(connection: Connection) -> tuple[int, float, float]:
+        return await connection.committed(), time.monotonic(), sum(sum(node.cpu_times()[:2]) for node in nodes)
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(send(rpcs[index % NODES])) for index in range(callers)]
+        with closing(await Connection.open(rpcs[0])) as connection:
+            async with asyncio.timeout(START_S):
+                while not latencies or await connection.committed() < 10:
+                    await asyncio.sleep(0.1)
+            await asyncio.sleep(2 * WARM_UP_S)
+            before = await counters(connection)
+            latencies.clear()
+            await asyncio.sleep(seconds)
+            done, took, cpu_s = (late - early for early, late in zip(before, await counters(connection), strict=True))
+        for task in tasks:
+            task.cancel()
+    return done / took, 1_000 * median(latencies), 1_000 * cpu_s / done
+
+
+def measure(planner: Callable[[Path], Plan], method: str, callers: int, seconds: int) -> Figures:
+    with disk_directory() as directory, ExitStack() as stack:
+        plan = planner(directory / "nodes")
+        for index, (_, (host, port), _) in enumerate(plan):
+            options = f"--address=tcp://{host}:{port}", f"--persist={directory}/application{index}"
+            stack.enter_context(running(["abci-cli", "kvstore", *options]))
+        nodes = [stack.enter_context(running(command)) for command, _, _ in plan]
+        return asyncio.run(load([rpc for _, _, rpc in plan], nodes, method, callers, seconds))
+
+
+def main() -> None:
+    parser = series_parser(__doc__, seconds=5)
+    options = parser.parse_args()
+    if missing := [name for name in ("cometbft", "abci-cli") if not shutil.which(name)]:
+        parser.error(f"these programs are missing: {', '.join(missing)}")
+    rows = []
+    for method, callers in LOADS:
+        pairs = [
+            [measure(planner, method, callers, options.seconds) for planner in (plan_cometbft, plan_bftkit)]
+            for _ in range(options.repeat)
+        ]
+        ratios = [[ours / theirs for theirs, ours in zip(*pair, strict=True)] for pair in pairs]
+        columns: list[Any] = [*zip(*pairs, strict=True), ratios]
+        cells = [" / ".join(rounded(median(figure)) for figure in zip(*runs, strict=True)) for runs in columns]
+        rows.append([f"`{method}`", str(callers), *cells])
+    version = subprocess.check_output(["cometbft", "version"], text=True).strip()
+    table = markdown(["method", "callers", "CometBFT", "bftkit with PBFT", "ratio"], rows)
+    report("cometbft", table, origin(options.repeat, f"CometBFT {version}"), publish=options.publish)
+
+
+if __name__ == "__main__":
+    main()
