@@ -369,6 +369,17 @@ def test_the_architecture_names_files_that_exist():
     )
 
 
+def test_the_map_of_the_architecture_has_every_module():
+    text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
+    listed = {
+        f"{directory if directory.startswith(('src', 'plugins')) else 'src/bftkit/' + directory}/{name}.py"
+        for directory, names in re.findall(r"\*\*`([\w/]+)`\*\*: ([^.]+)\.", re.sub(r" \([^\n]*?\)(?=[,.])", "", text))
+        for name in names.split(", ")
+    }
+    modules = {each.path.relative_to(ROOT).as_posix() for each in product() if not each.path.name.startswith("__")}
+    assert listed == modules
+
+
 def test_the_architecture_is_short():
     assert len((ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").splitlines()) <= 150
 
