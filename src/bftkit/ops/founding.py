@@ -141,9 +141,11 @@ def _require_distinct(founders: Sequence[Identity]) -> None:
         keys = [f"key {key}" for key in dict.fromkeys((each.key, each.call_key)) if key]
         for claim in (f"name {each.name}", *keys, f"address {Address.parse(each.address)}"):
             if (first := owners.get(claim)) is not None:
-                twice = f"the file of {each.name} is given twice"
+                if first == each:
+                    raise ConfigurationError(f"the file of {each.name} is given twice")
                 raise ConfigurationError(
-                    twice if first == each else f"{first.name} and {each.name} both have the {claim}"
+                    f"{first.name} at {first.address} and {each.name} at {each.address} both have the {claim}: one of "
+                    "them needs a new home from `bftkit init`, with its own --name, --address and keys"
                 )
             owners[claim] = each
 

@@ -129,7 +129,7 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
     unfollowed = sorted(names.difference(*LIVE_SETTINGS))
     lines = [f"edited {file}" for file in files]
     if running := [home.name for home in homes if unfollowed and home.is_running()]:
-        lines.append(f"restart {', '.join(running)}: a running node does not follow {', '.join(unfollowed)}")
+        lines.append(f"restart {', '.join(running)} to apply {', '.join(unfollowed)}")
     emit({"edited": files, "needs_restart": running}, "\n".join(lines), as_json=as_json)
 
 
