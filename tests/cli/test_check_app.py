@@ -129,3 +129,16 @@ def test_a_decimal_genesis_argument_keeps_its_digits():
     words = ["check-app", f"{__name__}:Treasury", "--count", "2", "--genesis-argument", "first=1", "--genesis-argument"]
     assert run([*words, f"supply={DIGITS}"]) == FINE
     assert run([*words, f"supply={float(DIGITS)}"]) == USAGE
+
+
+class Crashing(Stock, name="Stock", version=2, previous=Stock):
+    @migration
+    def recount(self) -> None:
+        self.count //= 0
+
+
+@pytest.mark.full
+def test_a_migration_that_raises_fails_the_check(capsys):
+    assert run(["check-app", f"{__name__}:Crashing", "--genesis-argument", "first=1", "--count", "20"]) == CHECK_FAILED
+    shown = capsys.readouterr().out
+    assert "the @migration raised ZeroDivisionError" in shown and "in recount" in shown

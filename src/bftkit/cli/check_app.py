@@ -151,6 +151,9 @@ def _text(verdict: "ApplicationVerdict", machine: "TypedMachine") -> str:
     lines += [f"warning: {warning}" for warning in verdict.warnings]
     if verdict.ok:
         return "\n".join([f"{name} is deterministic for {count} commands in all tested environments", *lines])
+    if found is None and verdict.migration_error:
+        hint = "hint: a chain would roll the migration back, and start the new version without it"
+        return "\n".join([f"{name}: the @migration raised {verdict.migration_error}", *lines, hint])
     if found is None:
         hint = "fix the exceptions above, " * bool(verdict.examples) + "pass --commands FILE, or add a @sample_command"
         return "\n".join(

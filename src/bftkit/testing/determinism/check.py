@@ -43,10 +43,7 @@ LONGEST_RANDOM_COMMAND = 24
 UNNAMED_CALLERS = (Caller("eve"), Caller("bob", "ann"), Caller("01" * PUBLIC_KEY_BYTES))
 """Synthetic callers, used in addition to those found in the genesis arguments."""
 
-UNTESTED_MIGRATION = (
-    "the @migration was not tested: it fails after random commands, or the previous version needs other "
-    "genesis arguments"
-)
+UNTESTED_MIGRATION = "the @migration was not tested, because the previous version needs other genesis arguments"
 
 
 class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,6 +86,8 @@ class ApplicationVerdict(msgspec.Struct, frozen=True, kw_only=True):
             If the state never changed, the check is inconclusive.
         examples: The message and the place of the first exception of each type in `raised`, except for `Rejected`.
         finding: The problem that the check found, or None if it found none.
+        migration_error: The exception that the `@migration` raised after random commands of the previous version,
+            with its place, or an empty string.
         warnings: Performance warnings about plain fields of a typed class that have grown large.
     """
 
@@ -99,12 +98,13 @@ class ApplicationVerdict(msgspec.Struct, frozen=True, kw_only=True):
     changed_state: bool
     examples: dict[str, str] = {}
     finding: ApplicationFinding | None = None
+    migration_error: str = ""
     warnings: tuple[str, ...] = ()
 
     @property
     def ok(self) -> bool:
-        """Return whether the commands changed the state and all executions agreed."""
-        return self.finding is None and self.changed_state
+        """Return whether the commands changed the state, all executions agreed, and no migration failed."""
+        return self.finding is None and self.changed_state and not self.migration_error
 
 
 def check_application(
@@ -163,6 +163,7 @@ def check_application(
         examples=usual.examples,
         changed_state=usual.start is None or any(step.root != usual.start.root for step in usual.steps),
         finding=finding,
+        migration_error=usual.migration_error,
         warnings=tuple(large_field_warning(*field) for field in usual.large_fields.items())
         + (UNTESTED_MIGRATION,) * (usual.migrated is None),
     )

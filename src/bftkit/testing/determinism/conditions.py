@@ -90,7 +90,8 @@ class Laboratory:
                 last = whole.steps[-1]
                 whole.steps[-1] = msgspec.structs.replace(trace.start, results=last.results, events=last.events)
             whole.start = whole.start or trace.start
-            whole.migrated = whole.migrated if begin else trace.migrated
+            if not begin:
+                whole.migrated, whole.migration_error = trace.migrated, trace.migration_error
             whole.steps += trace.steps
             whole.large_fields |= trace.large_fields
             whole.examples = trace.examples | whole.examples

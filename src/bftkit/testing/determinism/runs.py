@@ -88,23 +88,29 @@ class Trace(msgspec.Struct):
     digests: dict[bytes, bytes] = {}
     """Digests of the rows at the end, by name."""
     migrated: bytes | None = b""
-    """The state root after a rehearsal of the migration, if there was one, or None if the rehearsal failed."""
+    """The state root after a rehearsal of the migration, if there was one, or None if the rehearsal could not start."""
+    migration_error: str = ""
+    """The exception that the migration raised in that rehearsal, with its place."""
     large_fields: dict[str, int] = {}
     """Plain fields of a typed class that have become large, with their sizes in bytes."""
     examples: dict[str, str] = {}
     """The first exception of each type that a command raised, with its place. Rejections are omitted."""
 
     def note_failure(self, failed: FailedCall) -> None:
-        """Add a command's exception to `examples`, with the innermost line of the application that it passed."""
+        """Add a command's exception to `examples`."""
         kind = failure_of(failed.error).exception
-        if failed.index is None or failed.index < 0 or kind in self.examples:
-            return
-        place = ""
-        for frame, line in traceback.walk_tb(failed.error.__traceback__):
-            package = str(frame.f_globals.get("__name__")).partition(".")[0]
-            if package != "bftkit" and package not in sys.stdlib_module_names:
-                place = clipped(f" at {frame.f_code.co_filename}:{line}, in {frame.f_code.co_name}")
-        self.examples[kind] = clipped(shown(failed.error), _EXAMPLE_CHARACTERS) + place
+        if failed.index is not None and failed.index >= 0 and kind not in self.examples:
+            self.examples[kind] = _with_place(failed.error)
+
+
+def _with_place(error: BaseException) -> str:
+    """Describe an exception, with the innermost line of the application that it passed."""
+    place = ""
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package != "bftkit" and package not in sys.stdlib_module_names:
+            place = clipped(f" at {frame.f_code.co_filename}:{line}, in {frame.f_code.co_name}")
+    return clipped(shown(error), _EXAMPLE_CHARACTERS) + place
 
 
 def execute_run(run: ApplicationRun) -> Trace:
@@ -116,7 +122,7 @@ def execute_run(run: ApplicationRun) -> Trace:
             machine.restore(run.state)
         else:
             run_genesis(machine, run.arguments, machine.application_version, Limits())
-            trace.migrated = _rehearse_migration(run, machine)
+            trace.migrated, trace.migration_error = _rehearse_migration(run, machine)
         trace.start = BatchResult(root=machine.state_root())
         callers = iter(run.callers)
         for place, commands in enumerate(run.batches):
@@ -143,22 +149,23 @@ def execute_run(run: ApplicationRun) -> Trace:
     return trace
 
 
-def _rehearse_migration(run: ApplicationRun, newest: TypedMachine) -> bytes | None:
-    """Run random commands on the previous version, upgrade it, and return the state root, or None after a failure."""
+def _rehearse_migration(run: ApplicationRun, newest: TypedMachine) -> tuple[bytes | None, str]:
+    """Run random commands on the previous version, upgrade it, and return `migrated` and `migration_error`."""
     if not newest.interface.migration or len(newest.interface.versions) == 1:
-        return b""
+        return b"", ""
     machine, (previous, current) = _make(run.application, Trace()), newest.interface.versions[-2:]
     known = {name for _, method in previous.genesis for name in method.parameters}
     arguments = {name: value for name, value in run.arguments.items() if name in known}
     try:
         run_genesis(machine, arguments, previous.version, Limits())
     except ConfigurationError:
-        return None
-    source, runner = random.Random(0), CommandRunner(machine)
+        return None, ""
+    failures = list[FailedCall]()
+    source, runner = random.Random(0), CommandRunner(machine, failures.append)
     calls = [(caller, previous.make_command(source)) for caller in run.callers]
     runner.run(_header(1), previous.version, Limits(), calls, [])
     runner.upgrade(_header(1), current.version, Limits())
-    return None if machine.schema.has_failed_migration() else machine.state_root()
+    return machine.state_root(), _with_place(failures[-1].error) if machine.schema.has_failed_migration() else ""
 
 
 def _header(height: int) -> BlockHeader:

@@ -44,3 +44,8 @@ def test_an_exception_that_cannot_be_formatted_is_logged_without_its_traceback(c
 
     FailureLog("n0").note(FailedCall(7, 0, Detailed()))
     assert "raised Detailed; its traceback" in caplog.text
+
+
+def test_a_hook_is_logged_by_its_name(caplog):
+    FailureLog("n0").note(FailedCall(7, -1, TypeError(), "@migration"))
+    assert "@migration at 7/-1 raised TypeError" in caplog.text

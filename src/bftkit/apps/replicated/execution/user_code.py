@@ -70,6 +70,8 @@ class FailedCall(msgspec.Struct, frozen=True):
     Hooks and scheduled commands count down from -1.
     """
     error: BaseException
+    hook: str = ""
+    """The name of the hook or scheduled command, if the index is negative."""
 
 
 ReportFailure = Callable[[FailedCall], None]
@@ -266,7 +268,7 @@ class CommandRunner:
         self.emitted.undo(index)
         # No caller receives a hook's rejection, so log it.
         if index < 0 or not isinstance(error, Rejected):
-            self._log(FailedCall(height, index, error))
+            self._log(FailedCall(height, index, error, self.emitted.hook if index < 0 else ""))
         return failure_of(error)
 
     def _log(self, failed: FailedCall) -> None:

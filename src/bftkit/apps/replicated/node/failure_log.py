@@ -33,7 +33,7 @@ class FailureLog:
         self._latest[kind, place] = now, 0
         which = "a query"
         if failed.index is not None:
-            which = f"the {'command' if failed.index >= 0 else 'hook or timer'} at {failed.height}/{failed.index}"
+            which = f"{failed.hook or 'the command'} at {failed.height}/{failed.index}"
         text = f"{which} raised {kind}{f'; {more} more since the last message' if more else ''}"
         error: BaseException | None = failed.error
         try:
