@@ -243,6 +243,19 @@ async def failing_manager(home):
     yield 1 / 0
 
 
+def writing_factory(home):
+    (home.data_dir / "ledger").write_text("opened")
+    return 1 / 0
+
+
+def test_a_factory_finds_the_data_directory(tmp_path):
+    bftkit("init", tmp_path / "a", f"--factory={__name__}:writing_factory")
+    home = Home(tmp_path / "a")
+    with pytest.raises(ApplicationError, match="ZeroDivisionError"):
+        anyio.run(kind_of(home).open(home).__aenter__)
+    assert (home.data_dir / "ledger").read_text() == "opened"
+
+
 @pytest.mark.parametrize("name", ["failing_function", "failing_manager"])
 def test_a_factory_that_raises_is_named_with_only_its_own_frames(tmp_path, name):
     bftkit("init", tmp_path / "a", f"--factory={__name__}:{name}")

@@ -34,6 +34,7 @@ class FactoryKind(Kind):
     async def open(self, home: Home) -> AsyncIterator[Validator]:
         """Call the factory in the event loop, and enter its result."""
         factory = _factory(home, settings := home.application())
+        home.data_dir.mkdir(mode=0o700, exist_ok=True)  # the factory may open its database there
         async with AsyncExitStack() as stack:
             with _as_fault_of(settings["factory"]):
                 opened = factory(home)
