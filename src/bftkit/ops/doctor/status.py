@@ -66,7 +66,10 @@ def live(node: ExaminedNode) -> Iterator[Finding]:
         if (last := last_run(node.home)) is None or (last.action, last.outcome) == ("node.stopped", "done"):
             raise CannotCheck("the node is not running")
         if last.outcome == "failed":
-            advice = "The last CRITICAL line of its log has the cause. Correct that, and start the node."
+            advice = (
+                "The last CRITICAL line of its log has the cause. Correct that, and start the node. If its state has "
+                "diverged, move `data` aside and run `bftkit backup restore`."
+            )
             yield Finding("FAIL", ending_text(last), advice)
         else:
             yield Finding("WARN", ending_text(last), "Look for the kernel's out-of-memory killer, and start the node.")
