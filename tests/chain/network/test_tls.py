@@ -1,9 +1,12 @@
 """The default transport, over real sockets: discovery, authentication, admission and limits."""
 
+import gc
 import math
 import os
 import socket
 import threading
+import tracemalloc
+import weakref
 from contextlib import AsyncExitStack, ExitStack, suppress
 from hashlib import sha256
 
@@ -652,3 +655,25 @@ async def test_a_batch_is_one_write_for_each_window_and_keeps_its_order():
 def test_a_key_file_can_be_read_by_its_name(tmp_path):
     write_private_key(tmp_path / "key", KEYS[0])
     assert read_private_key(str(tmp_path / "key")).public_key == PUBLIC[0]
+
+
+async def test_a_closed_connection_frees_its_buffers_without_the_garbage_collector():
+    with ExitStack() as stack:
+        async with Node(0, public=True) as node:
+            stream = await join(stack, node, identity())
+            await until(node.peers)
+            encryption = weakref.ref(node._connections[node.peers()[0]].stream.tls)
+            stack.callback(gc.enable)
+            gc.disable()
+            stream.tls.write(HEADER.pack(MESSAGE, LIMIT) + bytes(LIMIT // 8))
+            stream.flush()
+            stack.callback(tracemalloc.stop)
+            tracemalloc.start()
+            while stream.unsent:
+                await anyio.wait_writable(stream.socket)
+                stream.flush()
+            stream.socket.shutdown(socket.SHUT_WR)
+            await until(lambda: not node.peers())
+            held = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/tls_stream.py")])
+            assert all(each.size < LIMIT // 8 for each in held.traces)
+            assert encryption() is None

@@ -73,6 +73,8 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
         ("a slice ends between two frames", "Connection._read", " and perf_counter() < end", "",
          budget.test_a_slice_ends_between_two_frames),
         ("reading stops without credit", "Connection.run", "stream.budget.has_credit() and ", "", _NO_TIME),
+        ("a closed connection holds no buffer", "Connection.close", "stream.release()", "stream.unsent.clear()",
+         network.test_a_closed_connection_frees_its_buffers_without_the_garbage_collector),
     ],
     "validator": [
         ("a peer pays for a worker's time", "Validator._on_worked", "each[1]", "0",

@@ -104,13 +104,15 @@ class Connection:
             raise self._error
 
     def close(self) -> None:
-        """Make `run` and `send` return, and drop the unread messages."""
+        """Make `run` and `send` return, and drop the unread messages and the stream's buffers."""
+        if self._is_closed:
+            return
         self._is_closed = True
         self._lifetime.cancel()
         if self.messages:
             self._inbox.queue.remove(self)
         self.messages.clear()
-        self.stream.unsent.clear()
+        self.stream.release()
         self._drained.notify()
 
     def tick(self) -> None:

@@ -108,6 +108,14 @@ class TlsStream:
         del received[:end]  # a bytearray only advances its start
         return kind, payload
 
+    def release(self) -> None:
+        """Free the buffers, after which the stream can neither read nor write.
+
+        Tracebacks keep a closed stream in a reference cycle, and Python's collector counts objects and not bytes.
+        """
+        self.unsent.clear()
+        del self._received, self.tls, self._incoming, self._outgoing  # a BIO keeps the memory of its longest content
+
     async def complete_tls(self) -> None:
         """Wait for the end of TLS's own handshake."""
         await self._read_until(self.tls.version)
