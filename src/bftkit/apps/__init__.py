@@ -2,4 +2,6 @@
 
 * `abci` runs an application that was written for Tendermint or CometBFT.
 * `replicated` runs a Python class whose fields are the state.
+
+Their HTTP servers share `garbage`.
 """

@@ -14,6 +14,7 @@ import pytest
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from websockets.asyncio.client import connect as connect_websocket
 
+from bftkit.apps import garbage
 from bftkit.apps.abci.home import host_and_port
 from bftkit.apps.abci.rpc import connections, time_slices
 from bftkit.apps.abci.rpc.http_protocol import MAX_HEAD_BYTES, MAX_PIPELINED
@@ -136,7 +137,7 @@ async def test_a_reset_connection_counts_although_another_has_its_address(tmp_pa
 
 
 async def test_a_closed_connection_is_freed_after_many_bytes_however_few_objects_it_has(tmp_path, monkeypatch):
-    monkeypatch.setattr(connections, "COLLECTION_BYTES", 10_000, raising=False)
+    monkeypatch.setattr(garbage, "COLLECTION_BYTES", 10_000)
     monkeypatch.setattr(connections, "SWEEP_S", 0.01)
     protocols, on_url = [], HttpToolsProtocol.on_url
 

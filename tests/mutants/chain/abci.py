@@ -172,7 +172,7 @@ MUTANTS = (
         "abci: closed connections wait for Python's collector",
         "The requests of closed connections do not pile up in reference cycles.",
         "bftkit.apps.abci.rpc.connections:Clients.sweep",
-        rewriting("gc.collect()", "pass"),
+        rewriting("self._garbage.collect_if_due()", "pass"),
         fails(_frees_a_closed_connection),
     ),
     Mutant(

@@ -9,10 +9,11 @@ _REVOCATION = users.test_revocation_refuses_the_next_request_and_ends_the_open_w
 _DEFAULTS = api.test_a_call_with_a_key_has_number_1_and_expires_in_a_minute_by_default
 _BODY = connections.test_a_body_is_bounded_whether_or_not_it_declares_its_size
 _EVICTION = connections.test_a_new_connection_displaces_the_oldest_idle_one_of_the_larger_group
+_FREED = connections.test_reset_connections_are_freed_after_many_bytes_however_few_objects_they_have
 
 
-def _mutant(name, breaks, target, old, new, test) -> Mutant:
-    return Mutant(f"http: {name}", breaks, f"bftkit.apps.replicated.http.{target}", rewriting(old, new), fails(test))
+def _mutant(name, breaks, target, old, new, *test) -> Mutant:
+    return Mutant(f"http: {name}", breaks, f"bftkit.apps.replicated.http.{target}", rewriting(old, new), fails(*test))
 
 
 MUTANTS = [
@@ -191,6 +192,29 @@ MUTANTS = [
         ".pop(connection, None)",
         ".get(connection)",
         _EVICTION,
+    ),
+    *(
+        _mutant(name, "Closed connections and their data do not pile up.", target, old, "pass  #", _FREED, traffic)
+        for name, target, old, traffic in [
+            ("no sweep collects garbage", "connections:Connections.sweep", "self.garbage.collect_if_due()", "bodies"),
+            ("bodies are not garbage", "connections:_bounded_http", "self.tracked.count_received(data)", "bodies"),
+            (
+                "WebSocket messages are not garbage",
+                "connections:_bounded_websocket",
+                "self.tracked.count_received(data)",
+                "messages",
+            ),
+            ("responses are not garbage", "users:User.holding", "self._garbage.add(size)", "responses"),
+        ]
+    ),
+    _mutant(
+        "a reset connection keeps its timer",
+        "A connection that no longer counts towards the bounds holds no request.",
+        "connections:_tracked",
+        "connection_lost(None)",
+        "connection_lost(_error)",
+        _FREED,
+        "bodies",
     ),
     Mutant(
         "http: one refused call refuses its transaction",

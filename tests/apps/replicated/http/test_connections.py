@@ -1,14 +1,19 @@
 """Hostile peers cost bounded memory, are named in the log, and leave room for the others."""
 
+import gc
 import logging
-from contextlib import AsyncExitStack
+import socket
+import struct
+import weakref
+from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from types import SimpleNamespace
 
 import anyio
 import pytest
 
-from bftkit.apps.replicated.http import HttpConfig, connections, users
+from bftkit.apps import garbage
+from bftkit.apps.replicated.http import HttpConfig, connections, server as http_server, users
 from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES
 from tests.apps.replicated.http.parts import code_of, message_of, rest_of, result_of, running, until
 
@@ -97,7 +102,7 @@ async def test_a_new_connection_displaces_the_oldest_idle_one_of_the_larger_grou
 
     async def application(scope, receive, send): ...
 
-    server = connections.Connections(application, 4, None)
+    server = connections.Connections(application, 4, None, garbage.Garbage())
     held, spare, oldest, other = (connect() for _ in range(4))
     with spare.held("the token eve"):
         pass
@@ -187,8 +192,54 @@ async def test_json_that_would_take_long_to_convert_is_refused():
 
 async def test_users_take_turns_in_converting():
     everyone, order = users.Users("", HttpConfig(public=True)), []
-    busy, other = users.User(None), users.User(None)
+    busy, other = users.User(None, garbage.Garbage()), users.User(None, garbage.Garbage())
     async with anyio.create_task_group() as tasks:
         for user in [busy] * 5 + [other]:
             tasks.start_soon(everyone.convert, user, 1 << 20, partial(order.append, user))
     assert order.index(other) == 1
+
+
+@contextmanager
+def collected_by_traffic():
+    """Let only the server collect garbage, after 100 kB. Yield a weak reference to each connection."""
+    made, initialize = [], connections.Connection.__init__
+
+    def record(connection, *arguments):
+        made.append(weakref.ref(connection))
+        initialize(connection, *arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(garbage, "COLLECTION_BYTES", 100_000)
+        patch.setattr(http_server, "SWEEP_S", 0.01)
+        patch.setattr(connections, "PEER_TIMEOUT_S", 300)
+        patch.setattr(connections.Connection, "__init__", record)
+        gc.disable()
+        try:
+            yield made
+        finally:
+            gc.enable()
+
+
+@pytest.mark.parametrize("traffic", ["bodies", "messages", "responses"])
+async def test_reset_connections_are_freed_after_many_bytes_however_few_objects_they_have(traffic):
+    with collected_by_traffic() as made:
+        async with running() as site:
+            async with site.raw(site.head("GET /livez")) as (reader, writer):
+                await reader.readuntil(b"ok\n")
+                writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            async with site.socket("/events", "unknown") as refused:
+                await message_of(refused)
+            closed = made[:]
+            for _ in range(20):
+                if not any(each() for each in closed):
+                    break
+                if traffic == "messages":
+                    async with site.socket("/watch/blob", subprotocols=["msgpack"]) as watch:
+                        await watch.send(bytes(200_000))
+                        await message_of(watch)
+                elif traffic == "bodies":
+                    await site.post("/transactions", bytes(200_000))
+                else:
+                    await site.get("/calls/blob?size=100000")
+                await anyio.sleep(2 * http_server.SWEEP_S)
+            assert not any(each() for each in closed)

@@ -5,6 +5,7 @@ import json
 import anyio
 import pytest
 
+from bftkit.apps.garbage import Garbage
 from bftkit.apps.replicated import encode_call
 from bftkit.apps.replicated.http import TokenFile
 from bftkit.apps.replicated.http.problems import Problem
@@ -156,7 +157,7 @@ async def test_a_token_at_its_limit_does_not_stop_the_others():
 
 
 async def test_a_user_with_too_many_unread_bytes_gets_only_small_responses():
-    user = User(None)
+    user = User(None, Garbage())
     with user.holding(MAX_UNSENT_BYTES + 1), user.holding(SMALL_BYTES), pytest.raises(Problem, match="unread"):
         user.holding(SMALL_BYTES + 1).__enter__()
     with user.holding(SMALL_BYTES + 1):

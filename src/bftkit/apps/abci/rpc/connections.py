@@ -4,7 +4,6 @@ Uvicorn has none of these bounds, and a node without a free file descriptor woul
 """
 
 import asyncio  # noqa: TID251 - a callback of uvicorn's protocol has no task group
-import gc
 import math
 import socket
 import time
@@ -20,6 +19,7 @@ from starlette.types import Scope
 from bftkit import ConfigurationError
 from bftkit.apps.abci.rpc.arguments import RpcError
 from bftkit.apps.abci.rpc.time_slices import TimeSlices
+from bftkit.apps.garbage import Garbage
 
 MAX_CONNECTIONS = 500
 BACKLOG = 128
@@ -59,13 +59,6 @@ MIN_READ_BYTES = 1 << 20
 
 REQUEST_TIMEOUT_S = 120.0
 """How long an HTTP connection may take for a request and its reply, which may be a batch of slow calls."""
-
-COLLECTION_BYTES = 64 << 20
-"""The size of the requests and replies after which a sweep collects garbage.
-
-Closed connections and exceptions keep them in reference cycles. Python's collector counts objects and not bytes, so it
-would leave a gigabyte in its youngest generation alone.
-"""
 
 SWEEP_S = 0.25
 
@@ -117,15 +110,13 @@ class Clients:
     def __init__(self) -> None:
         self._clients: dict[object, _Client] = {}
         """By transport. A client that resets a connection can use its address again while that socket is still open."""
-        self._waiting = self._buffered = self._held = self._frames = self._uncollected = 0
+        self._waiting = self._buffered = self._held = self._frames = 0
+        self._garbage = Garbage()
         self.slices: TimeSlices = TimeSlices()
 
     def bounded(self, protocol: Any, *, is_http: bool = False) -> Any:
         """Return a subclass of an asyncio protocol, whose connections count towards the bounds."""
-        clients, trim, slices = self._clients, self._trim, self.slices
-
-        def count(data: bytes) -> None:
-            self._uncollected += len(data)
+        clients, trim, slices, garbage = self._clients, self._trim, self.slices, self._garbage
 
         class Bounded(protocol):  # type: ignore[misc]
             def connection_made(self, transport: Any) -> None:
@@ -139,7 +130,7 @@ class Clients:
                     transport.abort()
 
             def data_received(self, data: bytes) -> None:
-                count(data)
+                garbage.add(len(data))
                 if slices.is_free():
                     self.__parse(data)
                 else:
@@ -242,15 +233,13 @@ class Clients:
         finally:
             self._waiting -= len(data)
             self._buffered += len(data)
-            self._uncollected += len(data)
+            self._garbage.add(len(data))
 
     async def sweep(self) -> None:
         """Abort the connections that are too slow or hold too much, and free the closed ones, until cancelled."""
         while True:
             await anyio.sleep(SWEEP_S)
-            if self._uncollected > COLLECTION_BYTES:
-                self._uncollected = 0
-                gc.collect()
+            self._garbage.collect_if_due()
             now, self._buffered, self._frames = time.monotonic(), 0, 0
             for client in sorted(self._clients.values(), key=lambda each: each.transport.get_write_buffer_size()):
                 size = client.transport.get_write_buffer_size()

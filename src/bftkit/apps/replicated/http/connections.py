@@ -22,6 +22,7 @@ import uvicorn
 from anyio.abc import TaskGroup
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from bftkit.apps.garbage import Garbage
 from bftkit.apps.replicated.http.watched_files import WatchedFiles
 
 PEER_TIMEOUT_S = 30.0
@@ -80,6 +81,10 @@ class Connection:
     def report(self, offence: str, detail: str = "", error: Exception | None = None) -> bool:
         """Name this connection's user in the log, and return True, unless the offence has been logged recently."""
         return self._owner.report(self.user, offence, f"from {self.address}{detail and ': '}{detail}", error)
+
+    def count_received(self, data: bytes) -> None:
+        """Count bytes from the peer towards the next collection of garbage."""
+        self._owner.garbage.add(len(data))
 
     def abort(self, offence: str) -> None:
         """Report an offence, and close the connection."""
@@ -148,8 +153,11 @@ class _Config(uvicorn.Config):
 class Connections:
     """Serves an ASGI application on a bounded number of connections."""
 
-    def __init__(self, application: ASGIApp, limit: int, tls: WatchedFiles[ssl.SSLContext] | None) -> None:
+    def __init__(
+        self, application: ASGIApp, limit: int, tls: WatchedFiles[ssl.SSLContext] | None, garbage: Garbage
+    ) -> None:
         self._application, self._limit, self._tls = application, limit, tls
+        self.garbage: Garbage = garbage
         self.open: dict[Connection, None] = {}
         self._idle: tuple[dict[Connection, None], ...] = {}, {}
         """The idle connections of users and of strangers, each oldest first."""
@@ -240,7 +248,8 @@ class Connections:
             request.deadline = anyio.current_time() + PEER_TIMEOUT_S
 
     def sweep(self) -> None:
-        """Close the connections whose deadlines have passed, and update the `Date` header."""
+        """Close the connections whose deadlines have passed, free the closed ones, and update the `Date` header."""
+        self.garbage.collect_if_due()
         now, self._state.default_headers = time.monotonic(), [(b"date", formatdate(usegmt=True).encode())]
         for connection in [each for each in self.open if each.deadline < now]:
             if connection.holders:
@@ -288,10 +297,10 @@ def _tracked(protocol: Any) -> Any:
             self.tracked.resume_writing()
             super().resume_writing()
 
-        def connection_lost(self, error: Exception | None) -> None:
+        def connection_lost(self, _error: Exception | None) -> None:
             self.tracked.lifetime.cancel()
             self.tracked.resume_writing()
-            super().connection_lost(error)
+            super().connection_lost(None)  # after an error, uvicorn's keep-alive timer would keep the last request
 
     return Tracked
 
@@ -303,6 +312,7 @@ def _bounded_http(protocol: Any) -> Any:
         _head_bytes = _headers = 0
 
         def data_received(self, data: bytes) -> None:
+            self.tracked.count_received(data)
             self._head_bytes += len(data)
             self._unset_keepalive_if_required()
             while data:
@@ -360,11 +370,10 @@ def _bounded_http(protocol: Any) -> Any:
             super().on_body(body)
 
         def on_message_complete(self) -> None:
-            if self.parser.should_upgrade():
-                return
-            self._require(self._head_bytes <= MAX_HEAD_BYTES, "has sent a URL or headers that are too long")
-            self._head_bytes = 0
-            super().on_message_complete()
+            if not self.parser.should_upgrade():
+                self._require(self._head_bytes <= MAX_HEAD_BYTES, "has sent a URL or headers that are too long")
+                self._head_bytes = 0
+                super().on_message_complete()
 
     return BoundedHttp
 
@@ -384,6 +393,7 @@ def _bounded_websocket(protocol: Any) -> Any:
             self.conn.logger = _SILENT
 
         def data_received(self, data: bytes) -> None:
+            self.tracked.count_received(data)
             # The first call has the upgrade request, which the HTTP protocol has read in full.
             if self._has_handshake:
                 now = time.monotonic()

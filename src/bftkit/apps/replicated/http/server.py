@@ -110,7 +110,7 @@ def _parts(node: Node, config: HttpConfig) -> "tuple[Api, Connections]":
     application = CORSMiddleware(api, [*config.origins], ("GET", "POST"), headers) if config.origins else api
     paths = [Path(each) for each in (config.tls_certificate, config.tls_key, config.tls_client_ca) if each is not None]
     tls = WatchedFiles(paths, partial(_tls_context, config)) if paths else None
-    connections = Connections(application, config.max_connections, tls)
+    connections = Connections(application, config.max_connections, tls, api.users.garbage)
     return api, connections
 
 

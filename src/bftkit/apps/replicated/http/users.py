@@ -10,6 +10,7 @@ from typing import TypeVar
 import anyio
 from starlette.requests import HTTPConnection
 
+from bftkit.apps.garbage import Garbage
 from bftkit.apps.replicated.http.config import HttpConfig
 from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.http.tokens import CALL, GOVERN, READ, RELAY, WRITE, Token, digest_of_token, read_tokens
@@ -30,7 +31,8 @@ SMALL_BYTES = 4 << 10
 class User:
     """The holder of one token, or all callers without a token."""
 
-    def __init__(self, token: Token | None) -> None:
+    def __init__(self, token: Token | None, garbage: Garbage) -> None:
+        self._garbage = garbage
         self.name: str = token.name if token else ""
         self.title: str = f"the token {token.name}" if token else "an anonymous caller"
         self.rights: tuple[str, ...] | None = token.rights if token else (READ, RELAY)
@@ -78,6 +80,7 @@ class User:
     @contextmanager
     def holding(self, size: int) -> Iterator[None]:
         """Count bytes that wait for the user, or raise a Problem if too many do."""
+        self._garbage.add(size)  # also if they are refused, because the traceback keeps them
         if not self._has_room(size):
             raise Problem(ProblemCode.BUSY, f"{self.title} has too many unread responses at this node")
         self._unsent_bytes += size
@@ -100,7 +103,8 @@ class Users:
         self.tokens: dict[str, Token] = {}
         """The file's tokens by digest. A change of the file makes a new object."""
         self._by_digest: dict[str, User] = {}
-        self._anonymous = User(None)
+        self.garbage: Garbage = Garbage()
+        self._anonymous = User(None, self.garbage)
         self._converting, self._rested_at = anyio.Lock(), 0.0
         self.refresh()
 
@@ -112,7 +116,7 @@ class Users:
         for digest, token in tokens.items():
             if token.account == self._account:
                 is_known = digest in earlier and earlier[digest].name == token.name
-                user = self._by_digest[digest] = earlier.pop(digest) if is_known else User(token)
+                user = self._by_digest[digest] = earlier.pop(digest) if is_known else User(token, self.garbage)
                 user.rights = token.rights
         for user in earlier.values():
             user.rights = None
