@@ -72,7 +72,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
         ("the log is not ahead of the store", "Machine.__init__", "signed > state.height", "False", _LOST, "vote"),
         ("a block states the version of the engine", "Machine._block_problem", "!= proposals.ordering.version",
          "is None", _INVALID, "another version of the engine"),
-        ("a requested engine can run", "Machine._block_problem", "if block.swap_requests", "if False",
+        ("a requested engine can run", "Machine._block_problem", "if requests else", "if False else",
          _INVALID, "an engine that cannot run"),
         ("a block ends a term that is over", "Machine._block_problem", "not header.ends_term and", "False and",
          blocks.test_a_block_must_end_a_term_that_has_been_over_for_a_timeout, TICK, TICK + TIMEOUT, False),
