@@ -14,6 +14,7 @@ from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import FinalBlock, SwapRequest, request_bytes
 from bftkit.chain.protocol.consensus import watchdog
 from bftkit.chain.protocol.consensus.ordering import REQUESTS_PER_DEPTH, reference
+from bftkit.chain.protocol.handoff import Handoff
 from bftkit.chain.protocol.messages import (
     CODEC,
     Blocks,
@@ -33,10 +34,12 @@ from bftkit.chain.protocol.status import status_of
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core import statement_bytes
 from bftkit.core.ids import ZERO_DIGEST, canonical
+from bftkit.core.leader_schedule import FirstLeaders
 from bftkit.testing.simulator.strategies import Censor, Mute, Patient, forge
 from bftkit.testing.simulator.world import ChainWorld
 from bftkit_hotstuff.views import LAST_VIEW
 from bftkit_pbft.messages import PrePrepare, Suspect
+from tests.chain.progress.scripts import disagree, move_price
 from tests.chain.worlds import EXACT
 
 YEAR_MS = 365 * 86_400_000
@@ -473,6 +476,29 @@ def test_a_substitute_with_fast_blocks_does_not_keep_the_timeout_too_short_for_t
     world.expect_blocks(2)
     world.submit(b"censored", 1, 2, 3)
     world.expect("the transaction", lambda: is_final(world), within_ms=10_000)
+
+
+@pytest.mark.parametrize("engine", ["pbft", pytest.param("hotstuff", marks=pytest.mark.slow)])
+def test_byzantine_leaders_in_a_row_cannot_make_each_view_longer_than_the_last(engine):
+    """The schedule stands for one that a holder of many keys has arranged by moving its stake, after an outage."""
+    world, views, leaders = idle(engine, (1,) * 7, term_ms=0), 20, Handoff.leaders
+    world.set_busy(is_busy=True)
+    disagree(world)
+    world.run_coarsely(8_000, 500)
+    move_price(world)
+    world.expect("short timeouts", lambda: {node.machine.watchdog.timeout_ms for node in world.nodes} == {1_000})
+    serial = world.checks.state.handoff.serial + 2
+
+    def arranged(handoff):
+        return FirstLeaders((0, 1) * (views // 2) * (handoff.serial == serial), leaders(handoff))
+
+    with patch.object(Handoff, "leaders", arranged):
+        world.expect("the arranged term", lambda: world.checks.state.handoff.serial == serial)
+        for instance in (0, 1):
+            world.attack(instance, Mute)
+        world.run_coarsely(views * 1_000, 500)
+        assert world.checks.state.handoff.serial == serial
+        world.expect_blocks(1, within_ms=views * watchdog.UNPROVEN_TIMEOUTS * 1_000)
 
 
 def test_a_validator_that_relays_a_proposal_first_cannot_displace_it():

@@ -7,6 +7,7 @@ from tests.mutants.chain.rows import mutants_of
 
 _STAKE = attacks.test_a_change_of_stake_does_not_cut_a_term_short_or_prolong_it
 _UNWANTED = attacks.test_a_transaction_that_no_other_validator_admits_is_reported_and_dropped
+_IN_A_ROW = attacks.test_byzantine_leaders_in_a_row_cannot_make_each_view_longer_than_the_last, "pbft"
 _LINEAR = costs.test_messages_grow_linearly_in_large_sets, "hotstuff"
 
 # fmt: off
@@ -57,6 +58,11 @@ MUTANTS = mutants_of("patient attacks", "bftkit.chain.protocol", {
         ("Byzantine blocks alone do not keep the timeout short", "Watchdog.on_final", " and not self._is_too_short", "",
          attacks.test_a_substitute_with_fast_blocks_does_not_keep_the_timeout_too_short_for_the_correct_leaders,
          "pbft"),
+        ("Byzantine leaders alone do not make the timeout long", "Watchdog.watch", " * may_grow", "", *_IN_A_ROW),
+        ("a fast block ends the proof that the timeout is too short", "Watchdog.on_final",
+         "self._failed, self._has_correct_failed = set(), False", "pass", *_IN_A_ROW),
+        ("the leaders of skipped views have failed", "Watchdog._note_failure", "*ordering.earlier_leaders(), ", "",
+         watchdog.test_the_timeout_grows_without_limit_for_a_validator_that_skips_the_views_of_all_leaders_but_one),
         ("a suspicion is repeated", "Watchdog.watch", "elif not context.has_come(", "elif True or context.has_come(",
          watchdog.test_a_suspicion_is_repeated_with_each_tick),
         ("a new leader restarts the clock", "Watchdog.watch", "ordering.view, leader)", "ordering.view, None)",

@@ -1,5 +1,6 @@
 """When the watchdog suspects a leader. `tests/chain/progress` attacks it on whole chains."""
 
+from bftkit.chain.protocol.consensus.watchdog import UNPROVEN_TIMEOUTS
 from bftkit.chain.protocol.events import Connected, Woken
 from tests.chain.lone import TICK, TIMEOUT, Lone
 
@@ -30,6 +31,15 @@ def test_a_new_leader_of_the_same_view_gets_a_whole_timeout():
     assert not lone.suspected
     lone.wait(50)
     assert lone.suspected == [2]
+
+
+def test_the_timeout_grows_without_limit_for_a_validator_that_skips_the_views_of_all_leaders_but_one():
+    lone = with_work()
+    for _ in range(2 * UNPROVEN_TIMEOUTS):
+        lone.wait(lone.machine.watchdog.timeout_ms + TICK)
+        lone.view += 4
+        lone.perform()
+    assert lone.machine.watchdog.timeout_ms == (2 * UNPROVEN_TIMEOUTS + 1) * TIMEOUT
 
 
 def test_a_validator_that_reaches_no_quorum_suspects_no_leader():

@@ -30,7 +30,7 @@ from bftkit.chain.protocol.messages import (
 )
 from bftkit.chain.protocol.records import Decision, LiveRecords, Stable, Step
 from bftkit.chain.protocol.state import ChainState
-from bftkit.chain.protocol.validator_set import short
+from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core import inputs, outputs
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import INITIAL_CHECKPOINT, Checkpoint, checkpoint_problem
@@ -91,6 +91,7 @@ class Ordering:
     def __init__(self, context: Context, state: ChainState, saved: LiveRecords) -> None:
         self._context, handoff = context, state.handoff
         self.epoch: int = handoff.epoch
+        self.validators: ValidatorSet = handoff.validators
         self._keys, self._indices = handoff.validators.keys, handoff.validators.indices
         self._spec = spec = context.find_engine(handoff.engine.name)
         # Until the engine has decided something, validators with different versions must be able to agree on one.
@@ -220,6 +221,11 @@ class Ordering:
         """Note that a further block is final."""
         self._final = state.height, state.certificate.block_hash
         self._settle_offers()
+
+    def earlier_leaders(self) -> list[bytes]:
+        """List the scheduled leaders of the last views before this one, at most one view for each validator."""
+        views = range(max(0, self.view - len(self._keys)), self.view)
+        return [self._keys[self._setup.leaders.leader(view)] for view in views]
 
     def suspect(self) -> None:
         """Ask the engine to replace the leader."""

@@ -18,6 +18,9 @@ FAST_DIVISOR = 4
 PIECES_PER_TIMEOUT = 16
 """The part of a block (4 MiB) for which a timeout that has expired during its transfer allows the configured one."""
 
+UNPROVEN_TIMEOUTS = 4
+"""The multiple of the configured timeout up to which the timeout grows although only faulty leaders may have failed."""
+
 MAX_SKIPPED_VIEW = 1_000_000
 """The view from which a disconnected leader gets the timeout too. Otherwise an attacker that cuts links could end one
 view in each round trip, until the engine has no numbers left and its last leader cannot be replaced."""
@@ -29,7 +32,7 @@ class Watchdog:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.timeout_ms: int = context.timeout_ms
-        """It grows by the configured timeout whenever it has expired. Doubling would make recovery far slower."""
+        """It grows by the configured timeout when it has expired. Doubling would make recovery far slower."""
         self.grace_ms: int = self.timeout_ms
         """By how much a leader may exceed its term: the shortest timeout since the term began.
 
@@ -43,6 +46,9 @@ class Watchdog:
         """The first leaders whose epochs have had a block of a substitute in that time."""
         self._is_too_short = False
         """Whether those leaders include a correct one. The timeout then does not shrink."""
+        self._failed: set[bytes] = set()
+        """The leaders that have failed since a fast block last left the timeout within `UNPROVEN_TIMEOUTS`."""
+        self._has_correct_failed = False
         self._watched: tuple[int, int, bytes | None] | None = None
         """The last ordered height, the view and the leader."""
         self._since: int | None = None
@@ -80,6 +86,8 @@ class Watchdog:
         if FAST_DIVISOR * took_ms < self.timeout_ms and not self._is_too_short:
             self.timeout_ms = max(self._context.timeout_ms, self.timeout_ms // 2)
             self.grace_ms = min(self.grace_ms, self.timeout_ms)
+            if self.timeout_ms < UNPROVEN_TIMEOUTS * self._context.timeout_ms:
+                self._failed, self._has_correct_failed = set(), False
 
     def on_unfinished(self, pieces: int) -> None:
         """Let an expired timeout cover a block that was still arriving, since each further attempt wastes its bytes.
@@ -99,13 +107,15 @@ class Watchdog:
         """
         context, leader, is_late = self._context, ordering.leader, False
         if self._watched != (watched := (ordering.ordered[0], ordering.view, leader)):
+            may_grow = self._has_correct_failed or self.timeout_ms < UNPROVEN_TIMEOUTS * context.timeout_ms
+            step_ms = context.timeout_ms * may_grow
             # This applies also if the block has come after all, because the suspicions are on their way.
-            self.timeout_ms += context.timeout_ms * self.is_overdue
+            self.timeout_ms += step_ms * self.is_overdue
             has_block = self._watched is not None and self._watched[0] != watched[0]
             self.is_stalled &= not has_block
             is_late = has_block and is_overtime  # or the leader could release its accepted blocks slowly
             # The grace may be too short for these links, so the next term gets a longer one.
-            self.timeout_ms = max(self.timeout_ms, self.grace_ms + context.timeout_ms * is_late)
+            self.timeout_ms = max(self.timeout_ms, self.grace_ms + step_ms * is_late)
             self._watched, self._since, self._suspected_at, self.is_overdue = watched, None, None, False
         if leader is None:
             return False  # a view that no quorum has reached cannot fail, or one validator could stay a view ahead
@@ -119,8 +129,20 @@ class Watchdog:
             return False
         if self._suspected_at is None:
             self.suspected[leader] += 1
+            self._note_failure(ordering, leader)
         elif not context.has_come(self._suspected_at + context.tick_ms):
             return False
         self._suspected_at = context.now
         ordering.suspect()
         return True
+
+    def _note_failure(self, ordering: Ordering, leader: bytes) -> None:
+        """Find out whether a correct leader has failed, which proves that a longer timeout is needed.
+
+        Byzantine validators can arrange their stake so that they lead many views in a row. If each of those views were
+        longer than the last, they could keep the correct leaders waiting for days. The earlier views count too, because
+        a validator may have skipped them.
+        """
+        validators = ordering.validators
+        self._failed = {key for key in (*self._failed, *ordering.earlier_leaders(), leader) if key in validators}
+        self._has_correct_failed = validators.includes_correct(self._failed)
