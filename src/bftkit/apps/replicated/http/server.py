@@ -21,6 +21,7 @@ from bftkit.apps.replicated.http.watched_files import WatchedFiles
 from bftkit.apps.replicated.node.node import Node
 from bftkit.errors import ConfigurationError, single_error
 from bftkit.extras import missing_extra
+from bftkit.platform import open_file_limits
 
 if TYPE_CHECKING:
     from bftkit.apps.replicated.http.api import Api
@@ -110,8 +111,15 @@ def _parts(node: Node, config: HttpConfig) -> "tuple[Api, Connections]":
     application = CORSMiddleware(api, [*config.origins], ("GET", "POST"), headers) if config.origins else api
     paths = [Path(each) for each in (config.tls_certificate, config.tls_key, config.tls_client_ca) if each is not None]
     tls = WatchedFiles(paths, partial(_tls_context, config)) if paths else None
-    connections = Connections(application, config.max_connections, tls, api.users.garbage)
+    connections = Connections(application, _max_connections(config), tls, api.users.garbage)
     return api, connections
+
+
+def _max_connections(config: HttpConfig) -> int:
+    """Leave file descriptors for the disk and for the peers, which may take half of them."""
+    if (most := open_file_limits()[0] // 3) < config.max_connections:
+        _logger.warning("the limit on open files allows only %d HTTP connections; raise it with `ulimit -n`", most)
+    return min(most, config.max_connections)
 
 
 async def _sweep(api: "Api", connections: "Connections") -> None:
