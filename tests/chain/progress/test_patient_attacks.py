@@ -484,7 +484,7 @@ def test_byzantine_leaders_in_a_row_cannot_make_each_view_longer_than_the_last(e
     world, views, leaders = idle(engine, (1,) * 7, term_ms=0), 20, Handoff.leaders
     world.set_busy(is_busy=True)
     disagree(world)
-    world.run_coarsely(8_000, 500)
+    world.run_coarsely(22_000, 500)
     move_price(world)
     world.expect("short timeouts", lambda: {node.machine.watchdog.timeout_ms for node in world.nodes} == {1_000})
     serial = world.checks.state.handoff.serial + 2

@@ -199,3 +199,4 @@ def test_a_silent_validator_costs_the_same_in_every_rotation(engine):
     world = steady(engine, term_ms=0, delay_ms=10)
     world.attack(3, Mute)
     expect_progress(world, 40)
+    assert all(node.machine.watchdog.timeout_ms <= 2 * world.timeout_ms for node in world.correct)

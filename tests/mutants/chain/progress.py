@@ -22,7 +22,7 @@ _SLOW_LEADER = terms.test_a_leader_that_does_not_end_its_term_is_replaced, "pbft
 _RIVALS = blocks.test_the_children_of_rivals_are_void_and_hold_up_no_block
 _LATE = votes.test_a_vote_counts_that_is_40_ms_late_for_a_block_that_takes_longer_than_the_interval, "pbft"
 _VOUCHED = acceptance.test_a_validator_signs_an_ordered_block_that_it_refuses_if_a_third_vouches_for_it, "pbft"
-_GROWTH = "self.timeout_ms += step_ms * self.is_overdue"
+_GROWTH = "step_ms * self.is_overdue"
 
 # Each row has the rule, the function, the code and its replacement, and the test with its arguments.
 # fmt: off
@@ -42,15 +42,16 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
          watchdog.test_a_transaction_replaces_the_silent_leader_of_an_idle_chain, "pbft"),
         ("a void decision is no progress", "Watchdog.watch", "ordering.ordered[0]", "ordering.progress[0]",
          *_CLOCK, VoidReferences),
-        ("the timeout does not double", "Watchdog.watch", _GROWTH, "self.timeout_ms *= 1 + self.is_overdue",
+        ("the timeout does not double", "Watchdog._grow", _GROWTH, "self.timeout_ms * self.is_overdue",
          *_DISAGREEMENT),
-        ("the timeout grows", "Watchdog.watch", _GROWTH, "pass", *_SLOW_LINKS),
-        ("the timeout grows also if the block comes after all", "Watchdog.watch", _GROWTH,
-         f"{_GROWTH} * (self.is_overdue and self._watched[1] != ordering.view)",
+        ("the timeout grows", "Watchdog._grow", _GROWTH, "0", *_SLOW_LINKS),
+        ("the timeout grows also if the block comes after all", "Watchdog._grow", _GROWTH,
+         f"{_GROWTH} * (view != ordering.view)",
          *_SLOW_LINKS[:2], 1_000, 4),
-        ("the timeout grows if the grace is too short", "Watchdog.watch", "step_ms * is_late", "0",
+        ("the timeout grows if the grace is too short", "Watchdog._grow", "step_ms * is_late", "0",
          _SLOW_LINKS[0], "hotstuff", 1_000, 4),
-        ("only a fast block shortens the timeout", "Watchdog.on_final", "FAST_DIVISOR * took_ms", "0", *_SLOW_LINKS),
+        ("only a fast block shortens the timeout", "Watchdog.on_final", "if FAST_DIVISOR * took_ms", "if 0",
+         *_SLOW_LINKS),
         ("a fast block shortens the timeout", "Watchdog.on_final", "self.timeout_ms // 2", "self.timeout_ms",
          watchdog.test_a_silent_validator_costs_the_same_in_every_rotation, "pbft"),
     ],

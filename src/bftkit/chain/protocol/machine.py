@@ -324,9 +324,9 @@ class Machine:
             due_at = None
         has_work = due_at is not None or (self.proposer.may_have_work and ordering.ordered[0] == self.state.height)
         is_absent = ordering.leader is not None and self.peers.is_absent(ordering.leader, self.state, has_work=has_work)
-        timeout_ms, is_overtime = self.watchdog.timeout_ms, proposals.is_overtime(self._grace_ms())
+        expiries, is_overtime = self.watchdog.expiries, proposals.is_overtime(self._grace_ms())
         is_suspected = self.watchdog.watch(ordering, due_at, is_cut_off=is_absent, is_overtime=is_overtime)
-        if self.watchdog.timeout_ms > timeout_ms:
+        if self.watchdog.expiries > expiries:
             proposals.on_expired()
             for block in proposals.begun():
                 self.watchdog.on_unfinished(len(split_hashes(block.header.piece_hashes)))

@@ -42,6 +42,18 @@ def test_the_timeout_grows_without_limit_for_a_validator_that_skips_the_views_of
     assert lone.machine.watchdog.timeout_ms == (2 * UNPROVEN_TIMEOUTS + 1) * TIMEOUT
 
 
+def test_leaders_that_have_failed_within_a_short_timeout_do_not_prove_a_long_one_too_short():
+    """Four views end at once. After that, only one leader fails, again and again."""
+    lone = with_work()
+    lone.view += 4
+    for _ in range(2 * UNPROVEN_TIMEOUTS):
+        for lone.leader in (None, 1):
+            lone.perform()
+        lone.wait(lone.machine.watchdog.timeout_ms + TICK)
+    assert lone.machine.watchdog.timeout_ms == UNPROVEN_TIMEOUTS * TIMEOUT
+    assert lone.machine.watchdog.expiries == 2 * UNPROVEN_TIMEOUTS - 1
+
+
 def test_a_validator_that_reaches_no_quorum_suspects_no_leader():
     lone = with_work()
     lone.step(Connected((lone.keys[2],)))

@@ -222,10 +222,10 @@ class Ordering:
         self._final = state.height, state.certificate.block_hash
         self._settle_offers()
 
-    def earlier_leaders(self) -> list[bytes]:
-        """List the scheduled leaders of the last views before this one, at most one view for each validator."""
-        views = range(max(0, self.view - len(self._keys)), self.view)
-        return [self._keys[self._setup.leaders.leader(view)] for view in views]
+    def leaders_since(self, view: int) -> list[bytes]:
+        """List the scheduled leaders of the views that have ended since one began, at most one for each validator."""
+        views = range(max(view, self.view - len(self._keys)), self.view)
+        return [self._keys[self._setup.leaders.leader(each)] for each in views]
 
     def suspect(self) -> None:
         """Ask the engine to replace the leader."""

@@ -47,8 +47,9 @@ class Watchdog:
         self._is_too_short = False
         """Whether those leaders include a correct one. The timeout then does not shrink."""
         self._failed: set[bytes] = set()
-        """The leaders that have failed since a fast block last left the timeout within `UNPROVEN_TIMEOUTS`."""
-        self._has_correct_failed = False
+        """The leaders that have failed at `UNPROVEN_TIMEOUTS` or more, since that limit last proved long enough."""
+        self.expiries: int = 0
+        """The number of times that the timeout or the grace has been too short."""
         self._watched: tuple[int, int, bytes | None] | None = None
         """The last ordered height, the view and the leader."""
         self._since: int | None = None
@@ -83,11 +84,13 @@ class Watchdog:
 
     def on_final(self, took_ms: int) -> None:
         """Note how long a block has taken from its arrival to its certificate."""
-        if FAST_DIVISOR * took_ms < self.timeout_ms and not self._is_too_short:
+        if self._is_too_short:
+            return
+        if max(FAST_DIVISOR * took_ms, self.timeout_ms) <= UNPROVEN_TIMEOUTS * self._context.timeout_ms:
+            self._failed.clear()
+        if FAST_DIVISOR * took_ms < self.timeout_ms:
             self.timeout_ms = max(self._context.timeout_ms, self.timeout_ms // 2)
             self.grace_ms = min(self.grace_ms, self.timeout_ms)
-            if self.timeout_ms < UNPROVEN_TIMEOUTS * self._context.timeout_ms:
-                self._failed, self._has_correct_failed = set(), False
 
     def on_unfinished(self, pieces: int) -> None:
         """Let an expired timeout cover a block that was still arriving, since each further attempt wastes its bytes.
@@ -107,15 +110,11 @@ class Watchdog:
         """
         context, leader, is_late = self._context, ordering.leader, False
         if self._watched != (watched := (ordering.ordered[0], ordering.view, leader)):
-            may_grow = self._has_correct_failed or self.timeout_ms < UNPROVEN_TIMEOUTS * context.timeout_ms
-            step_ms = context.timeout_ms * may_grow
-            # This applies also if the block has come after all, because the suspicions are on their way.
-            self.timeout_ms += step_ms * self.is_overdue
             has_block = self._watched is not None and self._watched[0] != watched[0]
             self.is_stalled &= not has_block
             is_late = has_block and is_overtime  # or the leader could release its accepted blocks slowly
-            # The grace may be too short for these links, so the next term gets a longer one.
-            self.timeout_ms = max(self.timeout_ms, self.grace_ms + step_ms * is_late)
+            if self._watched is not None:
+                self._grow(ordering, *self._watched[1:], is_late=is_late)
             self._watched, self._since, self._suspected_at, self.is_overdue = watched, None, None, False
         if leader is None:
             return False  # a view that no quorum has reached cannot fail, or one validator could stay a view ahead
@@ -129,20 +128,30 @@ class Watchdog:
             return False
         if self._suspected_at is None:
             self.suspected[leader] += 1
-            self._note_failure(ordering, leader)
         elif not context.has_come(self._suspected_at + context.tick_ms):
             return False
         self._suspected_at = context.now
         ordering.suspect()
         return True
 
-    def _note_failure(self, ordering: Ordering, leader: bytes) -> None:
-        """Find out whether a correct leader has failed, which proves that a longer timeout is needed.
+    def _grow(self, ordering: Ordering, view: int, leader: bytes | None, *, is_late: bool) -> None:
+        """Lengthen the timeout if the wait for a view's leader, which has just ended, was too short.
 
         Byzantine validators can arrange their stake so that they lead many views in a row. If each of those views were
-        longer than the last, they could keep the correct leaders waiting for days. The earlier views count too, because
-        a validator may have skipped them.
+        longer than the last, they could keep the correct leaders waiting for days. So only the failure of a correct
+        leader at the limit lifts the limit. Views count also if this validator has left them early, or skipped them.
         """
-        validators = ordering.validators
-        self._failed = {key for key in (*self._failed, *ordering.earlier_leaders(), leader) if key in validators}
-        self._has_correct_failed = validators.includes_correct(self._failed)
+        step_ms, validators = self._context.timeout_ms, ordering.validators
+        limit_ms = UNPROVEN_TIMEOUTS * step_ms
+        # An expiry counts also if the block has come after all, because the suspicions are on their way.
+        wanted_ms = self.timeout_ms + step_ms * self.is_overdue
+        # The grace may be too short for these links, so the next term gets a longer one.
+        wanted_ms = max(wanted_ms, self.grace_ms + step_ms * is_late)
+        self.expiries += wanted_ms > self.timeout_ms
+        if self.timeout_ms >= limit_ms:
+            failed = ordering.leaders_since(view) + ([leader] if leader and wanted_ms > self.timeout_ms else [])
+            self._failed = {key for key in (*self._failed, *failed) if key in validators}
+        if wanted_ms <= limit_ms or validators.includes_correct(self._failed):
+            self.timeout_ms = wanted_ms
+        else:
+            self.timeout_ms = max(self.timeout_ms, limit_ms)
