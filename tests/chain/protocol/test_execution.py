@@ -5,7 +5,7 @@ import pytest
 from bftkit import ApplicationError, StateDiverged
 from bftkit.chain import BlockParameters, EngineChoice, Executed, ValidatorSet
 from bftkit.chain.protocol.events import Commit, Execute, Validate
-from bftkit.chain.protocol.messages import MAX_BLOCKS, Blocks, Proposal, Status, Vote
+from bftkit.chain.protocol.messages import MAX_BLOCKS, Blocks, FetchBlocks, Proposal, Status, Vote
 from bftkit.chain.protocol.status import status_of
 from tests.chain.lone import OTHER, TICK, TIMEOUT, Lone
 
@@ -204,3 +204,4 @@ def test_blocks_do_not_pile_up_in_memory_for_a_slow_application():
         lone.hear(1, Status(1_000))
         lone.hear(1, Blocks(source.store.read(first)))
     assert lone.state.height == MAX_BLOCKS
+    assert lone.sent(FetchBlocks) == [FetchBlocks(1)]

@@ -246,6 +246,7 @@ def long_proposal(lone: Lone, size: int = 2 * PIECE_BYTES + 1, **fields) -> Bloc
 
 def test_a_long_proposal_is_judged_only_when_all_its_pieces_have_come_from_the_leader():
     lone = Lone()
+    lone.slow = events.Validate
     *first, last = pieces_of(block := long_proposal(lone))
     for piece in first:
         lone.hear(1, piece)

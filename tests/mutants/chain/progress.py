@@ -10,6 +10,7 @@ from tests.chain.progress import (
     test_votes as votes,
     test_watchdog as watchdog,
 )
+from tests.chain.protocol.consensus import test_watchdog as lone_watchdog
 from tests.mutants.chain.rows import mutants_of
 from tests.mutants.runner import Mutant, fails, rewriting
 from tests.testing.template.simplex import simplex_spec
@@ -73,7 +74,7 @@ _RULES: dict[str, list[tuple[Any, ...]]] = {
         ("a leader cannot take its block back", "Proposals.is_proposed", "if self._proposed == place:",
          "if setattr(self, '_proposed', None):", *_CLOCK, TakesBlocksBack),
         ("a block that the engine needs is due", "Proposals.is_proposed", "ordering.requests() or ", "",
-         watchdog.test_a_leader_cannot_keep_the_applications_too_busy_to_notice_their_work),
+         lone_watchdog.test_a_block_that_the_engine_needs_is_due_although_it_never_arrives),
         ("a term is a time", "Proposals.is_term_over", "self._context.now - self._began >= term_ms + grace_ms",
          "self._state.height - self._state.epoch >= 32", *_SLOW_LEADER),
         ("all validators watch the term", "Proposals.is_term_over", "return ", "return False if grace_ms else ",

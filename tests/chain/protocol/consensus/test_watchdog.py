@@ -22,6 +22,13 @@ def test_a_suspicion_is_repeated_with_each_tick():
     assert lone.suspected == [1, 1, 1]
 
 
+def test_a_block_that_the_engine_needs_is_due_although_it_never_arrives():
+    lone = Lone()
+    lone.name(lone.block())
+    lone.wait(TIMEOUT + 50)
+    assert lone.suspected == [1]
+
+
 def test_a_new_leader_of_the_same_view_gets_a_whole_timeout():
     lone = with_work()
     lone.wait(TIMEOUT - TICK)
