@@ -99,7 +99,8 @@ def partition(operations: Iterable[Operation]) -> dict[Hashable, list[Operation]
 def check_history(operations: Iterable[Operation], model: Model, *, max_states: int = MAX_STATES) -> HistoryVerdict:
     """Check whether a history is linearizable, one key at a time.
 
-    A history is invalid if an operation returned before it was called.
+    A history is invalid if an operation returned before it was called. The search suits some thousands of operations
+    for each key, because its time and memory grow at least quadratically.
 
     Args:
         operations: The history, in any order.

@@ -14,7 +14,7 @@ import argparse
 import random
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from itertools import count, pairwise, permutations
@@ -25,14 +25,12 @@ import anyio
 from bftkit import Client, SigningKey
 from bftkit.apps.replicated import Call, Change, Governance, encode_call
 from bftkit.errors import CallExpired, NotReady, OutcomeUnknown
-from bftkit.testing.linearizability import Model, Operation, check_history
+from bftkit.testing.linearizability import Operation
 from tests.apps.replicated.processes.journal import PAGE, Journal, Upgraded, Written
 from tests.apps.replicated.processes.links import Links
 from tests.apps.replicated.processes.nodes import ACCOUNTS, CLERK, KEYS, PATIENCE_S, Layout, Nodes, started
 
 REGISTERS = 3
-MODEL = Model("", lambda state, text: (text or state, state), lambda text, _: text is None)
-"""A register. The input is the text that a swap writes, or None for a read. Both return the previous text."""
 CHANGES = "hotstuff", "validators", "raft", "version", "pbft"
 ROUNDS_PER_CHANGE = 4
 LINK_FAULTS = "isolated nodes", "splits", "deaf nodes", "torn connections", "slow networks"
@@ -43,6 +41,7 @@ class History:
     """What the clients have seen."""
 
     operations: list[Operation] = field(default_factory=list)
+    """On registers. The input is the text that a swap writes, or None for a read. Both return the previous text."""
     places: dict[str, int] = field(default_factory=dict)
     """The place in the journal of each acknowledged write."""
     refused: set[str] = field(default_factory=set)
@@ -67,8 +66,22 @@ class History:
             expected = [Written(*each) for each in enumerate(journal[: max(len(events), len(shortest))])]
             assert events == expected, "a reader has not got each event once"
         assert all(before < after for before, after in pairwise(self.lengths)), "a watch has gone back in time"
-        verdict = check_history(self.operations, MODEL)
-        assert verdict.ok, f"not linearizable: {verdict.reason}: {verdict.stuck} after {verdict.prefix[-2:]}"
+        self.check_order({text: place for place, text in enumerate(journal)})
+
+    def check_order(self, places: dict[str, int]) -> None:
+        """Check that the journal, with each read after the write that it has seen, is a linearization of the calls.
+
+        Each text is written once, so no other order is possible. A search would take hours for a long run.
+        """
+        ran = [each for each in self.operations if each.returned is not None or each.input in places]
+        ran.sort(key=lambda each: (places.get(each.input or each.output, -1), each.input is None, each.called))
+        texts, latest_calls = defaultdict(str), defaultdict(int)
+        for each in ran:
+            if each.returned is not None:
+                assert each.output == texts[each.key], f"not linearizable: {each} should return {texts[each.key]!r}"
+                assert each.returned >= latest_calls[each.key], f"not linearizable: {each} has returned too early"
+            texts[each.key] = each.input or texts[each.key]
+            latest_calls[each.key] = max(latest_calls[each.key], each.called)
 
     def summary(self) -> str:
         reads = sum(each.input is None for each in self.operations)

@@ -49,7 +49,8 @@ CORRECT = History(
     journals=[["a", "b"], ["a", "b"]],
 )
 FAULTS = {
-    "not linearizable": lambda history: history.operations.append(replace(history.operations[-1], output="a")),
+    "should return": lambda history: history.operations.append(replace(history.operations[-1], output="c")),
+    "returned too early": lambda history: history.operations.append(replace(history.operations[-1], output="a")),
     "has run twice": lambda history: history.journals[0].append("a"),
     "different journals": lambda history: history.journals[1].reverse(),
     "is lost": lambda history: history.journals[1].pop(),
