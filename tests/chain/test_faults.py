@@ -226,7 +226,7 @@ def test_when_the_engine_forks_and_no_side_has_enough_power_the_chain_halts():
     assert status_of(world.nodes[1].machine).waiting_for == "votes for block 1"
 
 
-CANNOT_START = ("calm", "declared", "options", "surplus")
+CANNOT_START = ("any-input", "calm", "declared", "options", "surplus")
 
 BROKEN_ENGINES: dict[str, Callable[[], EngineSpec]] = {
     "simplex finalizes after nullify": lambda: simplex_spec(FINALIZE_AFTER_NULLIFY),

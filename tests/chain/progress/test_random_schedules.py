@@ -25,7 +25,6 @@ ROLES = {
     "a term is a time": "is slow",
     "all validators watch the term": "is slow",
     "a vote that waits goes to all": "keeps certificates",
-    "an only source cannot fill the window of others": "keeps pieces",
     "one voucher is too few": "lies",
     "a view that no quorum has reached is not timed": "frames in private",
     "a block that nothing needs is dropped": "floods rivals",
