@@ -1,11 +1,8 @@
 """Project checks: `uv run nox` runs the quick ones, and `uv run nox -s full` runs all that need only Python.
 
 Each session has its own virtual environment under `.nox`, built from `uv.lock`. With a warm cache, that takes a second
-or two. Interpreters are never downloaded. The interpreter that runs nox runs every test; other supported versions are
-skipped and reported if they are not installed.
+or two. Interpreters are never downloaded.
 """
-
-from __future__ import annotations
 
 import shutil
 import subprocess
@@ -16,21 +13,14 @@ from pathlib import Path
 import nox
 from nox.command import CommandFailed
 
-nox.needs_version = ">=2024.10"
+nox.needs_version = ">=2026.12"
 nox.options.default_venv_backend = "uv"
 nox.options.download_python = "never"
-nox.options.error_on_missing_interpreters = False
 nox.options.sessions = ["lint", "fast"]
 
 ROOT = Path(__file__).parent
 SITE = ROOT / "build" / "docs"
-PYTHONS = ["3.11", "3.12", "3.13", "3.14"]
-"""The supported Python versions."""
-THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
-"""The interpreter that runs nox. It runs every test, whatever its version."""
-PURE = ["core", "apps/replicated"]
-"""Test directories that also run on other interpreters, because they are fast and the most version-sensitive."""
-JOBS = [("tests",), ("lint", "typing", "examples"), ("docs", "package", "pure")]
+JOBS = [("tests",), ("lint", "typing", "examples"), ("docs", "package")]
 """Jobs run in parallel, and the sessions within a job run in sequence, so `examples` reuses the cache of `typing`."""
 MUTANT_TEST = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
 """The test that duplicates the `mutants` session."""
@@ -97,7 +87,7 @@ def fast(session: nox.Session) -> None:
 
 @nox.session(venv_backend="none")
 def full(session: nox.Session) -> None:
-    """Run the tests in parallel with lint, typing, examples, docs, package and pure, whose output is buffered."""
+    """Run the tests in parallel with lint, typing, examples, docs and package, whose output is buffered."""
 
     def passes(job: tuple[str, ...]) -> bool:
         command = [
@@ -127,7 +117,7 @@ def run_tests(session: nox.Session, processes: int, *arguments: str) -> None:
 
 @nox.session(reuse_venv=True)
 def tests(session: nox.Session) -> None:
-    """Run all but the slow tests on the current Python. Use three processes, because many tests mostly wait."""
+    """Run all but the slow tests. Use three processes, because many tests mostly wait."""
     synchronize(session)
     run_tests(session, 3, *(session.posargs or ["-m", "not slow"]))
 
@@ -151,14 +141,6 @@ def docs(session: nox.Session) -> None:
     session.log(f"open the site at {SITE / 'index.html'}")
 
 
-@nox.session(python=[version for version in PYTHONS if version != THIS_PYTHON], reuse_venv=True)
-def pure(session: nox.Session) -> None:
-    """Run the fast tests of the pure packages on the other supported Pythons that are installed."""
-    synchronize(session)
-    chosen = session.posargs or ["-m", "fast", *(f"tests/{name}" for name in PURE)]
-    session.run("pytest", *chosen, env=COMPILED_ONCE)
-
-
 @nox.session(reuse_venv=True, default=False)
 def outside(session: nox.Session) -> None:
     """Test with the programs of other projects: ABCI applications, Chromium, Node.js, SoftHSM, nginx and Helm."""
@@ -173,23 +155,17 @@ def thorough(session: nox.Session) -> None:
     run_tests(session, 2, "-m", "slow", f"--deselect={MUTANT_TEST}", *session.posargs)
 
 
-def is_installed(python: str) -> bool:
-    """Return whether uv finds an interpreter of this version."""
-    command = ["uv", "python", "find", "--system", "--no-python-downloads", python]
-    return subprocess.run(command, capture_output=True, check=False).returncode == 0
-
-
 def verify_types(session: nox.Session) -> None:
     """Fail unless pyright knows every public type of the installed wheel; gaps in other packages do not count."""
     for name in PACKAGES:
         session.run("pyright", "--verifytypes", name, "--ignoreexternal", silent=True, env=NO_UPDATE_CHECK)
 
 
-def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
-    """Build and check the sdist, wheel and SBOM in `dist`, then test the wheel in a clean environment per Python."""
+def build_and_try(session: nox.Session, dist: Path) -> None:
+    """Build and check the sdist, wheel and SBOM in `dist`, then test the wheel in a clean environment."""
     temporary = Path(session.create_tmp()).resolve()
     shutil.rmtree(dist, ignore_errors=True)
-    session.run("python", "-m", "tests.releases.wheels", *PYTHONS)
+    session.run("python", "-m", "tests.releases.wheels")
     session.run("uv", "build", "--quiet", f"--out-dir={dist}")  # the wheel is built from the sdist
     (wheel,) = dist.glob("*.whl")
     pins, sbom = temporary / "pins.txt", dist / wheel.name.replace("-py3-none-any.whl", ".cdx.json")
@@ -200,35 +176,29 @@ def build_and_try(session: nox.Session, dist: Path, pythons: list[str]) -> None:
     session.run("python", "-m", "tests.releases.distributions", str(dist))
     with session.chdir(temporary), ThreadPoolExecutor() as beside:  # keep the sources off the import path
         types = beside.submit(verify_types, session)
-        for python in pythons:
-            empty = temporary / python
-            # Use the path, because uv finds the running interpreter by version only if it is on PATH.
-            chosen = sys.executable if python == THIS_PYTHON else python
-            session.run("uv", "venv", "--quiet", "--clear", "--no-python-downloads", f"--python={chosen}", str(empty))
-            for extras, part in (("", "library"), ("[cli]", "command")):
-                wanted = f"bftkit{extras} @ {wheel.as_uri()}"
-                session.run("uv", "pip", "install", "--quiet", f"--python={empty}", f"--constraint={pins}", wanted)
-                program = (str(empty / "bin" / "python"), "-P", str(ROOT / "tests/releases/installed.py"), part)
-                session.run(*program, external=True, env=COMPILED_ONCE)
+        empty = temporary / "empty"
+        session.run("uv", "venv", "--quiet", "--clear", f"--python={sys.executable}", str(empty))
+        for extras, part in (("", "library"), ("[cli]", "command")):
+            wanted = f"bftkit{extras} @ {wheel.as_uri()}"
+            session.run("uv", "pip", "install", "--quiet", f"--python={empty}", f"--constraint={pins}", wanted)
+            program = (str(empty / "bin" / "python"), "-P", str(ROOT / "tests/releases/installed.py"), part)
+            session.run(*program, external=True, env=COMPILED_ONCE)
         types.result()
 
 
 @nox.session(reuse_venv=True)
 def package(session: nox.Session) -> None:
-    """Build the distributions, check their contents and types, and test the wheel on each installed Python."""
+    """Build the distributions, check their contents and types, and test the wheel."""
     synchronize(session, "--group=package", "--no-install-project")
-    pythons = [python for python in PYTHONS if python == THIS_PYTHON or is_installed(python)]
-    if missing := [python for python in PYTHONS if python not in pythons]:
-        session.warn(f"skipped because not installed: Python {', '.join(missing)}")
-    build_and_try(session, Path(session.create_tmp()).resolve() / "dist", pythons)
+    build_and_try(session, Path(session.create_tmp()).resolve() / "dist")
 
 
 @nox.session(reuse_venv=True, default=False)
 def release(session: nox.Session) -> None:
-    """Build the release artifacts in `dist` and test them on each Python, or on `-- 3.X ...`. Nothing is uploaded."""
+    """Build the release artifacts in `dist` and test them. Nothing is uploaded."""
     synchronize(session, "--group=package", "--no-install-project")
     session.run("python", "-m", "tests.releases.readiness")
-    build_and_try(session, ROOT / "dist", session.posargs or PYTHONS)
+    build_and_try(session, ROOT / "dist")
 
 
 @nox.session(reuse_venv=True, default=False)

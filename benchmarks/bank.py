@@ -55,7 +55,7 @@ class Bank:
     async def validate(self, block: Block, pending: Sequence[Block]) -> bool:
         try:
             transfers = await self.mempool.check(split(block.payload))
-        except (TransactionRejected, msgspec.DecodeError):
+        except TransactionRejected, msgspec.DecodeError:
             return False
         expected: dict[bytes, int] = {}
         for sender, sequence, _ in transfers:

@@ -101,7 +101,7 @@ class Connection:
         self._reader, self._writer, self.close = reader, writer, writer.close
 
     @classmethod
-    async def open(cls, address: Address) -> "Connection":
+    async def open(cls, address: Address) -> Connection:
         async with asyncio.timeout(START_S):
             while True:
                 with suppress(ConnectionRefusedError):

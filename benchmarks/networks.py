@@ -12,7 +12,6 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -21,8 +20,6 @@ from bftkit.bench.results import Run, Runs
 from bftkit.cli.signals import ends_on_signals
 from bftkit.ops import Home, LocalNetwork
 from tests.ops.networks import new_testnet
-
-T = TypeVar("T")
 
 ROOT = Path(__file__).parents[1]
 DICT = "bftkit.apps.replicated.batteries:Dict"
@@ -96,7 +93,7 @@ def path_of(nodes: LocalNetwork) -> Path:
     return nodes.homes[0].path.parent
 
 
-def measured(figure: T | None) -> T:
+def measured[T](figure: T | None) -> T:
     """Return a metric's value, or exit if it was not measured."""
     if figure is None:
         raise SystemExit("a required metric was not measured; use a longer run")

@@ -114,7 +114,7 @@ class KeyValueStore:
         if len(self.chunks) == self.offer.snapshot.chunks:
             try:
                 state = json.loads(b"".join(self.chunks)) | {"height": self.offer.snapshot.height}
-            except (ValueError, TypeError, RecursionError):
+            except ValueError, TypeError, RecursionError:
                 return {"result": REJECT_SNAPSHOT}
             if app_hash(state) != self.offer.app_hash:  # the node has verified this hash, but not the chunks
                 return {"result": REJECT_SNAPSHOT}
@@ -138,7 +138,7 @@ class KeyValueStore:
                 data = Response(**{method: getattr(self, method)(getattr(request, method))}).SerializeToString()
                 *low, high = [len(data) >> shift & 0x7F for shift in range(0, len(data).bit_length(), 7)]
                 writer.write(bytes([*(group | 0x80 for group in low), high]) + data)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             writer.close()
 
 

@@ -47,7 +47,7 @@ class Key:
         self.public_key = bytes(self.secret.verify_key)
 
     @classmethod
-    def read(cls, directory: Path) -> "Key":
+    def read(cls, directory: Path) -> Key:
         return cls(bytes.fromhex((directory / "node.key").read_text("ascii").removeprefix("ed25519:")))
 
     def sign(self, message: bytes) -> bytes:
@@ -189,7 +189,7 @@ class Ledger:
         """Return the accounts after a block, or None if the block is invalid. Nothing is stored."""
         try:
             body = msgspec.json.decode(payload or b"{}", type=Body)
-        except (ValueError, msgspec.DecodeError, RecursionError):
+        except ValueError, msgspec.DecodeError, RecursionError:
             return None
         accounts = self.accounts()
         if body.reward != FEE * len(body.transactions) and not self.cheat:

@@ -21,7 +21,7 @@ def verify(transaction: bytes) -> int | None:
     """Return the ID of this process if the signature is valid."""
     try:
         VerifyKey(transaction[:32]).verify(transaction[96:], transaction[32:96])
-    except (BadSignatureError, ValueError):
+    except BadSignatureError, ValueError:
         return None
     return os.getpid()
 

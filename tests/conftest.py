@@ -1,7 +1,5 @@
 """Fixtures and hooks that every test file shares."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -3,8 +3,6 @@
 `uv run nox` runs the fast tests, `nox -s full` all but the slow ones, and `nox -s thorough` the slow ones.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """The rules of STYLE.md that a program can check. Each failure names the place and, where it helps, the way out."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re
@@ -473,5 +471,5 @@ def test_no_annotation_names_a_method_of_its_class():
     classes = ((source, node) for source in product() for node in source.nodes if isinstance(node, ast.ClassDef))
     check(
         (f"{source.name}:{name.lineno}: {name.id}" for source, owner in classes for name in shadowed(owner)),
-        "Python 3.14 evaluates annotations late, and then finds the method. Qualify the type, as in `builtins.list`.",
+        "Python evaluates annotations late, and then finds the method. Qualify the type, as in `builtins.list`.",
     )

@@ -1,7 +1,5 @@
 """Log records as lines, with a limit on repeats."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -2,15 +2,13 @@
 
 from collections.abc import Awaitable, Callable
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 from trio.testing import MockClock
 
-T = TypeVar("T")
 
-
-def run_in_virtual_time(function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+def run_in_virtual_time[T](function: Callable[..., Awaitable[T]], *arguments: object) -> T:
     """Return the result of the function, under trio, with a clock that begins at zero."""
     return anyio.run(function, *arguments, backend="trio", backend_options={"clock": MockClock(autojump_threshold=0)})
 

@@ -144,7 +144,7 @@ class Marks(NamedTuple):
     high_qc: int = 0
     lock: int = 0
 
-    def are_not_below(self, others: "Marks") -> bool:
+    def are_not_below(self, others: Marks) -> bool:
         """Return whether every field is at least as high as the same field of `others`."""
         return all(own >= other for own, other in zip(self, others, strict=True))
 

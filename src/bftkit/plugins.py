@@ -76,13 +76,13 @@ def load_engine(name: str) -> EngineSpec:
     return spec
 
 
-def _entry_points() -> "list[EntryPoint]":
+def _entry_points() -> list[EntryPoint]:
     from importlib.metadata import entry_points  # slow to import
 
     return list(entry_points(group=ENTRY_POINT_GROUP))
 
 
-def _find(name: str) -> "EntryPoint":
+def _find(name: str) -> EntryPoint:
     """Find a plugin's entry point by scanning the metadata of all installed packages."""
     points = _entry_points()
     matching: list[EntryPoint] = [point for point in points if point.name == name]
@@ -93,7 +93,7 @@ def _find(name: str) -> "EntryPoint":
     return matching[0]
 
 
-def _load(name: str, point: "EntryPoint | None") -> EngineSpec:
+def _load(name: str, point: EntryPoint | None) -> EngineSpec:
     """Import a plugin and return its engine; a bundled plugin needs no entry point."""
     manager = pluggy.PluginManager("bftkit")
     manager.add_hookspecs(EngineHooks)
@@ -112,7 +112,7 @@ def _load(name: str, point: "EntryPoint | None") -> EngineSpec:
     return offers[0]
 
 
-def _import(point: "EntryPoint") -> Any:
+def _import(point: EntryPoint) -> Any:
     """Import a plugin, even if it was installed after this process started."""
     try:
         return point.load()
@@ -126,7 +126,7 @@ def _import(point: "EntryPoint") -> Any:
         return point.load()
 
 
-_FOUND: dict[tuple[str, ...], "EntryPoint"] = {}
+_FOUND: dict[tuple[str, ...], EntryPoint] = {}
 """Cache of entry points, keyed by engine name and `sys.path`.
 
 Entry points are cached because a lookup reads the metadata of every installed package.
@@ -138,7 +138,7 @@ class _LazyEngines(Mapping[str, EngineSpec]):
         self._loaded: dict[str, EngineSpec] = {}
 
     @cached_property
-    def _points(self) -> dict[str, "EntryPoint"]:
+    def _points(self) -> dict[str, EntryPoint]:
         # If two entry points share a name, the first wins, as in `load_engine`.
         return {point.name: point for point in reversed(_entry_points())}
 

@@ -70,7 +70,7 @@ class SigningKey:
         return bytes(signed[:SIGNATURE_BYTES])
 
     @classmethod
-    def generate(cls) -> "SigningKey":
+    def generate(cls) -> SigningKey:
         """Generate a key from the operating system's random source.
 
         Returns:

@@ -111,7 +111,7 @@ class Block(NamedTuple):
 class Result:
     """What validators sign. `Model.__init__` caches the constructor, so the object's identity serves as its hash."""
 
-    ancestors: tuple["Result", ...]
+    ancestors: tuple[Result, ...]
     """The earlier results by height, from the genesis. They stand for the hash of the consensus state."""
     block: Block
     app_hash: int
@@ -122,7 +122,7 @@ class Result:
         return len(self.ancestors)
 
     @cached_property
-    def chain(self) -> tuple["Result", ...]:
+    def chain(self) -> tuple[Result, ...]:
         return (*self.ancestors, self)
 
     @cached_property

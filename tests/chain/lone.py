@@ -62,7 +62,7 @@ class NoOptions(Struct, frozen=True, forbid_unknown_fields=True):
 class Puppet:
     """An engine that records its inputs, and returns the outputs that a test has queued."""
 
-    def __init__(self, lone: "Lone", *arguments) -> None:
+    def __init__(self, lone: Lone, *arguments) -> None:
         self._lone = lone
         self.inputs: list[Any] = []
         self.suspected: list[int | None] = []
@@ -95,7 +95,7 @@ class Puppet:
         return EngineStatus()
 
 
-def puppet_spec(lone: "Lone", name: str, fault_model: FaultModel) -> EngineSpec:
+def puppet_spec(lone: Lone, name: str, fault_model: FaultModel) -> EngineSpec:
     return EngineSpec(
         name=name,
         version=lone.version,

@@ -4,7 +4,11 @@ import os
 import socket
 from pathlib import Path
 
+import pytest
+
 from bftkit.chain.forks import close_in_children, forget
+
+pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # other tests leave threads
 
 
 def in_child(function) -> bytes:

@@ -1,7 +1,5 @@
 """`check-app`: its commands and its output."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from decimal import Decimal

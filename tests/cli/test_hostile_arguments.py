@@ -164,7 +164,7 @@ def outcome(line: list[str]) -> int | str | None:
         return run(line)
     except Started:
         return None
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         return traceback.format_exc(limit=-3)
 
 

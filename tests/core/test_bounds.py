@@ -27,7 +27,7 @@ SHORT = Meta(max_length=2)
 
 
 class Chain(msgspec.Struct, forbid_unknown_fields=True):
-    parent: "Chain | None"
+    parent: Chain | None
 
 
 class Lenient(msgspec.Struct):

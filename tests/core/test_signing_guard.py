@@ -1,7 +1,5 @@
 """What may be signed. Each rule has a test that fails without it."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, strategies as st
 

@@ -10,8 +10,6 @@ a first line ``# NAME`` The block is the file NAME. A later block with the same 
 In an output, ``...`` stands for any text, and a measured figure for any other: see `MEASURED`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

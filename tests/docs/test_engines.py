@@ -119,6 +119,7 @@ def test_the_invariant_of_the_page_is_checked(page: Page):
 @pytest.mark.page("docs/engines/certificates.md")
 @pytest.mark.slow
 def test_certificates_have_one_signature_however_many_have_voted(page: Page):
+    pytest.importorskip("py_arkworks_bls12381", reason="the extra `bls` is installed only on x86-64 Linux")
     shutil.copy(ROOT / "docs/engines/bls_hotstuff.py", page.directory)
     page.run()
     (page.directory / "look.py").write_text(ONE_SIGNATURE, encoding="utf-8")

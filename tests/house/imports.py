@@ -7,7 +7,7 @@ from importlib.util import resolve_name
 
 import grimp
 
-from tests.house.sources import ROOT, Source, engine_packages, parse, product, project
+from tests.house.sources import ROOT, Source, engine_packages, product, project
 
 
 def direct_imports(source: Source) -> Iterator[str]:
@@ -25,7 +25,7 @@ def lazy_names() -> dict[str, str]:
     origins = {}
     for stub in ROOT.glob("src/**/__init__.pyi"):
         package = ".".join(stub.parent.relative_to(ROOT / "src").parts)
-        for node in parse(stub.read_text(encoding="utf-8"), str(stub)).body:
+        for node in ast.parse(stub.read_text(encoding="utf-8"), str(stub)).body:
             if isinstance(node, ast.ImportFrom):
                 module = resolve_name("." * node.level + (node.module or ""), package)
                 origins |= {f"{package}.{alias.name}": module for alias in node.names}

@@ -1,7 +1,5 @@
 """A watch for iterations whose order depends on the hash seed."""
 
-from __future__ import annotations
-
 import ast
 
 SET_METHODS = {"union", "intersection", "difference", "symmetric_difference"}

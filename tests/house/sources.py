@@ -1,9 +1,6 @@
 """The files of the repository, read and parsed once for all rules."""
 
-from __future__ import annotations
-
 import ast
-import gc
 import io
 import subprocess
 import tokenize
@@ -20,15 +17,6 @@ PRODUCT = ("src", "plugins")
 PURE = ("core", "chain.protocol", "apps.replicated.execution", "apps.replicated.state")
 
 
-def parse(text: str, name: str) -> ast.Module:
-    """Parse a file while no garbage is collected: what that runs would disturb the parser of Python 3.11."""
-    gc.disable()
-    try:
-        return ast.parse(text, filename=name)
-    finally:
-        gc.enable()
-
-
 @dataclass(frozen=True)
 class Source:
     """One Python file, read once, and parsed when a rule first needs that."""
@@ -38,7 +26,7 @@ class Source:
 
     @cached_property
     def tree(self) -> ast.Module:
-        return parse(self.text, str(self.path))
+        return ast.parse(self.text, filename=self.path)
 
     @cached_property
     def nodes(self) -> list[ast.AST]:

@@ -1,7 +1,5 @@
 """A watch for quorum arithmetic outside the one module that owns it."""
 
-from __future__ import annotations
-
 import ast
 
 FAULTS = {"f", "faults", "max_faults", "faulty"}

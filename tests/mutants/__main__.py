@@ -1,7 +1,5 @@
 """`python -m tests.mutants [NAME ...]`: break the code on purpose, and fail where the tests would not notice."""
 
-from __future__ import annotations
-
 import os
 import sys
 

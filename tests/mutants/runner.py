@@ -189,7 +189,7 @@ class GroupTest(msgspec.Struct, frozen=True):
         finding = None
         try:
             anyio.run(self.test, *self.arguments) if iscoroutinefunction(self.test) else self.test(*self.arguments)
-        except* (AssertionError, Violation, pytest.fail.Exception):  # a task group wraps the failure
+        except* AssertionError, Violation, pytest.fail.Exception:  # a task group wraps the failure
             finding = f"{self.test.__name__} fails"
         return finding
 
@@ -349,7 +349,7 @@ def rewriting(*edits: str) -> Callable[[Any], Any]:
                 raise EngineError(f"{original.__qualname__} has {old!r} {source.count(old)} times")
             source = source.replace(old, new)
         made: dict[str, Any] = {}
-        exec(f"from __future__ import annotations\n{dedent(source)}", original.__globals__, made)
+        exec(dedent(source), original.__globals__, made)
         return made[original.__name__]
 
     return make

@@ -75,7 +75,7 @@ class _Group(EngineGroup):
 class _Run:
     """One schedule. Each method raises `Violation` if the engine breaks a rule."""
 
-    def __init__(self, spec: EngineSpec, hunt: "Schedules", seed: int) -> None:
+    def __init__(self, spec: EngineSpec, hunt: Schedules, seed: int) -> None:
         settings = GroupSettings(options=hunt.options, interval=hunt.faults.interval, invariants=True)
         self.group = group = _Group(spec, hunt.members, seed, settings=settings)
         self._faults, self._random = hunt.faults, Random(f"faults/{seed}")

@@ -1,7 +1,5 @@
 """`python -m tests.mutants`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.mutants import __main__ as command

@@ -1,8 +1,7 @@
 """Mutants: that they are put in and taken out again, and that hunts find them and nothing else."""
 
-from __future__ import annotations
-
 import sys
+from annotationlib import Format
 from inspect import getfullargspec, isfunction, signature, unwrap
 from types import ModuleType
 
@@ -167,8 +166,8 @@ def test_a_mutant_replaces_something_that_is_there_by_something_else(name):
     replacement = KNOWN[name].make(original)
     assert replacement is not original
     if isfunction(original) and isfunction(replacement):  # it takes the same arguments, or `bind` raises
-        taken = getfullargspec(unwrap(original))
-        signature(replacement).bind(*taken.args, **dict.fromkeys(taken.kwonlyargs))
+        taken = getfullargspec(unwrap(original), annotation_format=Format.STRING)
+        signature(replacement, annotation_format=Format.STRING).bind(*taken.args, **dict.fromkeys(taken.kwonlyargs))
     assert KNOWN[name].breaks.endswith(".")
     assert KNOWN[name].hunts
 

@@ -14,15 +14,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
 from bftkit.cli.main import run
 from bftkit.ops import Home, LocalNetwork, homes_at
 from tests.ports import choose_ports
-
-T = TypeVar("T")
 
 CLASS = ("--class", "bftkit.apps.replicated.batteries:Counter")
 FACTORY = ("--factory", f"{Path(__file__).with_name('ticker.py')}:open_node")
@@ -63,7 +60,7 @@ def networks(tmp_path_factory) -> Iterator[Callable[..., LocalNetwork]]:
         yield lambda *options, **sizes: stack.enter_context(running(tmp_path_factory.mktemp("net"), *options, **sizes))
 
 
-def eventually(condition: Callable[[], T], timeout: float = 120) -> T:
+def eventually[T](condition: Callable[[], T], timeout: float = 120) -> T:
     """Return the first true result of a function."""
     deadline = time.monotonic() + timeout
     while not (result := condition()):

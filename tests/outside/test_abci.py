@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.network]
 HERE = Path(__file__).with_name("abci")
 PACKAGES = {
     "0.34": ["abci==0.8.3", "protobuf<3.21"],
-    "0.38": ["--no-deps", "--python-version=3.14", "xian-tech-abci==0.9.3", "protobuf==7.35.1"],
+    "0.38": ["--no-deps", "xian-tech-abci==0.9.3", "protobuf==7.35.1"],
 }
 MODULES = {"0.34": "tendermint.abci.types_pb2", "0.38": "cometbft.abci.v1beta3.types_pb2"}
 ONLY_IN = {

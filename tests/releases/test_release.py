@@ -47,7 +47,7 @@ def test_a_release_is_made_as_the_page_says(page):
         shutil.copy(path, copy)
     page.shell("unset VIRTUAL_ENV UV_PROJECT_ENVIRONMENT && export UV_PYTHON_DOWNLOADS=never")
     page.shell(f"export UV_PYTHON={shlex.quote(sys.executable)}")  # it need not be on PATH
-    page.replacements = {"0.5.0": "99.0.0", "-s release": "-s release -- {}.{}".format(*sys.version_info)}
+    page.replacements = {"0.5.0": "99.0.0"}
     page.run(before="nox")
     (page.directory / "CHANGELOG.md").write_text("## 99.0.0\n")
     assert "not committed" in page.shell("git init --quiet && uv run nox -s release  # exits with 1")

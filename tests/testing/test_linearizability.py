@@ -1,7 +1,5 @@
 """The linearizability checker: what it must refuse, and what it must not."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -174,7 +174,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
         """Return the options that this run sets for an engine: timeouts, and then the user's."""
         spec = load_engine(engine)
         known, fitted = spec.options_type.__struct_fields__, fitting_options(spec, self.network)
-        options = {name: max(CROWDED_TIMEOUT_MS * self.is_crowded, timeout) for name, timeout in fitted.items()}
+        least_ms = CROWDED_TIMEOUT_MS * self.is_crowded
+        options: dict[str, Any] = {name: max(least_ms, timeout) for name, timeout in fitted.items()}
         options |= {name: value for name, value in self.options.items() if name in known}
         checked = options_of(spec, tuple(options.items()))
         return {name: getattr(checked, name) for name in options}

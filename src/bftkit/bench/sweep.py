@@ -12,7 +12,7 @@ from hashlib import sha256
 from itertools import product
 from math import prod
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
 MAX_PLANS = 10_000
 
-P = TypeVar("P", bound=RunPlan)
 Axis = Sequence[Mapping[str, Any]]
 """The alternatives for some fields of a plan."""
 
@@ -51,7 +50,9 @@ def combinations(values: Mapping[str, Sequence[Any]]) -> list[dict[str, Any]]:
     return [dict(zip(values, chosen, strict=True)) for chosen in product(*values.values())]
 
 
-def plans_of(kind: type[P], axes: Sequence[Axis], *, is_strict: bool = True) -> tuple[list[P], list[LeftOut]]:
+def plans_of[P: RunPlan](
+    kind: type[P], axes: Sequence[Axis], *, is_strict: bool = True
+) -> tuple[list[P], list[LeftOut]]:
     """Return the distinct plans for all combinations, and the groups that their engine cannot run.
 
     A setting is omitted where the engine does not have it, so one sweep can compare different ones.
@@ -130,7 +131,7 @@ def _effort(plan: RunPlan) -> float:
     return plan.seconds * (plan.validators**2 + CLIENT_EFFORT) if isinstance(plan, SimulatedPlan) else plan.seconds + 5
 
 
-class Sweep(Generic[P]):
+class Sweep[P: RunPlan]:
     """All runs of some plans. The repeats alternate, so that a drift of the machine affects all plans alike.
 
     Args:
@@ -275,7 +276,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
         return self.here(lambda line: None, plan, repeat)
 
 
-def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") -> dict[str, Any]:
+def environment_of_workers(measurement: Measurement, cluster: DaskExecutor) -> dict[str, Any]:
     """Return the hardware and software description shared by all machines in a Dask cluster.
 
     Raises:

@@ -51,7 +51,7 @@ def check_data(data_dir: Path, genesis: Genesis, public_key: bytes) -> bool:
         path = join(log, segment_name(index))
         try:
             read_segment_header(storage, path, hash_of("store", genesis.hash, public_key))
-        except (CorruptLog, UnsupportedFormat):
+        except CorruptLog, UnsupportedFormat:
             raise
         except StorageError as error:
             if error.__cause__ is None:

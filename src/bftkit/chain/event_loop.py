@@ -4,13 +4,11 @@ import asyncio
 import sys
 from collections.abc import Callable
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 
 from bftkit.errors import single_error
-
-T = TypeVar("T")
 
 asyncio_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop
 """Return the running asyncio event loop, or None if there is none."""
@@ -62,7 +60,7 @@ def callback_context() -> Context:
     return context
 
 
-async def finish_in_thread(function: Callable[..., T], *arguments: object) -> T:
+async def finish_in_thread[T](function: Callable[..., T], *arguments: object) -> T:
     """Call a function that starts or stops a validator, and let no cancellation or busy thread pool prevent that.
 
     `asyncio.Task.cancel` disregards a shield, and would skip the call or abandon its thread with a lock. A task group

@@ -55,10 +55,12 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
                 raise ConfigurationError(f"[state_sync] has no key {min(unknown)}; its keys are {', '.join(names)}")
             sources = table.get("sources", [])
             table["sources"] = tuple(map(_from_hex, sources)) if isinstance(sources, list) else sources
-            values["state_sync"] = StateSync(**table | {"trusted_hash": _from_hex(table.get("trusted_hash", ""))})
+            table["trusted_hash"] = _from_hex(table.get("trusted_hash", ""))
+            values["state_sync"] = StateSync(**table)
         genesis = genesis or read_genesis(path.parent / values.get("genesis", "genesis.toml"))
         data_dir = path.parent / values.get("data_dir", "data")
-        return ValidatorConfig(**values | {"genesis": genesis, "data_dir": data_dir, "seeds": tuple(seeds)}, **origin)
+        values |= {"genesis": genesis, "data_dir": data_dir, "seeds": tuple(seeds)}
+        return ValidatorConfig(**values, **origin)
 
 
 def read_genesis(path: str | os.PathLike[str]) -> Genesis:
@@ -83,7 +85,8 @@ def read_genesis(path: str | os.PathLike[str]) -> Genesis:
         if not isinstance(swaps := values.get("swaps", []), list) or not all(type(each) is dict for each in swaps):
             raise ConfigurationError('swaps must be a list of tables, such as [{ engine = "raft", height = 100 }]')
         values["swaps"] = [ScheduledSwap(**each) for each in swaps]
-        return Genesis(**values | {"excluded": [_from_hex(key) for key in values.get("excluded", ())]})
+        values["excluded"] = [_from_hex(key) for key in values.get("excluded", ())]
+        return Genesis(**values)
 
 
 def write_genesis(genesis: Genesis, path: str | os.PathLike[str]) -> None:
@@ -132,7 +135,7 @@ def _toml(value: Any) -> str:
 def _from_hex(text: Any) -> bytes:
     try:
         return bytes.fromhex(text)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(f"{text!r} is not a key or hash in hexadecimal") from None
 
 

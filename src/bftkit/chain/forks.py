@@ -1,6 +1,6 @@
 """Close locks and sockets in forked children.
 
-A process that is forked without `exec`, as `multiprocessing` does by default on Linux before Python 3.14, inherits all
+A process that is forked without `exec`, as by the start method `fork` of `multiprocessing`, inherits all
 file descriptors. A lock or a listening socket would then outlive its node for as long as any child runs, and the node
 could not start again.
 """

@@ -1,7 +1,6 @@
 """Sign with a key that may be slow, hang or fail, such as one in an HSM or a signer, beside the event loop."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import anyio
 
@@ -10,10 +9,8 @@ from bftkit.core.statement import PrivateKey
 from bftkit.errors import KeyUnavailable
 from bftkit.signatures import verify
 
-_T = TypeVar("_T")
 
-
-async def wait_for_key(function: Callable[..., _T], *arguments: object) -> _T:
+async def wait_for_key[T](function: Callable[..., T], *arguments: object) -> T:
     """Call a function that uses a key in a thread. A cancellation abandons it, so that a hung key delays no stop."""
     return await anyio.to_thread.run_sync(
         function, *arguments, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from hashlib import sha256
 from time import thread_time
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from anyio import get_cancelled_exc_class
 from anyio.lowlevel import checkpoint
@@ -34,8 +34,6 @@ _RANGES = {
     "rechecks": (1, 1 << 30),
 }
 _DEFAULT = Admission()
-
-T = TypeVar("T")
 
 
 class Receipt:
@@ -87,7 +85,7 @@ class Receipt:
         return self._height
 
 
-class Mempool(Generic[T]):
+class Mempool[T]:
     """Admits, gossips and orders transactions for one `Validator`, which gets it as its argument `mempool`.
 
     `propose` finds the best transactions in `ProposalContext.transactions`. The pool is in memory. Call its methods in
@@ -150,7 +148,7 @@ class Mempool(Generic[T]):
         self._admit, self._admit_many = admit, admit_many
         self._link: MempoolLink | None = None
 
-    def _running(self) -> "MempoolLink":
+    def _running(self) -> MempoolLink:
         if self._link is None:
             raise NotReady("no running Validator has this mempool as its argument `mempool`")
         return self._link

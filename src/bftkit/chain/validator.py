@@ -8,7 +8,7 @@ from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import cache, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 import anyio
 import msgspec
@@ -69,8 +69,6 @@ _ATTRIBUTES = {
     "transport": ("peers", "send", "receive"),
     "key": ("public_key", "sign"),
 }
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
 
 @asynccontextmanager
@@ -155,7 +153,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         application: Application,
         *,
         transport: Transport | None = None,
-        mempool: "Mempool[Any] | None" = None,
+        mempool: Mempool[Any] | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         _check_arguments(config, key, application, transport, mempool)
@@ -337,7 +335,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         await self.wait_for_height(height := self._fresh.height)
         return height
 
-    async def map(self, function: Callable[[_T], _R], items: Iterable[_T]) -> list[_R]:
+    async def map[T, R](self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Apply a function to many items on the workers, such as the check of each signature in a block.
 
         The event loop computes the first millisecond of the work itself, because a round trip costs as much.
@@ -377,7 +375,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             raise NotReady("the validator has not started; use `async with`")
         return self._reporter.status(self._machine)
 
-    def status_document(self) -> "StatusDocument":
+    def status_document(self) -> StatusDocument:
         """Report the status in the form that `/status` serves.
 
         Returns:
@@ -388,7 +386,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         """
         return self._reporter.document(self.status())
 
-    def events(self, after: int = 0) -> AsyncGenerator[ValidatorEvent, None]:
+    def events(self, after: int = 0) -> AsyncGenerator[ValidatorEvent]:
         """Follow what this validator logs. It keeps 1,024 events, and drops those of the most frequent kind first.
 
         Args:
@@ -421,7 +419,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             self._reporter.faults["recorded-error"] += 1
         self._log(levels[level], kind, text, details=msgspec.json.decode(encoded))
 
-    def export_metrics(self, registry: "CollectorRegistry | None" = None) -> None:
+    def export_metrics(self, registry: CollectorRegistry | None = None) -> None:
         """Add this node's metrics, which are read at each scrape, to a Prometheus registry.
 
         They take the place of a stopped validator's metrics.
@@ -442,7 +440,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         collector = ValidatorCollector(chain_id, self._status_for_any_thread, self._gives_way, measured)
         collector.register(REGISTRY if registry is None else registry, self.public_key)
 
-    def add_metrics(self, *collectors: "Collector") -> None:
+    def add_metrics(self, *collectors: Collector) -> None:
         """Serve the application's metrics with this node's, at the monitor port and in `export_metrics`.
 
         Args:
@@ -451,7 +449,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         """
         self._collectors.extend(collectors)
 
-    def export_traces(self, provider: "TracerProvider | None" = None) -> None:
+    def export_traces(self, provider: TracerProvider | None = None) -> None:
         """Make an OpenTelemetry span for each block from now on, with its stages and the application's calls.
 
         Args:
@@ -510,7 +508,7 @@ class Validator(anyio.AsyncContextManagerMixin):
                 yield final.block, final.certificate
                 first += 1
 
-    async def validator_changes(self, first: int = 0) -> AsyncGenerator[tuple[Header, Certificate], None]:
+    async def validator_changes(self, first: int = 0) -> AsyncGenerator[tuple[Header, Certificate]]:
         """Read the final headers that change the validators, which `verify_headers` needs. Pruning keeps them.
 
         A node that has started from a trusted header lacks the changes before that header.
@@ -534,7 +532,7 @@ class Validator(anyio.AsyncContextManagerMixin):
                 first = header.height + 1
         raise NotReady("the validator is not running")
 
-    def backup(self, *, timeout: float = 60.0) -> AsyncGenerator[bytes, None]:
+    def backup(self, *, timeout: float = 60.0) -> AsyncGenerator[bytes]:
         """Read a backup up to the last committed block, for `verify_backup` and `stage_backup`. The node goes on.
 
         It has the newest snapshot that `export` returns, the certified blocks after it, and the earlier changes of the

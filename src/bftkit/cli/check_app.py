@@ -95,7 +95,7 @@ def check_app(
     return FINE if verdict.ok else CHECK_FAILED
 
 
-def _compare(machine: "TypedMachine", place: str) -> tuple[list[str], list[str], dict[str, Any]]:
+def _compare(machine: TypedMachine, place: str) -> tuple[list[str], list[str], dict[str, Any]]:
     """Return why a node would refuse the class, what the next upgrade would change, and the genesis arguments."""
     from bftkit.apps.replicated import Governance
     from bftkit.apps.replicated.model.schema import changes, differences
@@ -121,7 +121,7 @@ def _compare(machine: "TypedMachine", place: str) -> tuple[list[str], list[str],
     return found, [f"sets the version to {following.version}", *changes(schema, following.schema)], founding
 
 
-def _document(verdict: "ApplicationVerdict", machine: "TypedMachine") -> dict[str, Any]:
+def _document(verdict: ApplicationVerdict, machine: TypedMachine) -> dict[str, Any]:
     found = verdict.finding
     return {
         "ok": verdict.ok,
@@ -141,7 +141,7 @@ def _document(verdict: "ApplicationVerdict", machine: "TypedMachine") -> dict[st
     }
 
 
-def _text(verdict: "ApplicationVerdict", machine: "TypedMachine") -> str:
+def _text(verdict: ApplicationVerdict, machine: TypedMachine) -> str:
     found, name, count = verdict.finding, verdict.application, verdict.commands
     lines: list[str] = []
     for kind, number in sorted(verdict.raised.items()):
@@ -174,7 +174,7 @@ def _text(verdict: "ApplicationVerdict", machine: "TypedMachine") -> str:
     return "\n".join(lines)
 
 
-def _hint(found: "ApplicationFinding") -> str:
+def _hint(found: ApplicationFinding) -> str:
     from bftkit.testing.determinism.conditions import CAUSES
 
     if found.effect == "migration":
@@ -188,7 +188,7 @@ def _hint(found: "ApplicationFinding") -> str:
     )
 
 
-def _call_text(command: bytes, machine: "TypedMachine") -> str:
+def _call_text(command: bytes, machine: TypedMachine) -> str:
     procedure, arguments = machine.interface.commands.decode(command)
     if procedure is None:
         return repr(command)

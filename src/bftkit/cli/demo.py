@@ -43,7 +43,7 @@ def demo(*, engine: str, swap: str | None, web: bool, as_json: bool) -> int:
     return CODES[result.verdict]
 
 
-def closing_lines(result: "DemoResult") -> list[str]:
+def closing_lines(result: DemoResult) -> list[str]:
     """Return the problems, the verdict, and what has been checked."""
     unknown = f", {result.unknown:,} unanswered" if result.unknown else ""
     agreement = f"{result.agreeing}/{result.correct} correct validators agree at height {result.height:,} · "

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import click
 from click import get_current_context
@@ -24,8 +24,6 @@ from bftkit.extras import missing_extra
 if TYPE_CHECKING:
     from bftkit.apps.replicated.model.machine import TypedMachine
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 PLAIN_WIDTH = 80
 """The width of tables that are not printed to a terminal."""
@@ -58,7 +56,7 @@ A cell may be empty, a dash, or a number with an optional suffix such as %.
 class Decorator(Protocol):
     """A decorator that adds a shared option or argument to a command."""
 
-    def __call__(self, function: F, /) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F, /) -> F:
         """Add the parameter to a command function."""
         ...
 
@@ -100,7 +98,7 @@ genesis_argument_option: Callable[[Any], Any] = click.option(
 )
 
 
-def add_options(function: F, options: Sequence[Decorator]) -> F:
+def add_options[F: Callable[..., Any]](function: F, options: Sequence[Decorator]) -> F:
     """Add options to a command function, in the order in which the help lists them."""
     for option in reversed(options):
         function = option(function)
@@ -142,12 +140,12 @@ class Integer(click.IntRange):
 EXISTING_FILE: click.Path = click.Path(path_type=Path, exists=True, dir_okay=False)
 
 
-def json_option(function: F) -> F:
+def json_option[F: Callable[..., Any]](function: F) -> F:
     """Add the `--json` option to a command."""
     return click.option("--json", "as_json", is_flag=True, help="Print one JSON document and nothing else.")(function)
 
 
-def html_option(function: F) -> F:
+def html_option[F: Callable[..., Any]](function: F) -> F:
     """Add the `--html` option to a command.
 
     The report's directory is checked before the measurement starts.
@@ -343,7 +341,7 @@ def progress_of(units: str) -> Iterator[ShowProgress]:
 # --- Words of the application ---------------------------------------------------------------------------------------
 
 
-def to_command(application: "TypedMachine", words: Sequence[str]) -> bytes:
+def to_command(application: TypedMachine, words: Sequence[str]) -> bytes:
     """Encode command-line arguments as an application command.
 
     Raises:
@@ -370,12 +368,12 @@ def lines_of(file: Path) -> list[tuple[str, str]]:
     return [(f"{file}, line {number}", line) for number, line in enumerate(lines, 1) if line.strip()]
 
 
-def encode_lines(application: "TypedMachine", lines: Sequence[tuple[str, str]], numbers: int) -> list[bytes]:
+def encode_lines(application: TypedMachine, lines: Sequence[tuple[str, str]], numbers: int) -> list[bytes]:
     """Encode the output of `lines_of` as commands of a class, as `expand_lines` does."""
     return expand_lines(lines, numbers, lambda words: to_command(application, words))
 
 
-def expand_lines(lines: Sequence[tuple[str, str]], numbers: int, encode: Callable[[list[str]], T]) -> list[T]:
+def expand_lines[T](lines: Sequence[tuple[str, str]], numbers: int, encode: Callable[[list[str]], T]) -> list[T]:
     """Split each line from `lines_of` as a shell would, and encode its words.
 
     If any line contains {n}, all lines are repeated `numbers` times with a counter in place of {n}.

@@ -5,11 +5,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from threading import current_thread, main_thread
 from types import FrameType
-from typing import TypeVar
 
 from bftkit.platform import STOP_SIGNALS
-
-_T = TypeVar("_T")
 
 
 @contextmanager
@@ -40,7 +37,7 @@ def until_signal() -> Iterator[None]:
         yield
 
 
-def run_until_signal(function: Callable[[], Awaitable[_T]], *, use_uvloop: bool = False) -> _T:
+def run_until_signal[T](function: Callable[[], Awaitable[T]], *, use_uvloop: bool = False) -> T:
     """Run an async function until it returns or a termination signal arrives.
 
     Call this inside `ends_on_signals`. On a signal, the function is cancelled before `KeyboardInterrupt` is raised,
@@ -51,7 +48,7 @@ def run_until_signal(function: Callable[[], Awaitable[_T]], *, use_uvloop: bool 
     if current_thread() is not main_thread():
         return anyio.run(function)
     received: list[int] = []
-    results: list[_T] = []
+    results: list[T] = []
     handlers = {number: signal.getsignal(number) for number in _handled_signals()}
 
     async def run() -> None:

@@ -34,7 +34,7 @@ class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unk
     signatures: Annotated[tuple[SchemeSignature, ...], Meta(max_length=MAX_MEMBERS)]
 
     @classmethod
-    def of(cls, statement: Statement, signatures: Mapping[MemberIndex, bytes], members: int) -> "QuorumCertificate":
+    def of(cls, statement: Statement, signatures: Mapping[MemberIndex, bytes], members: int) -> QuorumCertificate:
         """Build a certificate from verified signatures.
 
         Args:

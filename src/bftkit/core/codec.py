@@ -6,7 +6,7 @@ encoded again and compared with the input (about 0.1 microseconds for a vote).
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -15,13 +15,12 @@ from bftkit.errors import ConfigurationError, MalformedMessage
 
 Buffer = bytes | bytearray | memoryview
 
-M = TypeVar("M")
 
 _REFUSED = (msgspec.MsgspecError, RecursionError, ValueError, TypeError, OverflowError)
 """Exceptions that decoding malformed bytes can raise, including those from a message's `__post_init__`."""
 
 
-class Codec(Generic[M]):
+class Codec[M]:
     """Encodes and decodes the messages of one union type.
 
     The type is checked for bounds before the first message is decoded, because most processes use only a few of the
@@ -35,7 +34,7 @@ class Codec(Generic[M]):
         """Return the canonical encoding of a message."""
         self._decode: Callable[[Buffer], Any] = partial(self._decode_first, msgspec.msgpack.Decoder(union_type))
 
-    def _decode_first(self, decoder: "msgspec.msgpack.Decoder[Any]", data: Buffer) -> Any:
+    def _decode_first(self, decoder: msgspec.msgpack.Decoder[Any], data: Buffer) -> Any:
         if unbounded := unbounded_fields(decoder.type):
             raise ConfigurationError(f"{decoder.type} cannot be used as a message type: {'; '.join(unbounded)}")
         self._decode = decoder.decode

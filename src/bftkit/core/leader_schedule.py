@@ -54,7 +54,7 @@ class PowerRotation(msgspec.Struct, frozen=True):
     offset: int = 0
 
     @classmethod
-    def of(cls, powers: Sequence[int], offset: int = 0) -> "PowerRotation":
+    def of(cls, powers: Sequence[int], offset: int = 0) -> PowerRotation:
         """Divide the circle among members.
 
         Args:

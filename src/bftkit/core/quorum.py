@@ -9,14 +9,12 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from bftkit.core.bounds import MAX_POWER
 from bftkit.core.ids import MemberIndex
-
-_Ordered = TypeVar("_Ordered", int, tuple[Any, ...])
 
 
 class FaultModel(StrEnum):
@@ -60,7 +58,7 @@ class Quorum(msgspec.Struct, frozen=True):
     max_signers: int
 
     @classmethod
-    def of(cls, fault_model: FaultModel, members: int | Sequence[int]) -> "Quorum":
+    def of(cls, fault_model: FaultModel, members: int | Sequence[int]) -> Quorum:
         """Compute a group's thresholds.
 
         Args:
@@ -170,7 +168,7 @@ class Quorum(msgspec.Struct, frozen=True):
         excluded = set(members)
         return [member for member in range(self.members) if member not in excluded]
 
-    def reached_by_quorum(self, values: Sequence[_Ordered]) -> _Ordered:
+    def reached_by_quorum[Ordered: (int, tuple[Any, ...])](self, values: Sequence[Ordered]) -> Ordered:
         """Find the highest value that a quorum has reached or passed, such as an acknowledged position.
 
         Args:
@@ -184,7 +182,7 @@ class Quorum(msgspec.Struct, frozen=True):
         """
         return self._reached(values, self.quorum)
 
-    def reached_by_correct(self, values: Sequence[_Ordered]) -> _Ordered:
+    def reached_by_correct[Ordered: (int, tuple[Any, ...])](self, values: Sequence[Ordered]) -> Ordered:
         """Find the highest value that a correct member must have reached or passed, such as a view.
 
         Args:
@@ -198,7 +196,7 @@ class Quorum(msgspec.Struct, frozen=True):
         """
         return self._reached(values, self.weak)
 
-    def _reached(self, values: Sequence[_Ordered], threshold: int) -> _Ordered:
+    def _reached[Ordered: (int, tuple[Any, ...])](self, values: Sequence[Ordered], threshold: int) -> Ordered:
         for value, power in sorted(zip(values, self.powers, strict=True), reverse=True):
             threshold -= power
             if threshold <= 0:

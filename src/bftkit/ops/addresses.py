@@ -15,7 +15,7 @@ class Address(NamedTuple):
     port: int
 
     @classmethod
-    def parse(cls, text: str) -> "Address":
+    def parse(cls, text: str) -> Address:
         """Parse "host:port", or raise ConfigurationError."""
         _, port = split_address(text)
         return cls(text.rpartition(":")[0].lower(), port)
@@ -35,7 +35,7 @@ class Address(NamedTuple):
             return ipaddress.ip_address(self.host.strip("[]")).is_loopback
         return self.host.rstrip(".") == "localhost"
 
-    def local(self) -> "Address":
+    def local(self) -> Address:
         """Return the address at which this machine reaches a server that listens here."""
         return self._replace(host="[::1]" if ":" in self.host else "127.0.0.1") if self.is_wildcard else self
 
@@ -51,7 +51,7 @@ class Ports(NamedTuple):
     monitor: int
 
     @classmethod
-    def starting_at(cls, first: int) -> "Ports":
+    def starting_at(cls, first: int) -> Ports:
         """Return the ports from `first` on, or raise ConfigurationError."""
         if not 0 < first <= (1 << 16) - len(cls._fields):
             raise ConfigurationError(f"a node needs four ports from {first} on, but ports range from 1 to 65535")

@@ -125,7 +125,7 @@ class ProofFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="bf
     """What an application adds about its state, such as a row with its Merkle path."""
 
     @staticmethod
-    def read(path: Path) -> "ProofFile":
+    def read(path: Path) -> ProofFile:
         """Decode a file, or raise InvalidHeader."""
         with path.open("rb") as file:
             data = file.read(MAX_PROOF_BYTES)

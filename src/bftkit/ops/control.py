@@ -101,7 +101,7 @@ async def _accept(listener: SocketListener, validator: Validator, tasks: TaskGro
         await room.acquire()
         try:
             tasks.start_soon(serve, await listener.accept())
-        except (anyio.BrokenResourceError, OSError):  # such as a lack of file descriptors
+        except anyio.BrokenResourceError, OSError:  # such as a lack of file descriptors
             room.release()
             await anyio.sleep(0.1)
 
@@ -134,7 +134,7 @@ async def _serve(stream: SocketStream, validator: Validator) -> None:
         tasks.cancel_scope.cancel()
 
 
-async def _answer(request: ControlRequest, validator: Validator) -> AsyncGenerator[bytes, None]:
+async def _answer(request: ControlRequest, validator: Validator) -> AsyncGenerator[bytes]:
     encode = msgspec.msgpack.encode
     if request.what == "heights":
         status = validator.status()
@@ -165,7 +165,7 @@ async def _answer(request: ControlRequest, validator: Validator) -> AsyncGenerat
 # --- The client -------------------------------------------------------------------------------------------------------
 
 
-def ask(home: Home, request: ControlRequest) -> Generator[bytes, None, None]:
+def ask(home: Home, request: ControlRequest) -> Generator[bytes]:
     """Send a request to a running node, and yield the parts of its answer.
 
     Raises:
@@ -183,7 +183,7 @@ def ask(home: Home, request: ControlRequest) -> Generator[bytes, None, None]:
             with connection.makefile("rb") as file:
                 while (frame := _read_frame(file))[0] == _DATA:
                     yield frame[1]
-    except (FileNotFoundError, ConnectionRefusedError):
+    except FileNotFoundError, ConnectionRefusedError:
         hint = "has no control socket: it is starting, or its program does not use `bftkit.ops.operate`"
         raise NotReady(f"the node in {home.path} {hint if home.is_running() else 'is not running'}") from None
     except OSError as error:

@@ -176,7 +176,7 @@ class Home:
         address = self.settings().get("monitor")
         return None if address is None else f"http://{Address.parse(str(address)).local()}"
 
-    def edit(self, changes: Callable[["Home"], Mapping[str, Any]] | None = None, /, **settings: Any) -> None:
+    def edit(self, changes: Callable[[Home], Mapping[str, Any]] | None = None, /, **settings: Any) -> None:
         """Change top-level keys of node.toml atomically, and keep its comments. This needs the extra `cli`.
 
         Args:

@@ -44,7 +44,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     call_key_proof: _Proof = ""
 
     @classmethod
-    def signed(cls, name: str, address: str, key: PrivateKey, call_key: PrivateKey | None = None) -> "Identity":
+    def signed(cls, name: str, address: str, key: PrivateKey, call_key: PrivateKey | None = None) -> Identity:
         """Return an identity with the proofs of its keys, or raise ConfigurationError."""
         unsigned = cls(name, address, key.public_key.hex(), call_key.public_key.hex() if call_key else "")
         proofs = [each.sign(unsigned._statement()).hex() if each else "" for each in (key, call_key)]
@@ -52,7 +52,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return identity
 
     @classmethod
-    def read(cls, path: str | os.PathLike[str]) -> "Identity":
+    def read(cls, path: str | os.PathLike[str]) -> Identity:
         """Read a file without verifying it, or raise ConfigurationError."""
         try:
             with Path(path).open("rb") as file:
@@ -65,7 +65,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise ConfigurationError(f"{path} is not the public.toml of a node: {str(error)!a:.200}") from None
 
     @classmethod
-    def verified(cls, path: str | os.PathLike[str]) -> "Identity":
+    def verified(cls, path: str | os.PathLike[str]) -> Identity:
         """Read and check the file of another party, or of the home at `path`, or raise ConfigurationError."""
         file = Path(path, "public.toml") if Path(path).is_dir() else path
         identity = cls.read(file)

@@ -4,7 +4,6 @@ import http.client
 import socket
 import threading
 from contextlib import closing, suppress
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -16,8 +15,6 @@ from bftkit.ops.home import Home
 
 MAX_RESPONSE_BYTES = 32 << 20
 """The length at which a response is cut off."""
-
-_T = TypeVar("_T")
 
 
 def fetch_status(node: Home | str, *, timeout: float = 5) -> StatusDocument:
@@ -60,7 +57,7 @@ def fetch_events(node: Home | str, after: int = 0, *, timeout: float = 5) -> lis
     return _fetch(node, f"/events?after={after}", list[ValidatorEvent], timeout)
 
 
-def _fetch(node: Home | str, target: str, kind: type[_T], timeout: float) -> _T:
+def _fetch[T](node: Home | str, target: str, kind: type[T], timeout: float) -> T:
     url = node.monitor_url() if isinstance(node, Home) else node
     if url is None:
         raise ConfigurationError('node.toml has no status port; add a line such as monitor = "127.0.0.1:26660"')
@@ -99,7 +96,7 @@ def _get(connection: http.client.HTTPConnection, target: str, timeout: float) ->
             connection.request("GET", target)
             with connection.getresponse() as response:
                 body = response.read(MAX_RESPONSE_BYTES)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             if not timer.finished.is_set():
                 raise
             raise TimeoutError(0, "timed out") from None

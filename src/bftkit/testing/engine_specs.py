@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -32,8 +32,6 @@ LIBRARY_ENGINES = frozenset({"hotstuff", "pbft", "raft", "solo"})
 
 _OBSERVED_STEPS = 200
 """Maximum number of inputs until the first leader must have proposed a block."""
-
-_T = TypeVar("_T", bound=msgspec.Struct)
 
 
 def spec_of(engine: str | EngineSpec) -> EngineSpec:
@@ -97,7 +95,7 @@ def options_of(spec: EngineSpec, settings: Settings) -> Any:
         raise ConfigurationError(f"invalid options for {spec.name}: {error}") from error
 
 
-def find_instances(value: object, wanted: type[_T]) -> Iterator[_T]:
+def find_instances[T: msgspec.Struct](value: object, wanted: type[T]) -> Iterator[T]:
     """Yield the values of one Struct type in a message or a record, in the order of the fields."""
     if isinstance(value, wanted):
         yield value

@@ -54,7 +54,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def with_case(
         self, problem: str, lines: Sequence[str], trace: Sequence[str], events: Sequence[JournalEntry]
-    ) -> "Failure":
+    ) -> Failure:
         """Add the smallest case to a report.
 
         Args:

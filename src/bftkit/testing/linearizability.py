@@ -124,7 +124,7 @@ class _Configuration(msgspec.Struct, gc=False):
     """The operations ordered so far, as a bit mask."""
     state: Any
     last: int = -1
-    before: "_Configuration | None" = None
+    before: _Configuration | None = None
 
     def order(self) -> list[int]:
         """Return the indices of the operations that led to this configuration, in order."""

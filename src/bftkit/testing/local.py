@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from hashlib import sha256
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import anyio
 from anyio.abc import TaskStatus
@@ -20,10 +20,8 @@ from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, single_error
 from bftkit.signatures import SigningKey
 
-A = TypeVar("A", bound=Application)
 
-
-class LocalChain(anyio.AsyncContextManagerMixin, Generic[A]):
+class LocalChain[A: Application](anyio.AsyncContextManagerMixin):
     """A chain for a test, with one `Validator` for each application, which runs inside ``async with``.
 
     If a validator fails, the body is cancelled and that validator's error is raised.

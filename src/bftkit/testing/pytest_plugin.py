@@ -5,8 +5,6 @@ command line, `pytest -p bftkit.testing.pytest_plugin`. It does not load by itse
 affect the tests of other projects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

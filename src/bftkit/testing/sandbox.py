@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 import msgspec
 
@@ -27,9 +27,6 @@ from bftkit.apps.replicated.model.procedures import procedure_of
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.core.ids import ZERO_DIGEST, digest_of
 from bftkit.errors import CommandFailed
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 START_TIME = datetime(2030, 1, 1, tzinfo=UTC)
 MAX_BLOCKS_AT_ONE_TIME = 1_000
@@ -99,7 +96,7 @@ class Sandbox:
         """The current block time, in UTC."""
         return self._header.time
 
-    def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def call[**P, R](self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a command or a query.
 
         After a command, any timers that are due run as well.
@@ -192,7 +189,7 @@ class Sandbox:
         self._raise_failure()
         self._run_timers(self._header.time_ms)
 
-    def emitted(self, kind: type[R]) -> list[R]:
+    def emitted[R](self, kind: type[R]) -> list[R]:
         """List the events of one type that were emitted so far.
 
         Args:

@@ -5,15 +5,11 @@ rest. For `minimize`, see Zeller and Hildebrandt, "Simplifying and Isolating Fai
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Generic, TypeVar
 
 from bftkit.testing.violation import rule_of
 
-CaseT = TypeVar("CaseT")
-ItemT = TypeVar("ItemT")
 
-
-class Shrinker(Generic[CaseT]):
+class Shrinker[CaseT]:
     """Runs simplified cases within a budget, and keeps the last one that breaks the original rule.
 
     Args:
@@ -58,7 +54,7 @@ class Shrinker(Generic[CaseT]):
             if self.fails(case) or self.spent >= self._budget:
                 return
 
-    def minimize(self, items: Sequence[ItemT], case_with: Callable[[list[ItemT]], CaseT]) -> None:
+    def minimize[ItemT](self, items: Sequence[ItemT], case_with: Callable[[list[ItemT]], CaseT]) -> None:
         """Remove halves of a case's items, then quarters, and so on, until no single item can be removed.
 
         Args:

@@ -86,7 +86,7 @@ REFUSED = {
     "long list in a handshake": HANDSHAKE
     + b"Sec-WebSocket-Protocol: %b\r\n" % (b"a," * 2_000)
     + UPGRADE % b"websocket",
-    "tunnel": b"CONNECT a:1 HTTP/1.1\r\n\r\n",
+    "tunnel": b"CONNECT a:1 HTTP/1.1\r\nHost: a\r\n\r\n",
 }
 
 
@@ -185,7 +185,7 @@ class TestOnEachEventLoop:
         with ExitStack() as stack:
             for _ in range(8):
                 client = stack.enter_context(socket.create_connection(host_and_port(node.home.settings().rpc)))
-                client.sendall(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(batch), batch))
+                client.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(batch), batch))
             while len(work) < 8 * 4:
                 iteration += 1
                 await asyncio.sleep(0)
@@ -195,7 +195,7 @@ class TestOnEachEventLoop:
         call = b'{"id":7,"method":"health","params":{"unused":"%b"}}' % (b"a" * 1_400_000)
 
         async def over_http():
-            post = b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(call), call)
+            post = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(call), call)
             assert statuses(await replies(node, post * 2 + LAST)) == [200] * 3
 
         async def over_a_websocket():

@@ -7,6 +7,7 @@ from base64 import b64decode
 from contextlib import ExitStack
 from functools import partial
 from hashlib import sha256
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -175,8 +176,13 @@ async def test_a_subscription_cannot_keep_a_long_identifier(node):
         assert json.loads(await websocket.recv())["error"]["code"] == -32600
 
 
-async def test_connections_beyond_the_limit_and_idle_ones_are_closed(node, monkeypatch):
-    monkeypatch.setattr(connections, "MAX_CONNECTIONS", 2)
+@pytest.fixture
+def six_descriptors(monkeypatch):
+    """A limit on open files that leaves two connections for the RPC."""
+    monkeypatch.setattr("bftkit.apps.descriptors.os", SimpleNamespace(sysconf=lambda name: 6))
+
+
+async def test_connections_beyond_the_limit_and_idle_ones_are_closed(six_descriptors, node, monkeypatch):
     monkeypatch.setattr(connections, "WRITE_TIMEOUT_S", 300)
     place = host_and_port(node.home.settings().rpc)
     async with await anyio.connect_tcp(*place) as first, await anyio.connect_tcp(*place) as second:
@@ -283,7 +289,10 @@ async def test_waiting_requests_hold_a_bounded_number_of_bytes(node, monkeypatch
 
 async def test_the_longest_incomplete_request_gives_way(node, monkeypatch):
     monkeypatch.setattr(connections, "MAX_INCOMPLETE_BYTES", 150_000, raising=False)
-    place, head = host_and_port(node.home.settings().rpc), b"POST /health HTTP/1.1\r\ncontent-length: 60001\r\n"
+    place, head = (
+        host_and_port(node.home.settings().rpc),
+        b"POST /health HTTP/1.1\r\nHost: a\r\ncontent-length: 60001\r\n",
+    )
     async with await anyio.connect_tcp(*place) as longest, await anyio.connect_tcp(*place) as other:
         await longest.send(head + b"a: %b\r\n\r\n" % (b"a" * 60_000) + b"a" * 60_000)
         await other.send(head + b"\r\n" + b"a" * 60_000)

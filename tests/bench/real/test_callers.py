@@ -30,7 +30,8 @@ def measure(capsys, tmp_path, monkeypatch):
     def measure(options, code=FINE):
         assert run(["bench", "run", "--json", f"--dir={tmp_path}", *options.split()]) == code
         assert not [*tmp_path.iterdir()]
-        assert not [each for each in psutil.Process().children() if "bftkit.bench.real.member" in each.cmdline()]
+        commands = [each.as_dict(["cmdline"], ad_value=[])["cmdline"] for each in psutil.Process().children()]
+        assert not [each for each in commands if "bftkit.bench.real.member" in each]
         document = json.loads(capsys.readouterr().out)
         return document.get("error") or document["runs"][0]
 

@@ -23,7 +23,8 @@ def measure(capsys, tmp_path):
         (found,) = json.loads(capsys.readouterr().out)["runs"]
         assert (found["equal_state"], found["unknown"], found["faults"]) == (True, 0, list(faults))
         assert (found["lost"], found["duplicated"], [*tmp_path.iterdir()]) == (0, 0, [])
-        assert not [each for each in psutil.Process().children() if "bftkit.bench.real.member" in each.cmdline()]
+        commands = [each.as_dict(["cmdline"], ad_value=[])["cmdline"] for each in psutil.Process().children()]
+        assert not [each for each in commands if "bftkit.bench.real.member" in each]
         return found
 
     return measure

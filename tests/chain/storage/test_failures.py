@@ -1,7 +1,5 @@
 """A file that cannot be closed or renamed is not used."""
 
-from __future__ import annotations
-
 import errno
 import os
 

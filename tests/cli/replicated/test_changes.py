@@ -13,7 +13,7 @@ def member(name, seed):
     return Identity.signed(name, "127.0.0.1:1", SigningKey(bytes([seed]) * 32), SigningKey(bytes([100 + seed]) * 32))
 
 
-ACME, BANK, CITY, DOCK, EAST = map(member, ("acme", "bank", "city", "dock", "east"), range(1, 6))
+ACME, BANK, CITY, DOCK, EAST = map(member, ("acme", "bank", "city", "dock", "east"), range(1, 6), strict=True)
 FOUNDERS = ACME, BANK, CITY, DOCK
 
 

@@ -1,7 +1,5 @@
 """`sim run`, `sim replay` and `sim shrink`."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 

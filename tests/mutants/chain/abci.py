@@ -175,11 +175,4 @@ MUTANTS = (
         rewriting("self._garbage.collect_if_due()", "pass"),
         fails(_frees_a_closed_connection),
     ),
-    Mutant(
-        "abci: a reset connection keeps its timer",
-        "A connection that no longer counts towards the bounds holds no request.",
-        "bftkit.apps.abci.rpc.http_protocol:adapted",
-        rewriting("self._unset_keepalive_if_required()  # after", "# after"),
-        fails(_frees_a_closed_connection),
-    ),
 )

@@ -85,7 +85,7 @@ def _with_openssl(original: Any) -> Any:
     def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
         try:
             Ed25519PublicKey.from_public_bytes(public_key).verify(signature, statement)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True
 

@@ -207,15 +207,6 @@ MUTANTS = [
             ("responses are not garbage", "users:User.holding", "self._garbage.add(size)", "responses"),
         ]
     ),
-    _mutant(
-        "a reset connection keeps its timer",
-        "A connection that no longer counts towards the bounds holds no request.",
-        "connections:_tracked",
-        "connection_lost(None)",
-        "connection_lost(_error)",
-        _FREED,
-        "bodies",
-    ),
     Mutant(
         "http: one refused call refuses its transaction",
         "A refusal means that none of the calls runs.",

@@ -25,7 +25,7 @@ def _by(test: Callable[..., None], *arguments: Any) -> DirectCheck:
     def look() -> str | None:
         try:
             test(*arguments)
-        except (AssertionError, StateDamaged, msgspec.DecodeError, pytest.fail.Exception):
+        except AssertionError, StateDamaged, msgspec.DecodeError, pytest.fail.Exception:
             return f"{test.__name__} fails"
         return None
 

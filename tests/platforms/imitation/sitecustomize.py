@@ -54,6 +54,8 @@ def override(module, **values):
 
     members = {name: attribute(name) for name in values}
     members["__new__"] = lambda _, name: ModuleType(name)  # importlib creates modules by calling `type(sys)`
+    # Otherwise the interpreter soon reads the module's dictionary directly.
+    members["__getattribute__"] = lambda self, name: ModuleType.__getattribute__(self, name)
     module.__class__ = type("Imitated", (type(module),), members)
 
 

@@ -1,7 +1,5 @@
 """One engine and hand-made messages of the others: for tests that quote the paper."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

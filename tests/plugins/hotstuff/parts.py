@@ -1,7 +1,5 @@
 """What HotStuff's tests make by hand: payloads, contexts, certificates, blocks; and groups of its engines."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any

@@ -1,7 +1,5 @@
 """Byzantine members: their messages are replaced on the way out, signed with their own keys."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

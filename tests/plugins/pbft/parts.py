@@ -1,7 +1,5 @@
 """What PBFT's tests make by hand: blocks, contexts, signatures, checkpoints; and groups of its engines."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Any
 

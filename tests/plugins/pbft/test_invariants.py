@@ -1,7 +1,5 @@
 """Each invariant of PBFT, broken once."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

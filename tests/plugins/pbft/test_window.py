@@ -1,7 +1,5 @@
 """How far a group may go between two checkpoints, and still leave a view."""
 
-from __future__ import annotations
-
 import msgspec
 
 from bftkit.chain.protocol.context import CHECKPOINT_INTERVAL

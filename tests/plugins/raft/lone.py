@@ -1,7 +1,5 @@
 """One engine and hand-made messages of the others: for tests that quote the dissertation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Blocks, entries, contexts, checkpoints and groups for Raft's tests."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from bftkit.core.checkpoint import Checkpoint

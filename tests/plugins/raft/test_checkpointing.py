@@ -1,7 +1,5 @@
 """Compaction at stable checkpoints, and catch-up: the dissertation's §5.1."""
 
-from __future__ import annotations
-
 import pytest
 
 from bftkit.core.outputs import Persist, Send

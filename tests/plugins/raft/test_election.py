@@ -1,7 +1,5 @@
 """Elections: what the dissertation says in §3.4, §3.6.1, §4.2.3, §6.2 and §9.6."""
 
-from __future__ import annotations
-
 import pytest
 
 from bftkit.core.inputs import SuspectLeader

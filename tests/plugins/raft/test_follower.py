@@ -1,7 +1,5 @@
 """What a follower does with its leader's log: the dissertation's §3.5, and blocks that wait for validation."""
 
-from __future__ import annotations
-
 import pytest
 
 from bftkit.core.outputs import Persist, Send, ValidateBlock

@@ -1,7 +1,5 @@
 """Each invariant of Raft, broken once."""
 
-from __future__ import annotations
-
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.invariants import load_invariants

@@ -1,7 +1,5 @@
 """The log by itself, against a plain list of terms."""
 
-from __future__ import annotations
-
 from hypothesis import given, strategies as st
 
 from bftkit_raft.log import RaftLog

@@ -1,7 +1,5 @@
 """What a member knows after a crash: the dissertation's §3.8, "persistent state"."""
 
-from __future__ import annotations
-
 import pytest
 
 from bftkit_raft.log import RaftLog

@@ -1,7 +1,5 @@
 """What a leader does: the dissertation's §3.5, §3.6.2, §10.2.2."""
 
-from __future__ import annotations
-
 import pytest
 
 from bftkit.core.inputs import OffersWithdrawn

@@ -1,7 +1,5 @@
 """What a member reports that it is waiting for."""
 
-from __future__ import annotations
-
 from bftkit.core.engine import EngineStatus
 from bftkit_raft.messages import AppendEntries, HardState
 from tests.plugins.raft.lone import Lone, block, entry

@@ -1,7 +1,5 @@
 """The election and heartbeat timers."""
 
-from __future__ import annotations
-
 from bftkit.core.outputs import CancelTimer, SetTimer
 from tests.plugins.raft.lone import Lone, block, entry
 

@@ -1,7 +1,5 @@
 """The messages and commit proofs that are rejected before the engine sees them."""
 
-from __future__ import annotations
-
 import pytest
 
 from bftkit.core.certificate import QuorumCertificate

@@ -1,7 +1,5 @@
 """Small changes of messages."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

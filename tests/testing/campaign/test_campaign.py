@@ -1,7 +1,5 @@
 """Campaigns: the sums are those of the single schedules, for every executor and size of tasks."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """HTML charts of simulated runs."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Campaigns on a Dask cluster: the same sums as on one machine, from workers with the same sources."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Shrinking of failing schedules."""
 
-from __future__ import annotations
-
 import pytest
 
 from bftkit.errors import ConfigurationError

@@ -1,7 +1,5 @@
 """Which program a campaign runs: any change of a source is another one, and nothing else is."""
 
-from __future__ import annotations
-
 import sys
 
 from bftkit.plugins import installed_engines

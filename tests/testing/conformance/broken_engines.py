@@ -1,7 +1,5 @@
 """For each promise of the contract, an engine that breaks it, made from a correct one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from typing import Any, get_args

@@ -1,7 +1,5 @@
 """The conformance tests pass correct engines, and find one broken engine for each promise."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re
@@ -103,9 +101,8 @@ def test_a_failed_schedule_is_shrunk_to_its_decisions():
 
 
 def others() -> list[str]:
-    """Return the interpreters that are there with what bftkit needs: those of nox, and what the environment names."""
-    named = os.environ.get("BFTKIT_PYTHONS", "").split(os.pathsep)
-    return [*filter(None, named), *map(str, sorted(ROOT.glob(".nox/pure-*/bin/python")))]
+    """Return the further interpreters with bftkit that the environment names."""
+    return [*filter(None, os.environ.get("BFTKIT_PYTHONS", "").split(os.pathsep))]
 
 
 def run_elsewhere(interpreter: str, spec: EngineSpec = PBFT) -> Failure | None:

@@ -1,7 +1,5 @@
 """`check_application` finds the cause of nondeterminism, and passes deterministic state machines."""
 
-from __future__ import annotations
-
 import pytest
 
 from bftkit.apps.replicated import encode_call

@@ -1,7 +1,5 @@
 """Groups of bare engines: they decide blocks, and each broken rule is a violation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

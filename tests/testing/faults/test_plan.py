@@ -1,7 +1,5 @@
 """Planning what goes wrong."""
 
-from __future__ import annotations
-
 from random import Random
 
 from bftkit.testing.faults.plan import chosen_faults, draw_faults

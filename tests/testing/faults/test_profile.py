@@ -1,7 +1,5 @@
 """Drawing what goes wrong."""
 
-from __future__ import annotations
-
 import pytest
 
 from bftkit.errors import ConfigurationError

@@ -1,7 +1,5 @@
 """Random decisions: drawn, recorded, played back, and left out."""
 
-from __future__ import annotations
-
 from bftkit.testing.faults.random_choices import Choices
 
 

@@ -1,7 +1,5 @@
 """Virtual time."""
 
-from __future__ import annotations
-
 from bftkit.testing.simulator.clock import EventHeap, VirtualClock
 
 

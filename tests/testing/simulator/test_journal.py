@@ -1,7 +1,5 @@
 """What happened in a run, event by event."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

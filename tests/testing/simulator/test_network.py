@@ -1,7 +1,5 @@
 """The simulated network: sessions, loss, order, cuts."""
 
-from __future__ import annotations
-
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.simulator.environment import Environment

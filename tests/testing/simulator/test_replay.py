@@ -1,7 +1,5 @@
 """The line that replays a schedule works for every kind of schedule."""
 
-from __future__ import annotations
-
 import shlex
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """Signatures of simulated members."""
 
-from __future__ import annotations
-
 from bftkit.core.ids import SIGNATURE_BYTES
 from bftkit.signatures import verify
 from bftkit.testing.simulator.signing import RealSignatures, SignatureRegistry

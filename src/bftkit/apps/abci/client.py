@@ -96,7 +96,7 @@ class Connection(asyncio.Protocol):
     A caller may be cancelled at any time, because the event loop sends its requests and reads the responses.
     """
 
-    def __init__(self, version: Version, siblings: "list[Connection]") -> None:
+    def __init__(self, version: Version, siblings: list[Connection]) -> None:
         self._version, self._siblings = version, siblings
         self._transport: Any = None
         self._buffer = bytearray()

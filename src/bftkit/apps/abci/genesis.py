@@ -99,7 +99,7 @@ class GenesisDocument:
         self.for_chain(_ANY_VALIDATORS)  # checks the ranges before `InitChain` has named the validators
 
     @classmethod
-    def decode(cls, data: bytes) -> "GenesisDocument":
+    def decode(cls, data: bytes) -> GenesisDocument:
         """Parse the file, in the format of CometBFT or of the Cosmos SDK.
 
         Raises:

@@ -46,7 +46,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 raise ValueError(f'cors_origins has {origin!r}, which is not "*" or like "https://app.example.com"')
 
     @classmethod
-    def of(cls, table: Mapping[str, Any]) -> "Settings":
+    def of(cls, table: Mapping[str, Any]) -> Settings:
         """Parse the table, or raise ConfigurationError."""
         if table.get("abci_version", "0.38") not in get_args(Version):
             raise ConfigurationError('abci_version must be "0.34" or "0.38", in quotes')

@@ -44,7 +44,7 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
     app_version: int = 0
     vote_extensions_enable_height: int = 0
 
-    def updated(self, updates: Message) -> "Parameters":
+    def updated(self, updates: Message) -> Parameters:
         """Replace each group of parameters that a `ConsensusParams` message has.
 
         CometBFT checks further ranges, though not in the response to `InitChain`. Values outside them do no harm here.
@@ -160,7 +160,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         change = None if self.next_validators == self.validators else self.next_validators.powers
         return Executed(self.height, self.commitment(), validators=change, retain_height=retain_height)
 
-    def restarted(self, chain: Genesis) -> "State":
+    def restarted(self, chain: Genesis) -> State:
         """Return this state with the validators of the genesis that follows it. A pending update applies to them."""
         now, later = self.validators.powers, self.next_validators.powers
         changes = {key: later.get(key, 0) for key in now | later if later.get(key) != now.get(key)}
@@ -172,7 +172,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
 
     def after(
         self, app_hash: bytes | None, results: Sequence[Message], updates: Message, excluded: Collection[bytes] = ()
-    ) -> "State":
+    ) -> State:
         """Return the state after the next block, given its results and updates. Those for excluded keys are ignored.
 
         Raises:

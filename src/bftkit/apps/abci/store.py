@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, contextmanager
 from hashlib import sha256
 from itertools import chain, groupby, islice
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import anyio
 import msgspec
@@ -75,7 +75,6 @@ _BEFORE_APPEND = """SELECT
 """
 """Whether a height is pruned, whether one was rolled back, and the validators unless they change after a height."""
 
-_T = TypeVar("_T")
 _encode = msgspec.msgpack.encode
 
 
@@ -203,7 +202,7 @@ class Database:
         """Close the connection."""
         self._connection.close()
 
-    async def run(self, method: Callable[..., _T], *arguments: object) -> _T:
+    async def run[T](self, method: Callable[..., T], *arguments: object) -> T:
         """Call a method of this class in a thread, after the earlier calls."""
         self._limiter = self._limiter or anyio.CapacityLimiter(1)
         return await anyio.to_thread.run_sync(method, self, *arguments, limiter=self._limiter)
@@ -236,7 +235,7 @@ class Database:
     def _value(self, statement: str, *values: object) -> Any:
         return next((row[0] for row in self._rows(statement, *values)), None)
 
-    def _decoded(self, data: bytes, kind: type[_T]) -> _T:
+    def _decoded[T](self, data: bytes, kind: type[T]) -> T:
         with self._errors():
             return msgspec.msgpack.decode(data or b"", type=kind)
 
@@ -531,7 +530,7 @@ class Reader(Database):
         self._writer, self._log = writer, self._path.with_name(f"{self._path.name}-wal")
         self._turn = anyio.Lock()
 
-    async def run(self, method: Callable[..., _T], *arguments: object) -> _T:
+    async def run[T](self, method: Callable[..., T], *arguments: object) -> T:
         """Call a method that only reads in a thread, after the earlier calls."""
         async with self._turn:
             if self._log.stat().st_size > MAX_LOG_BYTES:

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -45,8 +45,6 @@ from bftkit.bench.demo.tally import Tally, TallyV2
 lie_on_demand()
 """
 
-
-_T = TypeVar("_T")
 
 Log = Callable[[float, str], None]
 """A callback that receives the elapsed seconds, or 0 for a command and its output, and lines of narration."""
@@ -226,7 +224,7 @@ class Demo:
 
     # --- Waiting -----------------------------------------------------------------------------------------------------
 
-    def _await(self, what: str, condition: Callable[[], _T | None]) -> _T:
+    def _await[T](self, what: str, condition: Callable[[], T | None]) -> T:
         """Return the first true result of a function, or raise if a node or a call fails, or the time is up."""
         deadline = time.monotonic() + TIMEOUT_S
         while True:

@@ -96,7 +96,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         regions = self.members or self.regions
         return regions[member % len(regions)]
 
-    def with_member_in(self, member: int, region: str, validators: int) -> "Topology":
+    def with_member_in(self, member: int, region: str, validators: int) -> Topology:
         """Return this network with a member in a region. A member of that region, if any, takes its place."""
         regions = [self.region_of(each) for each in range(validators)]
         if region in regions:

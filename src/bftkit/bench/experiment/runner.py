@@ -73,7 +73,7 @@ class Runner(FaultInjector):
         self.history.extend(FaultRecord(clock.now(), FAILED_SWAP, f"{engine}: timed out") for engine, _ in self._swaps)
         link_ms, latency = plan.delay_ms if plan.network and len(plan.network.regions) == 1 else None, window.latency
         per_block = costs.get("payloads_per_block")
-        figures = {
+        figures: dict[str, Any] = {
             "topology": self.network,
             "committed": load.answered * plan.batching.payloads_per_call,
             "throughput_tx_s": window.throughput,

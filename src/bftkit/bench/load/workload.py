@@ -77,7 +77,7 @@ class OwnClass(msgspec.Struct, frozen=True):
     genesis_arguments: dict[str, Any] = {}
     script: Script | None = None
 
-    def load(self) -> "SampledLoad | ScriptedLoad":
+    def load(self) -> SampledLoad | ScriptedLoad:
         """Return the source of the calls, with the errors of `SampledLoad`."""
         return SampledLoad(self) if self.script is None else ScriptedLoad(self.script)
 

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import cycle
 from math import inf
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -24,8 +24,6 @@ from bftkit.bench.real.node import write_workload
 from bftkit.bench.real.testnet import Testnet
 from bftkit.bench.results import Outcomes
 from bftkit.errors import ClientError, CommandFailed, NotReady, OutcomeUnknown, Rejected, TransactionRejected
-
-T = TypeVar("T")
 
 LIFETIME_S = 3_000
 """A call must outlast any fault, or its outcome could remain unknown."""
@@ -150,7 +148,7 @@ class Callers(Client):
             self._run_loop(ends - self.now())
         self._loop.close()
 
-    def complete(self, work: Coroutine[Any, Any, T]) -> T:
+    def complete[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine outside the measurement, for as long as calls return.
 
         Raises:
@@ -174,7 +172,7 @@ class Callers(Client):
     def _resend(self) -> bytes:
         return b""
 
-    def _start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         self._tasks.add(task := self._loop.create_task(work))
         task.add_done_callback(self._on_done)
         return task

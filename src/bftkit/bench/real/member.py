@@ -158,7 +158,7 @@ class _Member:
                         await socket.send(data)
                 finally:
                     self._clients.remove(outbox)
-        except* (anyio.EndOfStream, anyio.BrokenResourceError):
+        except* anyio.EndOfStream, anyio.BrokenResourceError:
             pass  # the load generator has closed the connection
 
     async def _receive(self, socket: SocketStream) -> None:

@@ -68,7 +68,7 @@ def framed(message: msgspec.Struct) -> bytes:
     return len(data).to_bytes(4) + data
 
 
-def take_messages(received: bytearray, decoder: "msgspec.msgpack.Decoder[Any]") -> Iterator[Any]:
+def take_messages(received: bytearray, decoder: msgspec.msgpack.Decoder[Any]) -> Iterator[Any]:
     """Remove the complete messages from a buffer, and yield them."""
     while len(received) >= (end := 4 + int.from_bytes(received[:4])):
         message = decoder.decode(received[4:end])

@@ -124,7 +124,7 @@ class Relay:
     def _accept(self, listener: socket.socket, caller: End, member: int, member_port: int) -> None:
         try:
             near, _ = listener.accept()
-        except (BlockingIOError, ConnectionError):  # the caller has given up
+        except BlockingIOError, ConnectionError:  # the caller has given up
             return
         far = socket.socket()
         for each in (near, far):

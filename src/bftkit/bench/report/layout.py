@@ -188,7 +188,7 @@ def _latency_columns(runs: Sequence[Run]) -> dict[str, list[str]]:
     latencies = [run.latency_ms for run in runs]
     values = zip(*((each.p50, each.p99, each.p999, each.max) for each in latencies), strict=True)
     named = zip((*PERCENTILES, "max"), values, strict=True)
-    columns = {f"{name} ms": [*map(cell, runs, column)] for name, column in named if any(column)}
+    columns = {f"{name} ms": [*map(cell, runs, column, strict=True)] for name, column in named if any(column)}
     return columns | {"samples": [f"{each.samples:,}" for each in latencies]}
 
 

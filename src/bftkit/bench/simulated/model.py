@@ -53,7 +53,7 @@ def parse_cpu_costs(text: str) -> CpuCosts:
     """
     try:
         return CpuCosts(**{name: float(cost) for name, cost in (each.split("=") for each in text.split(",") if each)})
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         example = CpuCosts(20, 60, 10, 20, 2)
         raise ConfigurationError(f"invalid --cpu-costs {text!r}; expected some or all of {example}") from None
 

@@ -15,7 +15,7 @@ def read_cometbft_key(path: Path) -> SigningKey:
         file = json.loads(read_private_file(path))
         kind, secret = file["priv_key"]["type"], b64decode(file["priv_key"]["value"], validate=True)
         public = b64decode(file["pub_key"]["value"], validate=True) if file.get("pub_key") else secret[32:]
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         raise ConfigurationError(f"{path} is not the key file of a CometBFT node") from None
     if kind != "tendermint/PrivKeyEd25519" or len(secret) != 64:  # the seed and the public key
         raise ConfigurationError(f"{path}: key types other than ed25519 are not supported")

@@ -199,7 +199,7 @@ class _Address:
                 raise KeyUnavailable(f"cannot use {self.name}: incorrect PIN; not retrying, to avoid a lockout")
             try:
                 sessions[token.slot.slot_id] = token.open(user_pin=pin)
-            except (pkcs11.PinIncorrect, pkcs11.PinInvalid, pkcs11.PinLenRange):
+            except pkcs11.PinIncorrect, pkcs11.PinInvalid, pkcs11.PinLenRange:
                 _wrong_pins.add(attempt)
                 raise pkcs11.PinIncorrect("incorrect PIN") from None
         return sessions[token.slot.slot_id]

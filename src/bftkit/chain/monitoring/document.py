@@ -1,6 +1,7 @@
 """A validator's status in the form that `/status` serves as JSON. Keys and hashes are hexadecimal."""
 
 from importlib.metadata import version
+from typing import Any
 
 import msgspec
 
@@ -146,7 +147,8 @@ def document_of(status: ValidatorStatus, config: ValidatorConfig, key: bytes, **
         )
         for each, node in status.nodes.items()
     )
-    troubles = [TroubleDocument(**vars(each) | {"peer": each.peer and each.peer.hex()}) for each in status.troubles]
+    fields: list[dict[str, Any]] = [{**vars(each), "peer": each.peer and each.peer.hex()} for each in status.troubles]
+    troubles = [TroubleDocument(**each) for each in fields]
     values = {name: getattr(status, name, None) for name in StatusDocument.__struct_fields__} | run
     values |= {
         "chain_id": config.genesis.chain_id,

@@ -159,7 +159,7 @@ class Reporter:
             self._reported = recent | {topic: now + REPORT_INTERVAL_S}
             self.log(level, code, text, peer)
 
-    async def follow(self, after: int) -> AsyncGenerator[ValidatorEvent, None]:
+    async def follow(self, after: int) -> AsyncGenerator[ValidatorEvent]:
         """Yield the kept events with a higher number, and then each new one, until the validator has stopped."""
         while after < self.events.last or not self._has_stopped:
             if after >= self.events.last:
@@ -215,7 +215,7 @@ class Reporter:
             future.set_exception(error)
         self.reading_s += time.thread_time() - began
 
-    def document(self, status: ValidatorStatus) -> "StatusDocument":
+    def document(self, status: ValidatorStatus) -> StatusDocument:
         """Return a status in its public form."""
         from bftkit.chain.monitoring.document import document_of
 

@@ -34,7 +34,7 @@ class BlockTraces:
         ConfigurationError: The package `opentelemetry-api` is missing.
     """
 
-    def __init__(self, provider: "TracerProvider | None") -> None:
+    def __init__(self, provider: TracerProvider | None) -> None:
         if missing := missing_extra("tracing", "opentelemetry"):
             raise ConfigurationError(missing)
         from opentelemetry import context, trace
@@ -44,7 +44,7 @@ class BlockTraces:
         self._spans: dict[int, SpanContext] = {}
         self._has_failed = False
 
-    def span_of(self, height: int) -> "SpanContext | None":
+    def span_of(self, height: int) -> SpanContext | None:
         """Find the span of a block, so that the span of a transaction can link to it.
 
         Args:

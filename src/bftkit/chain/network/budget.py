@@ -35,7 +35,7 @@ class Budget:
         lender: The budget from which this one borrows when its own time is spent. Borrowers take turns.
     """
 
-    def __init__(self, share: float, places: int = 0, lender: "Budget | None" = None) -> None:
+    def __init__(self, share: float, places: int = 0, lender: Budget | None = None) -> None:
         self.share: float = share
         self.places: int = places
         self._lender = lender

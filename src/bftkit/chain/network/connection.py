@@ -36,7 +36,7 @@ class Inbox:
         self.on_read: Callable[[], None] = self._arrived.notify
         """Is called after each read that leaves messages here."""
 
-    def add(self, connection: "Connection", _kind: int, message: bytes) -> None:
+    def add(self, connection: Connection, _kind: int, message: bytes) -> None:
         """Queue a message that has arrived."""
         if not connection.messages:
             self.queue.append(connection)
@@ -70,7 +70,7 @@ class Connection:
         on_frame: Is called with the kind and the payload of every other frame.
     """
 
-    def __init__(self, session: Session, inbox: Inbox, on_frame: Callable[["Connection", int, bytes], None]) -> None:
+    def __init__(self, session: Session, inbox: Inbox, on_frame: Callable[[Connection, int, bytes], None]) -> None:
         self.session: Session = session
         self.stream: TlsStream = session.stream
         self.key: bytes = session.record.key

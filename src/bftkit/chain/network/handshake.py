@@ -185,7 +185,7 @@ def _context(protocol: int) -> ssl.SSLContext:
     except ssl.SSLError as error:
         raise ConfigurationError(
             f"Python {python_version()} with {ssl.OPENSSL_VERSION} cannot restrict TLS to X25519, which the default "
-            "transport requires; use Python 3.11.7 or later with OpenSSL 3"
+            "transport requires; use a build of Python with OpenSSL 3 or later"
         ) from error
     return context
 

@@ -73,7 +73,7 @@ async def accept_knocks(
                     if len(waiting) > budget.places:
                         waiting.popleft()[0].close()
                 behind_since = perf_counter()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 pass  # the backlog is empty, or a client has left it
             except OSError as error:
                 report("accept-failed", f"cannot accept a connection: {error}")

@@ -453,7 +453,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                         session = await self._identity.connect(client, budget, dialled, expected)
             except (ValueError, ConfigurationError) as error:
                 raise OSError(f"the address is unusable: {error}") from error
-            except (ConnectionResetError, BrokenPipeError):
+            except ConnectionResetError, BrokenPipeError:
                 longest_s = longest_s if is_needed or self._own in self._validators else REFUSED_BACKOFF_S
                 raise
             finally:

@@ -5,7 +5,7 @@ import ssl
 import struct
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 
@@ -30,8 +30,6 @@ of 370 bytes takes about 0.2 s.
 """
 
 _RECORD_BYTES: Final = 16_384  # RFC 8446 §5.1
-
-_T = TypeVar("_T")
 
 
 class TlsStream:
@@ -125,7 +123,7 @@ class TlsStream:
         await self.complete_tls()
         return (await self._read_until(lambda: self.next_frame(0)))[1]
 
-    async def _read_until(self, step: Callable[[], _T | None]) -> _T:
+    async def _read_until[T](self, step: Callable[[], T | None]) -> T:
         """Process bytes until a step of the handshake has a result. Replies are so short that the kernel takes them."""
         left = MAX_STEP_BYTES
         while (result := step()) is None:

@@ -64,7 +64,7 @@ class EngineChoice(WireStruct, frozen=True):
     options: Annotated[str, Meta(max_length=MAX_OPTIONS_BYTES)] = "{}"
 
     @classmethod
-    def of(cls, name: str, options: Mapping[str, Any] | None = None) -> "EngineChoice":
+    def of(cls, name: str, options: Mapping[str, Any] | None = None) -> EngineChoice:
         """Encode an engine's name and options. The engine need not be installed.
 
         Args:

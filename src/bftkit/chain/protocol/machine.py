@@ -24,7 +24,7 @@ Invariants, each with its check in `bftkit.testing.simulator.checks`:
 
 from collections import deque
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import DeferredResult, Executed
@@ -86,9 +86,7 @@ from bftkit.chain.protocol.state_sync import Download, Saved, on_exported
 from bftkit.chain.protocol.swap import SwapRequests
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.errors import ApplicationError, BftkitError, EngineError, MalformedMessage, StorageError
-
-if TYPE_CHECKING:
-    from bftkit.chain.protocol.mempool.intake import Intake
+lazy from bftkit.chain.protocol.mempool.intake import Intake
 
 MAX_EARLY_MESSAGES = 64
 """Maximum number of messages for a following height or epoch that are kept from each validator."""

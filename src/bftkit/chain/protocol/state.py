@@ -66,7 +66,7 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """The version of the engine for the next block, or empty until a block or a request has named it."""
 
     @classmethod
-    def at(cls, genesis: Genesis) -> "ChainState":
+    def at(cls, genesis: Genesis) -> ChainState:
         """Return the state before the first block."""
         certificate, validators = genesis_certificate(genesis), genesis.validator_set
         leader, priorities = _take_turn([0] * len(validators.keys), validators, 0)
@@ -172,7 +172,7 @@ class ChainState(msgspec.Struct, frozen=True, array_like=True, dict=True):
         is_new_chain = self.height < genesis.initial_height and not genesis.parent_hash
         return (is_new_chain or executed.app_hash == self.app_hash) and not any(self.changes(executed, genesis))
 
-    def after(self, final: FinalBlock, genesis: Genesis) -> "ChainState":
+    def after(self, final: FinalBlock, genesis: Genesis) -> ChainState:
         """Return the state after the next block."""
         block, result, handoff, priorities = final.block, final.certificate.result, self.handoff, self.priorities
         expired = block.height - genesis.evidence_max_age

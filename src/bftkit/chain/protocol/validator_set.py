@@ -41,7 +41,7 @@ class ValidatorSet(Struct, frozen=True, array_like=True, forbid_unknown_fields=T
             raise ValueError(f"a chain needs 1 to {MAX_MEMBERS} validators with power, not {len(self.stakes)}")
         # Peers choose how many sets are decoded, so a valid one is checked without a loop in Python.
         keys, powers = zip(*self.stakes, strict=True)
-        if not all(map(lt, keys, keys[1:])):
+        if not all(map(lt, keys, keys[1:], strict=False)):
             raise ValueError("the keys of the validators must be distinct and in ascending order")
         if set(map(len, keys)) != {PUBLIC_KEY_BYTES} or not SMALL_ORDER_KEYS.isdisjoint(keys):
             key = next(filter(public_key_problem, keys))
@@ -53,7 +53,7 @@ class ValidatorSet(Struct, frozen=True, array_like=True, forbid_unknown_fields=T
             raise ValueError("the total voting power must be at most 2**60; scale the powers down")
 
     @classmethod
-    def of(cls, powers: Mapping[bytes, int]) -> "ValidatorSet":
+    def of(cls, powers: Mapping[bytes, int]) -> ValidatorSet:
         """Build a set from a mapping.
 
         Args:
@@ -127,7 +127,7 @@ class ValidatorSet(Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         """
         return self.quorum.is_supermajority(self._indices_of(keys))
 
-    def is_quorum(self, keys: Iterable[bytes], following: "ValidatorSet | None" = None) -> bool:
+    def is_quorum(self, keys: Iterable[bytes], following: ValidatorSet | None = None) -> bool:
         """Check whether the votes of these keys make a certificate.
 
         Args:

@@ -340,7 +340,7 @@ class Driver:
         if not self._is_flushing:
             self.turns.schedule()
 
-    def follow(self, transport: "TlsTransport") -> None:
+    def follow(self, transport: TlsTransport) -> None:
         """Take the default transport's messages as they are read, without a task, and let it join a turn's writes."""
         self._inbox, transport.inbox.on_read, self._batch = transport.inbox, self._empty_inbox, transport.batch
         self._empty_inbox()

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 from anyio.abc import ByteSendStream, Process
@@ -42,9 +42,6 @@ MAX_WORKERS: Final = 4
 
 _SENT_ITEMS: Final = 256
 _WORTHWHILE_S: Final = 0.001  # less work than this is not worth a round trip
-
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
 
 def workers_for(cores: int) -> int:
@@ -90,8 +87,8 @@ class Workers:
         self._workers = [_Worker() for _ in range(count)]
         self._has_started = False
 
-    def submit(
-        self, shard: int, function: Callable[[_T], _R], items: Sequence[_T], done: Callable[[list[_R]], None]
+    def submit[T, R](
+        self, shard: int, function: Callable[[T], R], items: Sequence[T], done: Callable[[list[R]], None]
     ) -> None:
         """Give a job to a shard's worker. `done` gets the results of the first items: normally all, but maybe none."""
         worker = self._workers[shard]
@@ -101,15 +98,15 @@ class Workers:
         else:
             done([])
 
-    async def map(self, function: Callable[[_T], _R], items: Sequence[_T]) -> list[_R]:
+    async def map[T, R](self, function: Callable[[T], R], items: Sequence[T]) -> list[R]:
         """Return a function's results for all items, in order. What no worker computes is computed here, in slices."""
-        results: list[_R] = run_slice(function, items, _WORTHWHILE_S) if self.count else []
+        results: list[R] = run_slice(function, items, _WORTHWHILE_S) if self.count else []
         shares = max(1, self.count)
         bounds = [len(results) + (len(items) - len(results)) * share // shares for share in range(shares + 1)]
-        parts: list[list[_R]] = [[] for _ in range(shares)]
+        parts: list[list[R]] = [[] for _ in range(shares)]
         finished = [anyio.Event() for _ in range(self.count if len(results) < len(items) else 0)]
 
-        def done(share: int, computed: list[_R]) -> None:
+        def done(share: int, computed: list[R]) -> None:
             parts[share] = computed
             finished[share].set()
 

@@ -76,7 +76,7 @@ class FileStorage(Storage):
                 # Otherwise a power failure could lose the directory, including the synced files in it.
                 sync_directory(os.path.dirname(self.root))
 
-    def open_append(self, path: str) -> "PosixAppendFile":
+    def open_append(self, path: str) -> PosixAppendFile:
         full = self._resolve(path)
         if full in self._poisoned:
             raise StorageError(f"cannot open {path!r}: an earlier sync failed; check the disk and restart", path)
@@ -134,7 +134,7 @@ class FileStorage(Storage):
         with _translated("sync", path, self.root):
             sync_directory(self._resolve(path))
 
-    def lock(self, path: str) -> "PosixLock":
+    def lock(self, path: str) -> PosixLock:
         # The kernel releases an `flock` when the process exits or is killed.
         full = self._resolve(path)
         with _translated("open", path, self.root):

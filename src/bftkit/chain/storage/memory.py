@@ -21,7 +21,7 @@ class MemoryStorage(Storage):
         self._locked: set[str] = set()
         self._databases: dict[str, MemoryDatabase] = {}
 
-    def open_append(self, path: str) -> "MemoryFile":
+    def open_append(self, path: str) -> MemoryFile:
         self._require_parent(path)
         return MemoryFile(path, self._files.setdefault(path, bytearray()))
 
@@ -70,7 +70,7 @@ class MemoryStorage(Storage):
         if directory not in self._directories:
             raise StorageError(f"cannot use {path!r}: directory {directory!r} does not exist", path)
 
-    def lock(self, path: str) -> "MemoryLock":
+    def lock(self, path: str) -> MemoryLock:
         self._require_parent(path)
         if path in self._locked:
             raise StorageLocked(f"{path} is locked by another node; stop that node first", path)

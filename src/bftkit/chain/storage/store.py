@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from hashlib import sha256
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -109,7 +109,6 @@ _CHANGES = -(1 << 63)
 _CHECKSUM_BYTES = 4
 _RECORD_KIND = 1
 
-_T = TypeVar("_T")
 _records: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
 _blocks = msgspec.msgpack.Decoder(tuple[FinalBlock, bytes])
 """A stored block comes with the encoded state before it, without the votes, so that any height can have a snapshot."""
@@ -214,7 +213,7 @@ class ChainStore:
             raise StorageError(f"no blocks found in {self.directory!r}", self.directory)
         make_durable_directory(storage, self.directory)
 
-    def _value(self, key: int, decoder: "msgspec.msgpack.Decoder[_T]", what: str) -> _T | None:
+    def _value[T](self, key: int, decoder: msgspec.msgpack.Decoder[T], what: str) -> T | None:
         return _decoded(decoder, blob, what) if (blob := self._database.blob(key)) else None
 
     def _load_signers(self, storage: Storage, *, create: bool) -> Signers:
@@ -566,7 +565,7 @@ def _encoded(value: object) -> bytes:
     return zlib.crc32(data).to_bytes(_CHECKSUM_BYTES) + data
 
 
-def _decoded(decoder: "msgspec.msgpack.Decoder[_T]", blob: bytes, what: str) -> _T:
+def _decoded[T](decoder: msgspec.msgpack.Decoder[T], blob: bytes, what: str) -> T:
     data = memoryview(blob)[_CHECKSUM_BYTES:]
     try:
         if zlib.crc32(data).to_bytes(_CHECKSUM_BYTES) != blob[:_CHECKSUM_BYTES]:

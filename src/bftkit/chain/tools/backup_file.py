@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import msgspec
 
@@ -31,8 +31,6 @@ from bftkit.signatures import verify
 MAGIC, VERSION = b"bftback\0", 1
 START, CHANGE, BLOCK, CHUNK, END = b"S", b"V", b"B", b"C", b"E"
 MAX_FRAME_BYTES = MAX_PAYLOAD_BYTES + (2 << 20)
-
-_T = TypeVar("_T")
 
 
 class Start(WireStruct, frozen=True):
@@ -131,7 +129,7 @@ class BackupReader:
             self._advance()
             yield content
 
-    def _decoded(self, content: bytes, kind: type[_T]) -> _T:
+    def _decoded[T](self, content: bytes, kind: type[T]) -> T:
         try:
             return msgspec.msgpack.decode(content, type=kind)
         except (*DECODE_ERRORS, OverflowError) as error:
@@ -191,7 +189,7 @@ class BackupReader:
             self._check(block.header, final.certificate)
             try:
                 self.state = state = state.after(final, genesis)
-            except (ValueError, IndexError):  # only validators that nothing has proved yet could certify such a state
+            except ValueError, IndexError:  # only validators that nothing has proved yet could certify such a state
                 raise InvalidBackup("the backup is forged: its consensus state is malformed") from None
             self._last, self._is_trusted = block.header, self._is_trusted or block.hash == trusted_hash
             yield final

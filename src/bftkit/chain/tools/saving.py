@@ -21,7 +21,7 @@ POLL_S, RETRY_S = 0.02, 0.25
 
 async def backup_of(
     machine: Machine, store: ChainStore, ask_for_export: Callable[[], None], timeout: float
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the bytes of a backup; see `Validator.backup`. `ask_for_export` raises `NotReady` after a stop."""
     genesis = machine.context.genesis
     if machine.syncing is not None or machine.execution.is_restoring:

@@ -22,7 +22,7 @@ COMETBFT_KEY_FILE = "config/priv_validator_key.json"
 _NEEDED = ("google", "google.protobuf", "starlette", "uvicorn", "websockets")
 
 
-def abci_home(home: Home) -> "AbciHome":
+def abci_home(home: Home) -> AbciHome:
     """Return the ABCI node's view of a home, or raise ConfigurationError if the extra is not installed."""
     if not all(map(find_spec, _NEEDED)):
         raise ConfigurationError("an ABCI node needs packages that are not installed: pip install 'bftkit[abci]'")

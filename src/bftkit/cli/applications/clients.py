@@ -115,6 +115,6 @@ def pinned_tls(chain: Path) -> ssl.SSLContext:
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(cadata=_CERTIFICATE.findall(chain.read_text("ascii", "replace"))[0])
-    except (IndexError, TypeError, ssl.SSLError):
+    except IndexError, TypeError, ssl.SSLError:
         raise ConfigurationError(f"{chain} has no valid certificate") from None
     return context

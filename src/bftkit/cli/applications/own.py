@@ -60,7 +60,7 @@ def _as_fault_of(name: str) -> Iterator[None]:
     """Raise a factory's exception as the cause of an ApplicationError, with a traceback that begins in the factory."""
     try:
         yield
-    except (BftkitError, OSError):  # these have their own messages and exit codes
+    except BftkitError, OSError:  # these have their own messages and exit codes
         raise
     except Exception as error:
         frames = error.__traceback__

@@ -10,16 +10,17 @@ from typing import TYPE_CHECKING, Any
 import rich_click as click
 from click import get_current_context
 
+from bftkit.bench.plan import RunPlan
 from bftkit.cli.bench.options import MAX_OUTSTANDING, MAX_VALIDATORS, listed
 from bftkit.cli.bench.output import Output
 from bftkit.cli.help import Command
-from bftkit.cli.options import Decorator, F, Number, add_options, in_a_dir, named_values, refuse_options
+from bftkit.cli.options import Decorator, Number, add_options, in_a_dir, named_values, refuse_options
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
 
 if TYPE_CHECKING:
     from bftkit.bench.experiment.network import Topology
     from bftkit.bench.results import LeftOut
-    from bftkit.bench.sweep import Axis, P
+    from bftkit.bench.sweep import Axis
 
 CLASSICS = ("block-sizes", "group-sizes", "commit-rules", "crash-and-swap", "depths")
 """The built-in experiments."""
@@ -169,7 +170,7 @@ _OPTIONS = (
 )
 
 
-def experiment_options(function: F) -> F:
+def experiment_options[F: Callable[..., Any]](function: F) -> F:
     """Add the shared options to a command, which passes their values to `axes_of`."""
     return add_options(function, _OPTIONS)
 
@@ -183,9 +184,9 @@ def own_validators() -> Iterator[None]:
         raise BftkitError(str(error)) from error
 
 
-def plans_from(
-    kind: "type[P]", axes: "Sequence[Axis]", save: Path | None, output: Output
-) -> "tuple[list[P], list[LeftOut]]":
+def plans_from[P: RunPlan](
+    kind: type[P], axes: Sequence[Axis], save: Path | None, output: Output
+) -> tuple[list[P], list[LeftOut]]:
     """Return the plans of a command's sweep, and the combinations that are left out."""
     from bftkit.bench.sweep import plans_of
 
@@ -194,7 +195,7 @@ def plans_from(
     return plans_of(kind, axes, is_strict=not get_current_context().meta.get(NARROWED))
 
 
-def axes_of(given: Mapping[str, Any]) -> "list[Axis]":
+def axes_of(given: Mapping[str, Any]) -> list[Axis]:
     """Return the axes for the shared options."""
     from bftkit.bench.experiment.faults import parse_fault
     from bftkit.bench.sweep import axis, combinations
@@ -221,7 +222,7 @@ def axes_of(given: Mapping[str, Any]) -> "list[Axis]":
     ]
 
 
-def _engines_and_depths(engines: Sequence[str], depths: Sequence[str]) -> "Axis":
+def _engines_and_depths(engines: Sequence[str], depths: Sequence[str]) -> Axis:
     """Return each engine with each of its depths. An engine to which no depth applies has the default."""
     pairs = [(engine, click.INT(number)) for engine, _, number in (each.rpartition(":") for each in depths)]
     if (unused := {engine for engine, _ in pairs} - {"", *engines}) and not get_current_context().meta.get(NARROWED):
@@ -233,7 +234,7 @@ def _engines_and_depths(engines: Sequence[str], depths: Sequence[str]) -> "Axis"
     ]
 
 
-def _networks(given: Mapping[str, Any]) -> "list[Topology]":
+def _networks(given: Mapping[str, Any]) -> list[Topology]:
     from bftkit.bench.experiment.network import even_network, load_network
     from bftkit.bench.sweep import combinations
 

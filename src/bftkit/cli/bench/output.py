@@ -49,7 +49,7 @@ class Output:
     plots: Path | None
     csv: Path | None
 
-    def write(self, result: "Runs", layout: "Callable[[Runs], list[Block]] | None" = None) -> int:
+    def write(self, result: Runs, layout: Callable[[Runs], list[Block]] | None = None) -> int:
         """Print a result, by default in full, write the requested files, and return the exit code."""
         from bftkit.bench.report.layout import csv_of, layout_of
 
@@ -96,7 +96,7 @@ def repeating_command() -> str:
     return f"{root.info_name} {shlex.join(kept)}"
 
 
-def as_text(blocks: "Iterable[Block]") -> str:
+def as_text(blocks: Iterable[Block]) -> str:
     """Format paragraphs and tables for a terminal."""
     lines: list[str] = []
     for block in blocks:

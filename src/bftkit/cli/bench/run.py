@@ -139,7 +139,7 @@ def _is_signed(given: Mapping[str, Any]) -> bool:
     return True
 
 
-def _workloads(given: Mapping[str, Any]) -> "list[Ycsb | OwnClass]":
+def _workloads(given: Mapping[str, Any]) -> list[Ycsb | OwnClass]:
     """Return the loads for a replicated class, if any, after checking all that needs no process."""
     from bftkit.bench.load.workload import OwnClass, Ycsb
 

@@ -1,7 +1,7 @@
 """The options of `bench run` that give its calls, and that point it at a running chain."""
 
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,7 +11,7 @@ from click import get_current_context
 
 from bftkit.cli.bench.output import repeating_command
 from bftkit.cli.home.options import DIRECTORY
-from bftkit.cli.options import EXISTING_FILE, F, add_options, expand_lines, lines_of, print_progress, refuse_options
+from bftkit.cli.options import EXISTING_FILE, add_options, expand_lines, lines_of, print_progress, refuse_options
 from bftkit.cli.replicated.options import ACCESS_OPTIONS, Target
 from bftkit.errors import ConfigurationError
 
@@ -45,12 +45,12 @@ _OPTIONS = (
 )
 
 
-def running_options(function: F) -> F:
+def running_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options for `script_of` and `measure_chain`."""
     return add_options(function, _OPTIONS)
 
 
-def script_of(given: Mapping[str, Any], methods: "Mapping[str, Method]") -> "Script":
+def script_of(given: Mapping[str, Any], methods: Mapping[str, Method]) -> Script:
     """Encode the calls of --command and --commands, or raise ConfigurationError."""
     from hashlib import sha256
 
@@ -68,7 +68,7 @@ def script_of(given: Mapping[str, Any], methods: "Mapping[str, Method]") -> "Scr
     return Script(tuple(calls), f"{names}; calls {sha256(b''.join(each[2] for each in calls)).hexdigest()[:8]}")
 
 
-def measure_chain(given: Mapping[str, Any], repeat: int) -> "Runs":
+def measure_chain(given: Mapping[str, Any], repeat: int) -> Runs:
     """Measure the chain at --home or --url with each load, in alternating runs."""
     from bftkit.bench.environment import environment
     from bftkit.bench.real.running import RunningPlan, measure_running

@@ -115,7 +115,7 @@ def restore(path: Path, file: Path, trusted_hash: bytes | None, with_application
     _report(f"Restored {home.name}.", summary, notes, as_json=as_json, is_state_proved=kind is not None)
 
 
-def _report(title: str, summary: "BackupSummary", notes: list[str], *, as_json: bool, **more: object) -> None:
+def _report(title: str, summary: BackupSummary, notes: list[str], *, as_json: bool, **more: object) -> None:
     header = summary.header
     snapshot = f"height {summary.snapshot_height}, {summary.snapshot_bytes:,} bytes"
     lines = [

@@ -68,7 +68,7 @@ def blocks(path: Path, height: int | None, payload: Path | None, as_json: bool, 
             emit(document, "  ".join([line, *changes]), as_json=as_json)
 
 
-def _document(block: "Block", certificate: "Certificate") -> dict[str, Any]:
+def _document(block: Block, certificate: Certificate) -> dict[str, Any]:
     from bftkit.ops.blocks import header_document
 
     return header_document(block.header, certificate.result) | {

@@ -31,7 +31,7 @@ trusted_hash_option: Decorator = click.option(
 )
 
 
-def genesis_at(path: Path) -> "Genesis":
+def genesis_at(path: Path) -> Genesis:
     """Read a genesis file, or the genesis of a home or of a local network."""
     from bftkit.chain import read_genesis
     from bftkit.ops import homes_at

@@ -72,9 +72,7 @@ def prove(file: Path, words: tuple[str, ...], height: int | None, since: int, as
     emit(document, text, as_json=as_json)
 
 
-def _prove_state(
-    client: "DescribedClient", target: Target, words: tuple[str, ...], since: int, **call: Any
-) -> "ProofFile":
+def _prove_state(client: DescribedClient, target: Target, words: tuple[str, ...], since: int, **call: Any) -> ProofFile:
     import msgspec
 
     from bftkit.apps.replicated import Proof, ProofRequest

@@ -28,7 +28,7 @@ def state() -> None:
     """Scan, export and compare the state of a replicated class."""
 
 
-def _class_home(path: Path) -> "Home":
+def _class_home(path: Path) -> Home:
     if "class" not in (home := one_home(path)).application():
         raise ConfigurationError(f"{path} does not run a class; only its own application can read its state")
     return home
@@ -87,7 +87,7 @@ def export(
 
 
 def _export(
-    home: "Home", file: Path, backup: Path | None, height: int | None, trusted_hash: bytes | None
+    home: Home, file: Path, backup: Path | None, height: int | None, trusted_hash: bytes | None
 ) -> tuple[int, bool]:
     from bftkit.apps.replicated import Limits
     from bftkit.apps.replicated.model.machine import state_machine_of

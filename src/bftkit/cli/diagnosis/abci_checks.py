@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from bftkit.apps.abci.home import Settings
 
 
-def _settings(node: ExaminedNode) -> "Settings":
+def _settings(node: ExaminedNode) -> Settings:
     try:
         return abci_home(node.home).settings()
     except ConfigurationError:
@@ -60,7 +60,7 @@ def abci_parameters(node: ExaminedNode) -> Iterator[Finding]:
         with closing(http.client.HTTPConnection(*socket_address(address), timeout=NO_ANSWER_S)) as connection:
             connection.request("GET", "/status")
             warnings = json.load(connection.getresponse())["result"]["bftkit"]["warnings"]
-    except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError):
+    except OSError, http.client.HTTPException, ValueError, LookupError, TypeError:
         raise CannotCheck("the RPC has given no status") from None
     remedy = "check that it works without them" if settings.ignore_unsupported else "change the setting on all nodes"
     for warning in warnings:

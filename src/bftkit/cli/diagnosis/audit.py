@@ -73,7 +73,7 @@ def verify(paths: tuple[Path, ...], anchors: tuple[str, ...], as_json: bool) -> 
     return FINE if is_valid else CHECK_FAILED
 
 
-def _verdict_text(verdict: "AuditVerdict") -> str:
+def _verdict_text(verdict: AuditVerdict) -> str:
     if verdict.problem is not None:
         place = f" at {verdict.file}, line {verdict.line}" if verdict.file else ""
         return f"{verdict.log}: INVALID{place}: {verdict.problem}"
@@ -126,7 +126,7 @@ def show(paths: tuple[Path, ...], actions: tuple[str, ...], last: int | None, as
     return CHECK_FAILED if invalid else FINE
 
 
-def _entry_text(entry: "AuditEntry") -> str:
+def _entry_text(entry: AuditEntry) -> str:
     actors = ", ".join(f"{actor.kind} {actor.name or actor.key[:12]}" for actor in entry.actors)
     notes = [actors, "" if entry.outcome == "done" else entry.outcome]
     notes += [f"and {more} more like it" for more in [entry.details.get("suppressed")] if more]

@@ -52,7 +52,7 @@ def doctor(path: Path, as_json: bool) -> int:
     return CHECK_FAILED if failures else FINE
 
 
-def _checks_of(home: "Home") -> "Mapping[str, Check]":
+def _checks_of(home: Home) -> Mapping[str, Check]:
     """Return the checks of a home's kind of application."""
     checks: dict[str, Check] = {"application": _application}
     with suppress(ConfigurationError):
@@ -61,13 +61,13 @@ def _checks_of(home: "Home") -> "Mapping[str, Check]":
     return checks
 
 
-def _writes_genesis(home: "Home") -> bool:
+def _writes_genesis(home: Home) -> bool:
     from bftkit.cli.applications import has_kind, kind_of
 
     return has_kind(home) and kind_of(home).writes_genesis(home)
 
 
-def _config_check(nodes: "Sequence[ExaminedNode]") -> "Iterator[Finding]":
+def _config_check(nodes: Sequence[ExaminedNode]) -> Iterator[Finding]:
     """`bftkit config check` finds no error."""
     from bftkit.cli.home.config import problems_of
     from bftkit.ops.doctor.findings import Finding
@@ -78,7 +78,7 @@ def _config_check(nodes: "Sequence[ExaminedNode]") -> "Iterator[Finding]":
     yield Finding("PASS", "`bftkit config check` finds no error")
 
 
-def _application(node: "ExaminedNode") -> "Iterator[Finding]":
+def _application(node: ExaminedNode) -> Iterator[Finding]:
     """The application can be imported, and its settings are valid."""
     from bftkit.cli.applications import has_kind, kind_of
     from bftkit.ops.doctor.findings import CannotCheck, Finding
@@ -94,7 +94,7 @@ def _application(node: "ExaminedNode") -> "Iterator[Finding]":
     yield Finding("PASS", "the application's settings are valid")
 
 
-def _lines(results: "Sequence[CheckResult]", nodes: int) -> Iterator[str]:
+def _lines(results: Sequence[CheckResult], nodes: int) -> Iterator[str]:
     """Yield one line for each check without a problem, and then the problems, with the failures last."""
     by_check: dict[str, list[CheckResult]] = {}
     for each in results:
@@ -110,6 +110,6 @@ def _lines(results: "Sequence[CheckResult]", nodes: int) -> Iterator[str]:
                 yield " " * _INDENT + each.advice
 
 
-def _line(result: "CheckResult", *, is_named: bool) -> str:
+def _line(result: CheckResult, *, is_named: bool) -> str:
     node = f"{result.node}: " if is_named and result.node else ""
     return f"{result.severity}  {result.check:<16} {node}{result.text}"

@@ -92,7 +92,7 @@ def test_engine(
     return CHECK_FAILED if report.failures else FINE
 
 
-def _document(report: "ConformanceReport") -> dict[str, Any]:
+def _document(report: ConformanceReport) -> dict[str, Any]:
     import msgspec
 
     properties = [
@@ -116,7 +116,7 @@ def _document(report: "ConformanceReport") -> dict[str, Any]:
     }
 
 
-def _table(report: "ConformanceReport") -> str:
+def _table(report: ConformanceReport) -> str:
     rows = [
         (result.group, result.name, str(result.cases), "passed" if result.failure is None else "BROKEN")
         for result in report.results
@@ -129,7 +129,7 @@ def _table(report: "ConformanceReport") -> str:
     return "\n".join([*lines, *_explored(report), f"{report.engine}: {verdict} in {cases} case{'s' * (cases != 1)}"])
 
 
-def _explored(report: "ConformanceReport") -> list[str]:
+def _explored(report: ConformanceReport) -> list[str]:
     explored, lines = report.explored, [""]
     if explored.schedules:
         lines.append(

@@ -37,7 +37,7 @@ def config() -> None:
     """Check and change the settings of nodes."""
 
 
-def problems_of(homes: Sequence["Home"]) -> list["ConfigProblem"]:
+def problems_of(homes: Sequence[Home]) -> list[ConfigProblem]:
     """Return the problems of some homes, including those of their applications."""
     from bftkit.cli.applications import has_kind, kind_of
     from bftkit.ops.checking import check_homes
@@ -65,7 +65,7 @@ def check(path: Path, as_json: bool) -> int:
     return CHECK_FAILED if errors else FINE
 
 
-def edit_all(homes: Sequence["Home"], changes: Callable[["Home"], Mapping[str, Any]]) -> None:
+def edit_all(homes: Sequence[Home], changes: Callable[[Home], Mapping[str, Any]]) -> None:
     """Edit the node.toml of each home, or of none if an edit would add an error. A running node sees no trial."""
     from bftkit.ops import Home
 
@@ -108,7 +108,7 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
     if not values and not unset:
         raise click.UsageError("Give KEY=VALUE or --unset.")
 
-    def changes(home: "Home") -> dict[str, Any]:
+    def changes(home: Home) -> dict[str, Any]:
         if isinstance(own := home.settings().get("application"), dict) and "abci" in own:
             from bftkit.cli.applications.abci import setting_names
 
@@ -151,7 +151,7 @@ def allow(path: Path, peers: tuple[str, ...], remove: bool, as_json: bool) -> No
     files = {each: Identity.verified(each) for each in peers if not re.fullmatch(r"[0-9a-fA-F]{64}", each)}
     keys = [files[each].key if each in files else each.lower() for each in peers]
 
-    def changes(home: "Home") -> dict[str, Any]:
+    def changes(home: Home) -> dict[str, Any]:
         listed = [key.lower() for key in home.strings("allowed_peers")]
         return {"allowed_peers": [key for key in dict.fromkeys(listed + keys) if not (remove and key in keys)]}
 

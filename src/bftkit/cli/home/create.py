@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from bftkit.ops import Home
 
 
-def described(homes: Sequence["Home"]) -> tuple[list[dict[str, Any]], list[str]]:
+def described(homes: Sequence[Home]) -> tuple[list[dict[str, Any]], list[str]]:
     """Return each node's name, directory and addresses, as documents and as lines."""
     from bftkit.cli.applications import kind_for
 

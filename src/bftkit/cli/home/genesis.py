@@ -55,12 +55,12 @@ _replace_option: Decorator = click.option(
 )
 
 
-def _require_hash(made: "Genesis", expected: str | None) -> None:
+def _require_hash(made: Genesis, expected: str | None) -> None:
     if expected not in (None, made.hash.hex()):
         raise BftkitError(f"the genesis has the hash {made.hash.hex()}, not {expected}; nothing was written")
 
 
-def _describe(made: "Genesis", founders: Sequence["Identity"], warnings: list[str]) -> tuple[dict[str, Any], list[str]]:
+def _describe(made: Genesis, founders: Sequence[Identity], warnings: list[str]) -> tuple[dict[str, Any], list[str]]:
     """Return a genesis as a document and as lines. The hash comes last, because the operators compare it."""
     names = {each.public_key: each.name for each in sorted(founders, key=lambda each: each.name)}
     powers = dict.fromkeys(names, 0) | made.validator_set.powers
@@ -73,7 +73,7 @@ def _describe(made: "Genesis", founders: Sequence["Identity"], warnings: list[st
     return rules | {"hash": made.hash.hex(), "nodes": nodes, "warnings": warnings}, lines
 
 
-def _report(home: "Home", founders: Sequence["Identity"], warnings: list[str], *, as_json: bool) -> int:
+def _report(home: Home, founders: Sequence[Identity], warnings: list[str], *, as_json: bool) -> int:
     """Show the genesis of a home with the errors that would keep its node from starting, and return the exit code."""
     from bftkit.chain import read_genesis
 

@@ -109,7 +109,7 @@ def exit_code_of(error: Exception) -> int:
     return next((code for kinds, code in _EXIT_CODES if isinstance(error, kinds)), CHECK_FAILED)
 
 
-async def _serve(home: "Home", kind: "Kind", report_start: Callable[[], object]) -> None:
+async def _serve(home: Home, kind: Kind, report_start: Callable[[], object]) -> None:
     from bftkit.ops import operate, rotation
 
     is_first = is_due = True
@@ -126,7 +126,7 @@ async def _serve(home: "Home", kind: "Kind", report_start: Callable[[], object])
             is_due = True
 
 
-def _limit_log(home: "Home") -> None:
+def _limit_log(home: Home) -> None:
     """Rotate node.log for as long as it is this process's standard error."""
     with suppress(OSError):
         while os.path.samestat(os.fstat(2), home.log_file.stat()):
@@ -149,7 +149,7 @@ def _stop_after(parent: int) -> None:
 
 
 @contextmanager
-def beside(home: "Home", command: list[str] | None) -> Iterator[None]:
+def beside(home: Home, command: list[str] | None) -> Iterator[None]:
     """Run an application's process for the duration of the block, with its output in this process's."""
     if command is None:
         yield

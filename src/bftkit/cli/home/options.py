@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
-from bftkit.cli.options import Decorator, F, Integer, add_options, named_values
+from bftkit.cli.options import Decorator, Integer, add_options, named_values
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ log_format_option: Decorator = click.option(
 )
 
 
-def one_home(path: Path) -> "Home":
+def one_home(path: Path) -> Home:
     """Return the home at a path, or raise ConfigurationError if the path has none or is a local network."""
     from bftkit.ops import Home, homes_at
 
@@ -54,7 +54,7 @@ def toml_values(context: click.Context, parameter: click.Parameter, texts: tuple
                 raise click.BadParameter(f"{each} is given both as a value and as a table")
         try:
             table[last] = tomllib.loads(f"value = {text}")["value"]
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             table[last] = text
     return values
 
@@ -69,7 +69,7 @@ def unix_ms(text: str) -> int:
 
 def scheduled_swaps(
     context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]
-) -> tuple["ScheduledSwap", ...]:
+) -> tuple[ScheduledSwap, ...]:
     """Parse each WHEN=ENGINE, which ",NAME=VALUE" may follow for each option."""
     swaps = []
     for when, value in named_values(context, parameter, texts):
@@ -94,7 +94,7 @@ def _by_name(convert: Callable[[str], Any]) -> Callable[[click.Context, click.Pa
     return parse
 
 
-def application_options(function: F) -> F:
+def application_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options from which `application_table` makes `[application]`."""
     options = [
         click.option("--class", "class_name", metavar="MODULE:CLASS", help="Run a replicated class."),
@@ -136,7 +136,7 @@ def application_table(options: dict[str, Any]) -> dict[str, Any]:
     return given | dict(options.pop("settings"))
 
 
-def genesis_options(function: F) -> F:
+def genesis_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options that `genesis_values` turns into arguments of `make_genesis`."""
 
     def pairs(flag: str, name: str, metavar: str, callback: Any, text: str) -> Decorator:

@@ -28,7 +28,7 @@ _NO_SNAPSHOTS = (
 )
 
 
-def _key_of(text: str, homes: Sequence["Home"]) -> bytes:
+def _key_of(text: str, homes: Sequence[Home]) -> bytes:
     """Return the key that is given in hexadecimal, by the name of a home, or by a public.toml."""
     from bftkit.ops.identity import Identity
 
@@ -41,7 +41,7 @@ def _key_of(text: str, homes: Sequence["Home"]) -> bytes:
     raise ConfigurationError(f"{text!a:.80} is neither a public key, nor a node in PATH, nor a public.toml")
 
 
-def _powers(texts: Sequence[str], homes: Sequence["Home"]) -> dict[bytes, int]:
+def _powers(texts: Sequence[str], homes: Sequence[Home]) -> dict[bytes, int]:
     powers = {}
     for text in texts:
         node, has_power, power = text.partition("=")

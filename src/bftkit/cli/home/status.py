@@ -63,7 +63,7 @@ def status(places: tuple[str, ...], wait: float | None, height: int, watch: bool
     return code
 
 
-def find_nodes(places: Sequence[str]) -> tuple[dict[str, "Home | str"], dict[str, str]]:
+def find_nodes(places: Sequence[str]) -> tuple[dict[str, Home | str], dict[str, str]]:
     """Return the nodes by name, and the names by key. A home's peers and neighbours also have names."""
     from bftkit.ops import homes_at
     from bftkit.ops.peers import known_peers, names_of
@@ -82,11 +82,11 @@ def find_nodes(places: Sequence[str]) -> tuple[dict[str, "Home | str"], dict[str
     return nodes, names_of(neighbours + given, known_peers(given))
 
 
-def _ask(nodes: Mapping[str, "Home | str"]) -> _Answers:
+def _ask(nodes: Mapping[str, Home | str]) -> _Answers:
     from bftkit.ops import fetch_status
     from bftkit.ops.audit.stopped import ending_text, last_run
 
-    def ask(node: "Home | str") -> "StatusDocument | str":
+    def ask(node: Home | str) -> StatusDocument | str:
         try:
             return fetch_status(node)
         except NotReady as error:

@@ -77,7 +77,7 @@ def up(path: Path, detach: bool, web: bool, timeout: float, as_json: bool) -> in
     return FINE
 
 
-def _has_quorum(homes: Sequence["Home"]) -> bool:
+def _has_quorum(homes: Sequence[Home]) -> bool:
     """Return whether some nodes can become ready without any others, as far as their genesis tells."""
     with suppress(ConfigurationError):
         validators = homes[0].config().genesis.validator_set
@@ -85,7 +85,7 @@ def _has_quorum(homes: Sequence["Home"]) -> bool:
     return False
 
 
-def _follow(network: "LocalNetwork", logs: Mapping["Home", BinaryIO]) -> int:
+def _follow(network: LocalNetwork, logs: Mapping[Home, BinaryIO]) -> int:
     """Copy the nodes' logs to standard error until all nodes have ended, and return the exit code."""
     names, result = {home: home.name for home in logs}, FINE
     while names:

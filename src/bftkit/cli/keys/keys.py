@@ -115,7 +115,7 @@ def rotate(path: Path, to: Path | None, call: bool, wait: float | None, as_json:
     return emit(document | {"next_key": next_key}, text, as_json=as_json)
 
 
-def _require_unused(home: "Home", key: bytes) -> None:
+def _require_unused(home: Home, key: bytes) -> None:
     """Refuse the key of a validator, which would then run twice."""
     from bftkit.ops import fetch_status
 
@@ -126,7 +126,7 @@ def _require_unused(home: "Home", key: bytes) -> None:
         raise Rejected("that key is or was a validator's; `bftkit signer init --from` moves a node's present key")
 
 
-def _has_changed_over(home: "Home", key: bytes) -> bool:
+def _has_changed_over(home: Home, key: bytes) -> bool:
     """Return whether a node has its next key. A stopped one gets the key now if its blocks give that key the power."""
     from bftkit.errors import StorageLocked
     from bftkit.ops import rotation
@@ -137,7 +137,7 @@ def _has_changed_over(home: "Home", key: bytes) -> bool:
     return home.public_key() == key
 
 
-def _report_done(home: "Home", *, as_json: bool) -> None:
+def _report_done(home: Home, *, as_json: bool) -> None:
     from bftkit.cli.applications.abci import unused_cometbft_key
 
     key = home.public_key()

@@ -69,15 +69,15 @@ def call(
 
 
 def _parsed(
-    methods: "dict[str, Method]", words: tuple[str, ...], named: tuple[tuple[str, str], ...]
-) -> "tuple[Method, bytes]":
+    methods: dict[str, Method], words: tuple[str, ...], named: tuple[tuple[str, str], ...]
+) -> tuple[Method, bytes]:
     if (method := methods.get(words[0])) is None:
         near = "".join(f"did you mean {each}? " for each in get_close_matches(words[0], methods, n=1))
         raise ConfigurationError(f"the class has no method {words[0]!r}; {near}`bftkit call` lists the methods")
     return method, method.encode(words[1:], dict(named))
 
 
-def _submit(client: "DescribedClient", command: bytes, given: str | None, timeout: float) -> bytes:
+def _submit(client: DescribedClient, command: bytes, given: str | None, timeout: float) -> bytes:
     key = client.new_key() if given is None else given
     advice = f"to get the result without running the command twice, repeat it at this account with --id {key}"
     try:
@@ -136,7 +136,7 @@ def watch(
             emit(document, text, as_json=as_json)
 
 
-def _answers(client: "DescribedClient", method: "Method", request: bytes, *, stale: bool) -> Iterator[tuple[Any, str]]:
+def _answers(client: DescribedClient, method: Method, request: bytes, *, stale: bool) -> Iterator[tuple[Any, str]]:
     last = None
     with closing(client.answers(request, stale=stale)) as answers:
         for answer in answers:
@@ -145,7 +145,7 @@ def _answers(client: "DescribedClient", method: "Method", request: bytes, *, sta
                 yield {"result": value}, _text(value)
 
 
-def _events(client: "DescribedClient", kinds: tuple[str, ...], after: int | None) -> Iterator[tuple[Any, str]]:
+def _events(client: DescribedClient, kinds: tuple[str, ...], after: int | None) -> Iterator[tuple[Any, str]]:
     from bftkit.apps.replicated.http.documents import events_json
 
     with closing(client.event_blocks(after)) as blocks:

@@ -2,7 +2,7 @@
 
 import json
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,7 +11,7 @@ import rich_click as click
 
 from bftkit.cli.home.options import toml_values
 from bftkit.cli.main import CommandGroup
-from bftkit.cli.options import F, Integer, Number, add_options, emit, named_values, print_progress
+from bftkit.cli.options import Integer, Number, add_options, emit, named_values, print_progress
 from bftkit.cli.replicated.options import Target, target_options
 from bftkit.errors import ConfigurationError, NotReady, Rejected
 
@@ -31,7 +31,7 @@ _without = click.option(
 )
 
 
-def _approval_options(function: F) -> F:
+def _approval_options[F: Callable[..., Any]](function: F) -> F:
     options = [
         click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
         click.option(
@@ -56,7 +56,7 @@ def cluster() -> None:
 
 
 @contextmanager
-def _accounts(target: Target, known: Sequence["Identity"] = ()) -> Iterator["Accounts"]:
+def _accounts(target: Target, known: Sequence[Identity] = ()) -> Iterator[Accounts]:
     from bftkit.cli.replicated.approvals import Accounts
     from bftkit.cli.replicated.changes import names_in
 
@@ -66,13 +66,13 @@ def _accounts(target: Target, known: Sequence["Identity"] = ()) -> Iterator["Acc
         yield accounts
 
 
-def _homes(target: Target) -> list["Home"]:
+def _homes(target: Target) -> list[Home]:
     from bftkit.ops import homes_at
 
     return homes_at(target.path) if target.path else []
 
 
-def _follow_up(target: Target, leaving: Sequence["Identity"], joining: Sequence["Identity"]) -> None:
+def _follow_up(target: Target, leaving: Sequence[Identity], joining: Sequence[Identity]) -> None:
     """Keep the public files of a change that the operator has approved, and name the seeds that it makes obsolete."""
     from bftkit.ops.peers import keep_peers
 
@@ -114,13 +114,13 @@ def status(as_json: bool, **where: Any) -> None:
     emit(document, "\n".join(lines), as_json=as_json)
 
 
-def _shown(accounts: "Accounts", change: "Change") -> list[str]:
+def _shown(accounts: Accounts, change: Change) -> list[str]:
     from bftkit.cli.replicated.changes import described, id_of
 
     return [f"change {id_of(change)}:", *(f"  {each}" for each in described(change, accounts.status, accounts.names))]
 
 
-def _carry_out(accounts: "Accounts", change: "Change", *, ask: bool, yes: bool, wait: float, as_json: bool) -> None:
+def _carry_out(accounts: Accounts, change: Change, *, ask: bool, yes: bool, wait: float, as_json: bool) -> None:
     """Show a change, approve it unless it is adopted, and print how far it has come."""
     from bftkit.cli.replicated import changes
 
@@ -149,7 +149,7 @@ def _carry_out(accounts: "Accounts", change: "Change", *, ask: bool, yes: bool, 
     return emit({"id": name, "state": "done"}, text, as_json=as_json)
 
 
-def _validator(accounts: "Accounts", text: str) -> bytes:
+def _validator(accounts: Accounts, text: str) -> bytes:
     """Return the key in a public.toml or a home, a whole key, or that of the validator whose key begins with `text`."""
     from bftkit.ops.identity import Identity
 
@@ -223,7 +223,7 @@ def _warn(warnings: Sequence[str]) -> bool:
     return bool(warnings)
 
 
-def _proposed(accounts: "Accounts", name: str | None) -> "Change":
+def _proposed(accounts: Accounts, name: str | None) -> Change:
     from bftkit.cli.replicated.changes import ID_DIGITS, id_of, proposals_in
 
     known = {each: change for each, (change, _) in proposals_in(accounts.status).items()}
@@ -239,7 +239,7 @@ def _proposed(accounts: "Accounts", name: str | None) -> "Change":
     return known[name]
 
 
-def _built(accounts: "Accounts", given: Mapping[str, Any]) -> "Change":
+def _built(accounts: Accounts, given: Mapping[str, Any]) -> Change:
     import msgspec
 
     from bftkit.apps.replicated import Change
@@ -262,7 +262,7 @@ def _built(accounts: "Accounts", given: Mapping[str, Any]) -> "Change":
     return change
 
 
-def _keys(accounts: "Accounts", texts: Sequence[str]) -> list[bytes]:
+def _keys(accounts: Accounts, texts: Sequence[str]) -> list[bytes]:
     return sorted({_validator(accounts, each) for each in texts})
 
 

@@ -1,17 +1,17 @@
 """The options that say which nodes a command calls, and with which token. No option takes a secret."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import click
 
 from bftkit.cli.home.options import DIRECTORY
-from bftkit.cli.options import EXISTING_FILE, F, Number, add_options, json_option, print_progress
+from bftkit.cli.options import EXISTING_FILE, Number, add_options, json_option, print_progress
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ ACCESS_OPTIONS = (
 """The options of a `Target` other than its place."""
 
 
-def target_options(function: F) -> F:
+def target_options[F: Callable[..., Any]](function: F) -> F:
     """Add `--json`, and the options from which a `Target` is made."""
     options = [
         click.option(
@@ -75,13 +75,13 @@ class Target:
         return None if self.urls else self.home or Path(os.environ.get("BFTKIT_HOME") or ".")
 
     @contextmanager
-    def client(self) -> Iterator["DescribedClient"]:
+    def client(self) -> Iterator[DescribedClient]:
         """Yield a client of the URLs, of the home, or of the first running node of the local network."""
         with self.clients(only_one=True) as clients:
             yield clients[0]
 
     @contextmanager
-    def clients(self, *, only_one: bool = False) -> Iterator[list["DescribedClient"]]:
+    def clients(self, *, only_one: bool = False) -> Iterator[list[DescribedClient]]:
         """Like `client`, but with a client for each running node of a local network, unless a token is given."""
         from bftkit.apps.replicated.client.described import DescribedClient
         from bftkit.cli.applications.clients import api_of, client_of, read_token, running_homes
@@ -103,7 +103,7 @@ class Target:
                 made = [client_of(each, token, self._tls(api_of(each).tls_certificate)) for each in homes]
             yield [stack.enter_context(each).within(self.timeout) for each in made]
 
-    def _tls(self, own: "str | os.PathLike[str] | None") -> "ssl.SSLContext | None":
+    def _tls(self, own: str | os.PathLike[str] | None) -> ssl.SSLContext | None:
         import ssl
 
         from bftkit.cli.applications.clients import pinned_tls

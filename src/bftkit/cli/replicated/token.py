@@ -28,7 +28,7 @@ def token() -> None:
     """Manage the tokens of a class's HTTP API. A running node applies each change at once."""
 
 
-def _file(path: Path) -> "tuple[TokenFile, str]":
+def _file(path: Path) -> tuple[TokenFile, str]:
     from bftkit.cli.applications.clients import token_file_of
 
     return token_file_of(one_home(path))
@@ -64,7 +64,7 @@ def new(name: str, rights: tuple[str, ...], output: Path | None, home: Path, as_
         if output is None:
             return emit(document | {"token": secret}, secret, as_json=as_json)
         create_private_file(output, f"{secret}\n".encode())
-    except (OSError, ConfigurationError):
+    except OSError, ConfigurationError:
         tokens.revoke(name)  # or the name would stay in use by a token that no caller has
         raise
     return emit(document | {"file": output}, f"wrote the token of {account}/{name} to {output}", as_json=as_json)

@@ -1,6 +1,6 @@
 """Options and output helpers shared by the simulator commands."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -9,7 +9,7 @@ import rich_click as click
 from click import get_current_context
 from click.core import ParameterSource
 
-from bftkit.cli.options import LARGEST, LARGEST_INTEGER, F, Integer, genesis_argument_option, named_values
+from bftkit.cli.options import LARGEST, LARGEST_INTEGER, Integer, genesis_argument_option, named_values
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def number_range(_: click.Context, __: click.Parameter, value: str | None) -> ra
     return range(int(first), int(beyond))
 
 
-def profile_option(function: F) -> F:
+def profile_option[F: Callable[..., Any]](function: F) -> F:
     """Add the `--profile` option."""
     return click.option(
         "--profile",
@@ -45,14 +45,14 @@ def profile_option(function: F) -> F:
     )(function)
 
 
-def engine_option(function: F) -> F:
+def engine_option[F: Callable[..., Any]](function: F) -> F:
     """Add the `--engine` option."""
     return click.option("--engine", default="pbft", show_default=True, help="The first engine; see `engine list`.")(
         function
     )
 
 
-def settings_option(function: F) -> F:
+def settings_option[F: Callable[..., Any]](function: F) -> F:
     """Add the repeatable `--option` flag for setting engine options."""
     return click.option(
         "--option",
@@ -64,7 +64,7 @@ def settings_option(function: F) -> F:
     )(function)
 
 
-def application_options(function: F) -> F:
+def application_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options that name a replicated class and its genesis arguments."""
     function = genesis_argument_option(function)
     return click.option(
@@ -84,7 +84,7 @@ def _scheduler(_: click.Context, __: click.Parameter, value: str | None) -> str 
     return value
 
 
-def dask_option(function: F) -> F:
+def dask_option[F: Callable[..., Any]](function: F) -> F:
     """Add the `--dask` option to a command."""
     return click.option(
         "--dask",
@@ -95,7 +95,7 @@ def dask_option(function: F) -> F:
     )(function)
 
 
-def cluster_at(scheduler: str | None) -> "AbstractContextManager[DaskExecutor | None]":
+def cluster_at(scheduler: str | None) -> AbstractContextManager[DaskExecutor | None]:
     """Return a context manager that connects to the Dask scheduler at `scheduler`.
 
     If `scheduler` is None, the context manager yields None.
@@ -107,7 +107,7 @@ def cluster_at(scheduler: str | None) -> "AbstractContextManager[DaskExecutor | 
     return dask_executor(scheduler)
 
 
-def findings_text(findings: "Sequence[Finding]") -> str:
+def findings_text(findings: Sequence[Finding]) -> str:
     """Format each violation together with the command that replays it."""
     return "\n".join(
         f"seed {each.seed}, {each.validators} validators: {each.property}\n    {each.replay}" for each in findings
@@ -119,7 +119,7 @@ def counts(found: Mapping[str, int]) -> str:
     return ", ".join(f"{name} {found[name]:,}" for name in sorted(found, key=lambda each: (-found[each], each)))
 
 
-def case_options(function: F) -> F:
+def case_options[F: Callable[..., Any]](function: F) -> F:
     """Add the SEED argument and the options that determine a simulation schedule."""
     function = settings_option(profile_option(application_options(function)))
     function = click.option(
@@ -137,7 +137,7 @@ def case_of(
     settings: tuple[tuple[str, str], ...],
     file: Path | None,
     **workload: Any,
-) -> "RecordedCase":
+) -> RecordedCase:
     """Record the random decisions for a seed, or read them from a `sim shrink` file.
 
     Raises ConfigurationError if the file contradicts the command line.

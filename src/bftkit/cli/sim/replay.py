@@ -76,7 +76,7 @@ def replay(
     return UNSAFE if outcome.violations else FINE
 
 
-def _text(outcome: "Outcome", moves: list[str], entries: "list[JournalEntry]") -> str:
+def _text(outcome: Outcome, moves: list[str], entries: list[JournalEntry]) -> str:
     profile = outcome.profile
     lines = [
         f"seed {outcome.seed}: {outcome.engine}, {outcome.validators} validators, profile {profile.name}; "
@@ -89,7 +89,7 @@ def _text(outcome: "Outcome", moves: list[str], entries: "list[JournalEntry]") -
     return "\n".join([*map(line_of, entries), *wrapped(lines), *(f"move: {move}" for move in moves), *violations])
 
 
-def line_of(entry: "JournalEntry") -> str:
+def line_of(entry: JournalEntry) -> str:
     """Format a simulator event as a line of text."""
     to = f" -> n{entry.to}" if entry.to is not None else ""
     return f"{entry.at_us / 1_000:12.3f} ms  n{entry.who}{to}  {entry.kind} {entry.what} {entry.text}".rstrip()

@@ -88,7 +88,7 @@ def run(
 
     with ends_on_signals(), cluster_at(scheduler) as cluster, progress_of("schedules") as show:
 
-        def on_progress(progress: "CampaignProgress") -> None:
+        def on_progress(progress: CampaignProgress) -> None:
             words = f"{progress.events_per_s:,.0f} events/s per core, {progress.violated:,} with violations"
             show(progress.done, progress.planned, words)
 
@@ -110,7 +110,7 @@ def run(
     return FINE if result.ok else UNSAFE
 
 
-def document_of(result: "CampaignResult") -> dict[str, Any]:
+def document_of(result: CampaignResult) -> dict[str, Any]:
     """Convert a simulation campaign's result to a JSON document."""
     figures = result.figures
     return {
@@ -137,7 +137,7 @@ def document_of(result: "CampaignResult") -> dict[str, Any]:
     }
 
 
-def _text(result: "CampaignResult") -> str:
+def _text(result: CampaignResult) -> str:
     plan, figures = result.plan, result.figures
     sizes = " or ".join(map(str, plan.validators))
     verdict = f"{figures.violated:,} with violations" if figures.violated else "no violation"

@@ -179,7 +179,7 @@ def _finding(plan: Any, settings: tuple[tuple[str, str], ...], violation: Any) -
     return {**msgspec.structs.asdict(violation), "replay": " ".join(words)}
 
 
-def _words(document: dict[str, Any], plan: Any, result: "TwinsResult") -> str:
+def _words(document: dict[str, Any], plan: Any, result: TwinsResult) -> str:
     """Summarize a search, and report the first violation of each rule."""
     from bftkit.testing.violation import rule_of
 
@@ -230,7 +230,7 @@ class ProgressLog:
         self._places = places
         self._began = self._printed = time.monotonic()
 
-    def __call__(self, result: "TwinsResult", total: int) -> None:
+    def __call__(self, result: TwinsResult, total: int) -> None:
         """Print the progress, unless the last line is less than `PROGRESS_EVERY_S` old."""
         now, done = time.monotonic(), result.scenarios
         if now - self._printed < PROGRESS_EVERY_S and done < total:

@@ -2,7 +2,6 @@
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Generic, TypeVar
 
 from bftkit.errors import ConfigurationError
 
@@ -24,10 +23,8 @@ DRAIN_LIMIT = 1024
 SHARE_DIVISOR = 16
 """The fraction (1/N) of each `receive` call's limit that is reserved for every priority with queued items."""
 
-T = TypeVar("T")
 
-
-class PriorityChannel(Generic[T]):
+class PriorityChannel[T]:
     """A bounded, non-blocking channel with priorities and a single consumer.
 
     Priority 0 is the highest. Items of equal priority are received in FIFO order. `receive` serves higher priorities

@@ -9,15 +9,12 @@ simulator.
 """
 
 from collections.abc import Sequence
-from typing import Generic, TypeVar
 
 from bftkit.core.routing.channel import PriorityChannel
 from bftkit.core.routing.shard_router import ShardRouter
 
-T = TypeVar("T")
 
-
-class WorkerPipeline(Generic[T]):
+class WorkerPipeline[T]:
     """A pipeline that distributes items across workers, with one bounded channel per worker.
 
     Items with the same routing key go to the same worker, and keep their order if they have the same priority.

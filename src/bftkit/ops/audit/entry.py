@@ -129,7 +129,7 @@ class Anchor(NamedTuple):
         return f"{self.sequence}:{self.digest}"
 
     @classmethod
-    def parse(cls, text: str) -> "Anchor":
+    def parse(cls, text: str) -> Anchor:
         """Read the text of an anchor, or raise ConfigurationError."""
         if not (found := re.fullmatch(r"([1-9][0-9]{0,11}):([0-9a-f]{64})", text.lower())):
             raise ConfigurationError(

@@ -47,7 +47,7 @@ class AuditFile:
     """
 
     def __init__(
-        self, storage: "Storage", written: Anchor = START, *, kept_files: int = KEPT_FILES, file_bytes: int = FILE_BYTES
+        self, storage: Storage, written: Anchor = START, *, kept_files: int = KEPT_FILES, file_bytes: int = FILE_BYTES
     ) -> None:
         self._storage, self._kept_files, self._file_bytes = storage, kept_files, file_bytes
         storage.sync_directory("")  # a killed process may have renamed a file without this

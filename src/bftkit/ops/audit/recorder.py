@@ -67,7 +67,7 @@ _UNLIMITED: dict[str, tuple[str, Outcome]] = {
 Digests = dict[str, str]
 
 
-def _digests(home: "Home") -> Digests:
+def _digests(home: Home) -> Digests:
     """Return the SHA-256 digest of each file with settings or tokens."""
     digests = {}
     with suppress(OSError):
@@ -214,7 +214,7 @@ def user_actors() -> tuple[Actor, ...]:
     """Return the user of this process, if it has a name."""
     try:
         return (Actor("user", encodable(getpass.getuser())),)
-    except (KeyError, OSError):  # a container may run as a user without a name
+    except KeyError, OSError:  # a container may run as a user without a name
         return ()
 
 
@@ -226,7 +226,7 @@ def _file_changes(occasion: AuditEntry, before: Digests, after: Digests, when: s
 
 
 @asynccontextmanager
-async def audit_log(validator: Validator, home: "Home") -> AsyncIterator[None]:
+async def audit_log(validator: Validator, home: Home) -> AsyncIterator[None]:
     """Keep the audit log of a running validator while the context is open."""
     read_files = partial(
         anyio.to_thread.run_sync, _digests, home, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)

@@ -2,7 +2,6 @@
 
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 BURST = 32
 """Number of entries that one source can cause at once."""
@@ -10,24 +9,22 @@ BURST = 32
 INTERVAL_S = 3_600
 """Time after which it can cause one more."""
 
-_T = TypeVar("_T")
-
 
 @dataclass
-class _Source(Generic[_T]):
+class _Source[T]:
     rested_at: float
     """The time at which the source has its whole burst again."""
-    held: _T | None = None
+    held: T | None = None
     count: int = 0
 
 
-class Throttle(Generic[_T]):
+class Throttle[T]:
     """A token bucket for each source. It keeps the last item that it has held back, and the number of the others."""
 
     def __init__(self) -> None:
-        self._sources: dict[Hashable, _Source[_T]] = {}
+        self._sources: dict[Hashable, _Source[T]] = {}
 
-    def allows(self, source: Hashable, item: _T, now_s: float) -> bool:
+    def allows(self, source: Hashable, item: T, now_s: float) -> bool:
         """Return whether an item may be recorded now, or else hold it back."""
         state = self._sources.setdefault(source, _Source(now_s))
         if state.held is None and _take(state, now_s):
@@ -35,7 +32,7 @@ class Throttle(Generic[_T]):
         state.held, state.count = item, state.count + 1
         return False
 
-    def release(self, now_s: float, *, everything: bool = False) -> Iterator[tuple[_T, int]]:
+    def release(self, now_s: float, *, everything: bool = False) -> Iterator[tuple[T, int]]:
         """Yield each held item that may be recorded now, with the number of earlier ones that it stands for."""
         for source, state in list(self._sources.items()):
             if state.held is None:
@@ -46,7 +43,7 @@ class Throttle(Generic[_T]):
                 state.held, state.count = None, 0
 
 
-def _take(state: _Source[_T], now_s: float) -> bool:
+def _take[T](state: _Source[T], now_s: float) -> bool:
     if state.rested_at - now_s > (BURST - 1) * INTERVAL_S:
         return False
     state.rested_at = max(state.rested_at, now_s) + INTERVAL_S

@@ -45,7 +45,7 @@ def log_files(directory: Path) -> list[Path]:
     """Return the files of the audit log in a directory, oldest first, or raise ConfigurationError."""
     try:
         return sorted(file for file in directory.iterdir() if first_sequence(file.name) is not None)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         raise ConfigurationError(f"cannot read {directory}: {error.strerror}") from error

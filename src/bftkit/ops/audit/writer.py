@@ -28,7 +28,7 @@ class AuditWriter:
         opening: Returns the first entries of this run, given the log as the previous run has left it.
     """
 
-    def __init__(self, open_storage: Callable[[], "Storage"], opening: Callable[[AuditFile], list[AuditEntry]]) -> None:
+    def __init__(self, open_storage: Callable[[], Storage], opening: Callable[[AuditFile], list[AuditEntry]]) -> None:
         self._open_storage = open_storage
         self._opening: Callable[[AuditFile], list[AuditEntry]] | None = opening
         self._waiting = deque[AuditEntry]()

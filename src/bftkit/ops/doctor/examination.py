@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from functools import partial
-from typing import TypeVar, get_args
+from typing import get_args
 
 import msgspec
 
@@ -13,8 +13,6 @@ from bftkit.ops.doctor import files, machine, network, status
 from bftkit.ops.doctor.findings import CannotCheck, Finding, Severity
 from bftkit.ops.doctor.node import Check, ExaminedNode
 from bftkit.ops.home import Home
-
-_T = TypeVar("_T")
 
 CHECK_S = 60.0
 """Time after which a check is abandoned."""
@@ -113,8 +111,8 @@ def examine(
     return results
 
 
-def _run(
-    checks: Mapping[str, Callable[[_T], Iterable[Finding]]], subject: _T, node: str | None, results: list[CheckResult]
+def _run[T](
+    checks: Mapping[str, Callable[[T], Iterable[Finding]]], subject: T, node: str | None, results: list[CheckResult]
 ) -> bool:
     """Add the results of some checks. Return False if one hangs, because the others would hang on the same disk."""
     for name, check in checks.items():
@@ -128,9 +126,9 @@ def _run(
     return True
 
 
-def _in_thread(function: Callable[[], _T]) -> Future[_T]:
+def _in_thread[T](function: Callable[[], T]) -> Future[T]:
     """Call a function in a thread that does not keep the process from exiting."""
-    future = Future[_T]()
+    future = Future[T]()
 
     def call() -> None:
         try:

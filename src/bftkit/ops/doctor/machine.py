@@ -190,6 +190,6 @@ def exposure(node: ExaminedNode) -> Iterator[Finding]:
 def _is_private(host: str) -> bool:
     try:
         addresses = [ip_address(each[4][0]) for each in socket.getaddrinfo(host, None)]
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return True  # `ports` reports a name that does not resolve
     return not any(each.is_global or each.is_unspecified for each in addresses)

@@ -3,18 +3,17 @@
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from bftkit.errors import ConfigurationError
 from bftkit.ops.doctor.findings import CannotCheck, Finding
 from bftkit.ops.doctor.node import ExaminedNode, address_of
 
-_T = TypeVar("_T", bound=Hashable)
 
-
-def _by_value(nodes: Sequence[ExaminedNode], values_of: Callable[[ExaminedNode], Iterable[_T]]) -> dict[_T, list[str]]:
+def _by_value[T: Hashable](
+    nodes: Sequence[ExaminedNode], values_of: Callable[[ExaminedNode], Iterable[T]]
+) -> dict[T, list[str]]:
     """Return the directories of the nodes that have each value. Nodes whose values are unknown are left out."""
-    names, known = defaultdict[_T, list[str]](list), 0
+    names, known = defaultdict[T, list[str]](list), 0
     for node in nodes:
         with suppress(CannotCheck, ConfigurationError):
             for value in dict.fromkeys(values_of(node)):
@@ -25,7 +24,7 @@ def _by_value(nodes: Sequence[ExaminedNode], values_of: Callable[[ExaminedNode],
     return names
 
 
-def _listed(names: dict[_T, list[str]]) -> str:
+def _listed[T: Hashable](names: dict[T, list[str]]) -> str:
     return "; ".join(f"{value} at {', '.join(each)}" for value, each in names.items())
 
 

@@ -20,7 +20,7 @@ class DiskSpace(NamedTuple):
     free: int
 
     @classmethod
-    def of(cls, directory: Path) -> "DiskSpace":
+    def of(cls, directory: Path) -> DiskSpace:
         """Measure the file system of a directory, or raise OSError."""
         usage = shutil.disk_usage(directory)
         return cls(usage.total, usage.free)

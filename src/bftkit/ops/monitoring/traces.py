@@ -37,7 +37,7 @@ def _has_global_provider() -> bool:
     return trace is not None and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
-def _new_provider(validator: Validator, name: str) -> "TracerProvider":
+def _new_provider(validator: Validator, name: str) -> TracerProvider:
     try:
         from opentelemetry.sdk.resources import OTELResourceDetector, Resource
         from opentelemetry.sdk.trace import TracerProvider

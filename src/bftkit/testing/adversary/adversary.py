@@ -3,18 +3,17 @@
 from collections import Counter
 from collections.abc import Sequence
 from hashlib import sha256
-from typing import Generic
 
 from bftkit.core.ids import MemberIndex
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import Statement
 from bftkit.testing.adversary.moves import Move, Tactic
-from bftkit.testing.adversary.phases import Packet, Phase, T
+from bftkit.testing.adversary.phases import Packet, Phase, Target
 
 _ORDER = list(Tactic)
 
 
-class Adversary(Generic[T]):
+class Adversary[T: Target]:
     """Decides which messages reach which targets, for one engine's log. It has no clock, and draws nothing.
 
     Args:

@@ -8,7 +8,7 @@ correlated faults, so each move of the adversary affects all messages of a phase
 from collections.abc import Container
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self
 
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import MemberIndex, canonical
@@ -82,11 +82,8 @@ class Target(Protocol):
         """Whether the target follows the protocol and has no twin."""
 
 
-T = TypeVar("T", bound=Target)
-
-
 @dataclass(eq=False, slots=True)
-class Packet(Generic[T]):
+class Packet[T: Target]:
     """One distinct message of one sender, with all that the adversary can see in it."""
 
     sender: T

@@ -251,7 +251,7 @@ def _run_one(plan: Plan, seed: int) -> Figures:
             application=plan.application,
             genesis_arguments=plan.genesis_arguments,
         )
-    except (ConfigurationError, EngineError):
+    except ConfigurationError, EngineError:
         raise
     except Exception as error:
         # Any other exception is a defect that this seed reproduces, so report it like a violation.

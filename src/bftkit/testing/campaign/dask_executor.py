@@ -5,15 +5,12 @@ import platform
 from collections.abc import Callable, Iterator
 from concurrent.futures import BrokenExecutor, Executor, Future
 from contextlib import contextmanager
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from bftkit.errors import ConfigurationError
 from bftkit.extras import needs
 from bftkit.testing.campaign.tasks import CampaignError
 from bftkit.testing.campaign.version import installation
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 CONNECT_S = 10
 """Timeout for connecting to the Dask scheduler."""
@@ -35,7 +32,7 @@ class DaskExecutor(Executor):
         """Number of worker threads in the cluster at connection time."""
         self._client = client
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Submit a call to the Dask cluster.
 
         If workers cannot import the function, its code is sent with the call.
@@ -52,7 +49,7 @@ class DaskExecutor(Executor):
         task.add_done_callback(lambda done: _settle(result, done))
         return result
 
-    def ask_workers(self, function: Callable[[], T]) -> dict[str, T]:
+    def ask_workers[T](self, function: Callable[[], T]) -> dict[str, T]:
         """Call a function on all workers, even busy ones, and return the results by the worker's address."""
         answers: dict[str, T] = self._client.run(pickle.loads, pickle.dumps(_Call(function)))
         return answers
@@ -93,7 +90,7 @@ class _Call:
         return self._call
 
 
-def _run(expected: str, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
+def _run[T](expected: str, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
     """Run a call on a worker after checking that the worker has the expected code version.
 
     The check is repeated for each call because workers may join the cluster at any time.
@@ -133,7 +130,7 @@ def _difference(answer: object) -> str:
     return f"fails: {answer}" if isinstance(answer, Exception) else f"runs {answer}"
 
 
-def _settle(result: Future[T], task: Any) -> None:
+def _settle[T](result: Future[T], task: Any) -> None:
     """Copy the outcome of a Dask task to a future, unless the future was cancelled."""
     from distributed import KilledWorker
     from distributed.client import FutureCancelledError

@@ -12,12 +12,8 @@ from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
-from typing import ParamSpec, TypeVar
 
 from bftkit.platform import MAX_POOL_WORKERS, block_sigint
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 ALLOCATIONS = 50_000
 """Garbage collection threshold for worker processes.
@@ -54,7 +50,7 @@ def worker_pool(jobs: int, prepare: Callable[[], object] = tuple) -> Iterator[Pr
 class _Pool(ProcessPoolExecutor):
     """A process pool that starts workers with SIGINT blocked, so that Ctrl-C cannot interrupt their startup."""
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Submit a call with SIGINT blocked, so that any newly started worker inherits the signal mask."""
         before = block_sigint(True)
         try:

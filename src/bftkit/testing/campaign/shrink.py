@@ -78,7 +78,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
         Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(data)) + b"\n")
 
     @classmethod
-    def read(cls, path: str | Path, *, engine: EngineSpec | None = None) -> "RecordedCase":
+    def read(cls, path: str | Path, *, engine: EngineSpec | None = None) -> RecordedCase:
         """Read a recorded case from a file.
 
         Args:

@@ -99,7 +99,7 @@ class Figures(msgspec.Struct):
     findings: list[Finding] = []
     """The violations found, sorted by seed."""
 
-    def add(self, other: "Figures") -> None:
+    def add(self, other: Figures) -> None:
         """Merge the totals of `other` into this object."""
         for field, more in msgspec.structs.asdict(other).items():
             own = getattr(self, field)

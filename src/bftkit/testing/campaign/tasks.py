@@ -4,13 +4,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import BrokenExecutor, Executor, Future
 from itertools import islice
-from typing import TypeVar
 
 from bftkit.errors import BftkitError
-
-P = TypeVar("P")
-T = TypeVar("T")
-R = TypeVar("R")
 
 MAX_IN_FLIGHT = 32
 """Maximum number of tasks in flight."""
@@ -20,7 +15,9 @@ class CampaignError(BftkitError):
     """Raised when a worker dies during a campaign."""
 
 
-def map_ordered(work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executor: Executor | None) -> Iterator[R]:
+def map_ordered[P, T, R](
+    work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executor: Executor | None
+) -> Iterator[R]:
     """Yield the result of each task in order.
 
     If `executor` is None, the tasks run in this process.

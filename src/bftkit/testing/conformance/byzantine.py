@@ -1,7 +1,5 @@
 """Engine-independent Byzantine behaviours: members alter, drop or replay messages, with valid signatures."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

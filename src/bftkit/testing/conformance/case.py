@@ -1,7 +1,5 @@
 """The properties of the conformance kit, the cases that test them, and the shrinking of a failed scenario."""
 
-from __future__ import annotations
-
 import re
 import traceback
 from collections.abc import Callable, Iterator, Sequence

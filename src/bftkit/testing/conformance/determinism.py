@@ -1,7 +1,5 @@
 """Determinism properties: the same inputs produce the same outputs, at any time and in any process."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Byzantine fault tolerance properties: the tolerated faulty members cannot break safety or liveness."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import combinations

@@ -1,7 +1,5 @@
 """The host's inputs may come at any moment that the contract allows."""
 
-from __future__ import annotations
-
 from bftkit.core.inputs import (
     BlockOffered,
     BlockValidated,

@@ -1,7 +1,5 @@
 """Liveness properties: engines make progress despite loss and crashes, and report what blocks them."""
 
-from __future__ import annotations
-
 from bftkit.core.inputs import EngineInput
 from bftkit.core.outputs import EngineOutput
 from bftkit.testing.conformance.case import Trial, expect, promise

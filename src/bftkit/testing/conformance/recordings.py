@@ -4,8 +4,6 @@ The fresh engine sends messages only to itself. So a test may give it any input 
 members, and check its outputs.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple

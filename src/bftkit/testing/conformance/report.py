@@ -1,7 +1,5 @@
 """Generate and run the conformance test cases for an engine, and report the results."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterable, Sequence
 

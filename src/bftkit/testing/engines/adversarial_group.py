@@ -5,8 +5,6 @@ other to one member after the other. Before a phase begins, it makes its moves. 
 to deliver. Without moves, the group therefore behaves as on a perfect network, and each move is one deviation.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any

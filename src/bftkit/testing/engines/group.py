@@ -12,8 +12,6 @@ An *instance* is one running engine. Its *identity* is the member whose key it u
 instance; two instances with one identity are twins, and that member counts as Byzantine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from typing import Any

@@ -29,8 +29,6 @@ leader according to the first live member. A member that crashed permanently is 
 raise `Violation` if not everything is decided in time.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from itertools import product

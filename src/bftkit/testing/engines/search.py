@@ -5,8 +5,6 @@ therefore stores the shortest known way to each abstract state. Later attacks re
 so each event has to be found only once (Ecoffet et al., "First return, then explore", Nature 2021).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field

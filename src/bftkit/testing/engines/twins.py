@@ -81,7 +81,7 @@ class TwinsPlan(msgspec.Struct, frozen=True):
             return str(error)
         return None
 
-    def failure(self, violation: "TwinsViolation", again: Sequence[str] = ()) -> Failure:
+    def failure(self, violation: TwinsViolation, again: Sequence[str] = ()) -> Failure:
         """Remove the moves that a violation does not need, and report it with its trace.
 
         Args:
@@ -131,9 +131,9 @@ class TwinsResult(msgspec.Struct, frozen=True):
     views: int = 0
     """Total number of scenario views that were reached."""
 
-    def __add__(self, other: "TwinsResult") -> "TwinsResult":
+    def __add__(self, other: TwinsResult) -> TwinsResult:
         """Return the combined totals of two results."""
-        return TwinsResult(*map(add, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
+        return TwinsResult(*map(add, msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True))
 
 
 Progress = Callable[[TwinsResult, int], None]

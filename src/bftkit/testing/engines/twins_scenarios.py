@@ -128,7 +128,7 @@ class _View(NamedTuple):
         if self.restart is not None:
             yield Move(Phase(END, view), Tactic.RESTART, (self.restart,))
 
-    def renamed(self, to: tuple[int, ...]) -> "_View":
+    def renamed(self, to: tuple[int, ...]) -> _View:
         """Return a copy in which instance `i` is renumbered to `to[i]`."""
         sides = [side for _, side in sorted(zip(to, self.sides, strict=True))]
         at, restart = (None if one is None else to[one] for one in (self.at, self.restart))

@@ -69,7 +69,7 @@ class SimulatedDisk:
 
     # The Storage protocol.
 
-    def open_append(self, path: str) -> "SimulatedFile":
+    def open_append(self, path: str) -> SimulatedFile:
         """Open a file for appending, creating it if necessary."""
         self.enter("open_append", path)
         file = self._tree.files.get(path)
@@ -153,7 +153,7 @@ class SimulatedDisk:
         """Return bytes from the disk's random generator."""
         return self._random.randbytes(count)
 
-    def copy(self, stream: Random) -> "SimulatedDisk":
+    def copy(self, stream: Random) -> SimulatedDisk:
         """Return a copy of this disk that includes unsynced writes but no pending faults."""
         other = SimulatedDisk(stream)
         other._tree, other.databases = deepcopy((self._tree, self.databases))

@@ -4,13 +4,10 @@ import builtins
 from collections.abc import Callable, Sequence
 from enum import Enum
 from random import Random
-from typing import TypeVar
 
 from bftkit.chain.storage.atomic_write import parent
 from bftkit.chain.storage.interface import Buffer
 from bftkit.errors import StorageError
-
-T = TypeVar("T")
 
 SECTOR_BYTES = 512
 """Size of a disk sector, which is the unit in which writes are reordered and lost."""
@@ -321,7 +318,7 @@ class DirectoryTree:
         self._new_directories.clear()
 
 
-def _survivors(changes: Sequence[T], mode: CrashMode, random: Random) -> Sequence[T]:
+def _survivors[T](changes: Sequence[T], mode: CrashMode, random: Random) -> Sequence[T]:
     if mode is CrashMode.NOTHING:
         return ()
     if mode is CrashMode.REORDERED:

@@ -10,15 +10,12 @@ therefore does not renumber the decisions about other subjects.
 
 from collections.abc import Mapping, Sequence
 from random import Random
-from typing import TypeVar
 
 Name = tuple[str, str, int, int]
 """Identifier of a decision: stream, subject, location (a link or an instance), and sequence number."""
 
 Decisions = dict[Name, int]
 """The nonzero decisions of a run, in order."""
-
-T = TypeVar("T")
 
 
 class Stream:
@@ -42,7 +39,7 @@ class Stream:
         """Return a random integer in `range(bound)`."""
         return int(self.random.random() * bound)
 
-    def among(self, what: str, where: int, options: Sequence[T]) -> T:
+    def among[T](self, what: str, where: int, options: Sequence[T]) -> T:
         """Return a random element of `options`.
 
         If shrinking removes this decision, a replay returns the first element.

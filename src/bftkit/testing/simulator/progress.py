@@ -38,7 +38,7 @@ class _Bounds:
     faulty_turn: float
 
     @classmethod
-    def of(cls, world: ChainWorld, faulty: int, timeout_ms: int) -> "_Bounds":
+    def of(cls, world: ChainWorld, faulty: int, timeout_ms: int) -> _Bounds:
         term_ms = world.genesis.term_ms
         block = CLOCK_ERROR * world.checks.state.parameters.block_interval_ms + _consensus_ms(world)
         repair = REPAIR_TIMEOUTS * timeout_ms

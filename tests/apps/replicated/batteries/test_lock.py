@@ -60,7 +60,7 @@ class Machine(TypedCalls):
         self.locks.idle_until(anyio.current_time() - self.time_age)
         return self.locks.read(request)
 
-    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
+    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes]:
         while True:
             yield await self.query(request)
             await anyio.sleep(0.25)

@@ -1,7 +1,5 @@
 """What a state machine raises becomes a result, equal on every replica, or stops its node."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 import sys

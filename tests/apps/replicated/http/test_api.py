@@ -110,8 +110,8 @@ async def test_malformed_requests_are_refused_and_change_nothing():
             assert code_of(await site.request("POST", "/calls/deposit", content=body)) == (400, "malformed")
         for body in [b"", b"\x90", b"\x91\x01", b"\x91\xa1\xff", b"\x92\xa7deposit" + b"\x91" * 50_000]:
             assert code_of(await site.post("/calls/deposit", body)) == (400, "malformed")
-        for query in ["", "name=a&name=b", "name=a&other=1", "name=%ff", "name=a&stale=1"]:
-            assert code_of(await site.get(f"/calls/balance?{query}")) == (400, "malformed")
+        for arguments in ["", "name=a&name=b", "name=a&other=1", "name=%ff", "name=a&stale=1"]:
+            assert code_of(await site.get(f"/calls/balance?{arguments}")) == (400, "malformed")
         assert code_of(await site.call("deposit?amount=2", name="al", amount=1)) == (400, "malformed")
         for path in ["/", "/calls", "/calls/", "/calls/close", "/status/x", "/blocks/0", "/blocks/99", "/%ff%00"]:
             assert code_of(await site.get(path)) == (404, "not_found")

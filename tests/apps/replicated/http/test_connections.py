@@ -19,8 +19,8 @@ from tests.apps.replicated.http.parts import code_of, message_of, rest_of, resul
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
-CHUNKED = b"POST /livez HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"
-UPGRADE = b"GET /events HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
+CHUNKED = b"POST /livez HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+UPGRADE = b"GET /events HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
 
 
 async def test_a_body_is_bounded_whether_or_not_it_declares_its_size():
@@ -40,13 +40,13 @@ async def test_a_body_is_bounded_whether_or_not_it_declares_its_size():
     ("data", "offence"),
     [
         (b"GET /" + b"a" * 20_000, "too long"),
-        (b"GET /livez HTTP/1.1\r\nA: " + b"a" * 20_000 + b"\r\n\r\n", "too long"),
+        (b"GET /livez HTTP/1.1\r\nHost: a\r\nA: " + b"a" * 20_000 + b"\r\n\r\n", "too long"),
         (CHUNKED + b"0\r\nA: " + b"a" * 20_000, "too long"),
         (CHUNKED + b"1\r\na\r\n" * 10_000, "too long"),
-        (b"GET /livez HTTP/1.1\r\n" + b"A: a\r\n" * 200, "too many headers"),
-        (b"GET /livez HTTP/1.1\r\n\r\n" * 200, "pipelined"),
-        (b"GET /livez HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n" * 200, "pipelined"),
-        (b"GET /livez HTTP/1.1\r\n\r\n" + UPGRADE + b"\r\n", "pipelined a WebSocket"),
+        (b"GET /livez HTTP/1.1\r\nHost: a\r\n" + b"A: a\r\n" * 200, "too many headers"),
+        (b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n" * 200, "pipelined"),
+        (b"GET /livez HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n" * 200, "pipelined"),
+        (b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n" + UPGRADE + b"\r\n", "pipelined a WebSocket"),
         (UPGRADE + b"A: " + b"a" * 20_000 + b"\r\n\r\n", "too long"),
     ],
     ids=["url", "header", "trailer", "chunks", "headers", "pipeline", "h2c", "pipelined websocket", "websocket"],
@@ -62,9 +62,9 @@ async def test_garbage_reaches_no_log_of_uvicorn(caplog):
     async with running() as site:
         for data in (
             b"\x16\x03\x01",
-            b"CONNECT a:1 HTTP/1.1\r\n\r\n",
-            b"GET /\xff HTTP/1.1\r\n\r\n",
-            b"GET / HTTP/1.1\r\nContent-Length: x\r\n\r\n",
+            b"CONNECT a:1 HTTP/1.1\r\nHost: a\r\n\r\n",
+            b"GET /\xff HTTP/1.1\r\nHost: a\r\n\r\n",
+            b"GET / HTTP/1.1\r\nHost: a\r\nContent-Length: x\r\n\r\n",
         ):
             async with site.raw(data) as (reader, _):
                 assert (await rest_of(reader)).startswith(b"HTTP/1.1 400")
@@ -74,7 +74,7 @@ async def test_garbage_reaches_no_log_of_uvicorn(caplog):
 async def test_silent_and_slow_peers_are_disconnected(monkeypatch):
     monkeypatch.setattr(connections, "PEER_TIMEOUT_S", 0.2)
     async with running() as site:
-        for data in (b"", b"GET /livez HTTP/1.1\r\n", site.head("GET /status")):
+        for data in (b"", b"GET /livez HTTP/1.1\r\nHost: a\r\n", site.head("GET /status")):
             async with site.raw(data) as (reader, _):
                 await rest_of(reader)
         while not site.log:  # on a slow machine, the deadline for the head may pass first
@@ -96,7 +96,7 @@ async def test_silent_connections_displace_neither_a_websocket_nor_a_new_caller(
 
 
 async def test_connections_take_at_most_a_third_of_the_file_descriptors(monkeypatch, caplog):
-    monkeypatch.setattr(http_server, "open_file_limits", lambda: (12, 12))
+    monkeypatch.setattr("bftkit.apps.descriptors.os", SimpleNamespace(sysconf=lambda name: 12))
     async with running() as site, AsyncExitStack() as stack:
         silent = [(await stack.enter_async_context(site.raw()))[0] for _ in range(10)]
         line = f'bftkit_http_connections{{chain_id="{site.cluster.genesis.chain_id}"}} 4.0'

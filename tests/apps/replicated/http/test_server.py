@@ -46,7 +46,7 @@ async def status_with(site, context):
     async with httpx.AsyncClient(verify=context, timeout=60) as http:
         try:
             return (await http.get(f"{site.url}/status")).status_code
-        except (httpx.TransportError, ssl.SSLError):
+        except httpx.TransportError, ssl.SSLError:
             return None
 
 

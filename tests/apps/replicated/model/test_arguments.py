@@ -378,7 +378,6 @@ def test_a_word_can_express_none(kind, text, value):
     [
         IntFlag("Open", ["READ"]),
         Flag("Wide", [f"BIT{bit}" for bit in range(17)]),
-        Flag("Endless", {"READ": 1, "ALL": -1}),
     ],
 )
 def test_a_flag_whose_cached_values_could_fill_the_memory_is_refused(kind):

@@ -75,7 +75,7 @@ EXTREMES: dict[Any, list[Any]] = {
 KEYS = int, Decimal, str, bytes, datetime, date, UUID, Color
 
 CONVERSIONS = str, repr, int, float, bool, abs, hash, round, math.floor, math.sqrt, Fraction, sorted, json.dumps
-USES = [
+USES: list[Any] = [
     *(lambda self, x, convert=convert: convert(x) for convert in (*CONVERSIONS, ZoneInfo, bftkit.unschedule)),
     *(lambda self, x, spec=spec: format(x, spec) for spec in (".2f", ",f", "%", "x", "%Y-%m-%d %Z")),
     lambda self, x: (x == 1, 0 < x <= 1.5, x < Fraction(1, 3)),

@@ -1,7 +1,5 @@
 """The rule for all fields: no object survives its command, and a command that raises has changed nothing."""
 
-from __future__ import annotations
-
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -424,7 +422,7 @@ def test_any_name_can_be_a_command_or_a_field(name):
     {1}: list[int] = []
     {2}: Table[str, dict[str, int]]
     @as_command
-    def {0}(self) -> int:
+    def {0}(self, unused: list[dict[str, int]] | None = None) -> int:
         self.{1}.append(1)
         self.{2}[str(len(self.{1}))] = {{}}
         return len(self.{2})

@@ -136,7 +136,7 @@ def built(leaf: Any, values: list[Any], forms: Sequence[str]) -> tuple[ValueCode
         for name in forms:
             leaf, values = FORMS[name](leaf, values)
         return ValueCodec(leaf, "value"), values
-    except (ConfigurationError, TypeError):  # msgspec refuses some defaults
+    except ConfigurationError, TypeError:  # msgspec refuses some defaults
         return None
 
 

@@ -1,10 +1,9 @@
 """A union is either refused when its class is defined, or decodes correctly."""
 
-import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Annotated, Any, Generic, NamedTuple, NewType, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Any, NamedTuple, NewType, NotRequired, TypedDict
 
 import pytest
 from msgspec import Meta, Struct
@@ -13,7 +12,6 @@ from bftkit import ConfigurationError, Replicated, Table, command
 from bftkit.apps.replicated.model.values import ValueCodec
 from bftkit.testing import Sandbox
 
-T = TypeVar("T")
 Pair = tuple[int, int]
 Digit = Annotated[int, Meta(ge=0, le=9)]
 NewDigit = NewType("NewDigit", Digit)
@@ -49,7 +47,7 @@ class Entry(TypedDict):
     at: NotRequired[Pair | Digit]
 
 
-class Box(Struct, Generic[T]):
+class Box[T](Struct):
     content: T | Pair
 
 
@@ -91,12 +89,10 @@ def test_a_generic_class_is_judged_with_its_arguments():
     assert ValueCodec(Box[int], "value").decode(b"\x81\xa7content\x92\x01\x02") == Box((1, 2))
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="the `type` statement needs Python 3.12")
 def test_the_union_is_refused_behind_an_alias():
-    names: dict[str, Any] = {"Pair": Pair}
-    exec("type Either[T] = T | Pair", names)
+    type Either[T] = T | Pair
     with pytest.raises(ConfigurationError, match=REFUSAL):
-        ValueCodec(names["Either"][Digit], "value")
+        ValueCodec(Either[Digit], "value")
 
 
 def test_the_limit_on_the_keys_of_an_argument_counts_as_a_bound():

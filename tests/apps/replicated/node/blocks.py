@@ -49,7 +49,7 @@ class Blocks:
         if is_open and self.application.tip() < self.genesis.initial_height:
             self.apply(self.block(payload=self.application.propose(self.context())))
 
-    def restarted(self, factory=Diary, genesis=None, **options) -> "Blocks":
+    def restarted(self, factory=Diary, genesis=None, **options) -> Blocks:
         self.state.close()
         other = Blocks(factory, genesis or self.genesis, disk=self.disk, **options)
         other.now_ms, other.lanes = self.now_ms, self.lanes

@@ -125,7 +125,7 @@ async def test_an_executed_block_is_invisible_until_its_commit_and_a_stop_forget
         await is_executed.wait()
         assert node._state.executed.header.height == 2
         answers = [await node._read(encode_call(method)) for method in (Diary.read, Diary.seen)]
-        assert list(map(value_in, map(procedure_of, (Diary.read, Diary.seen)), answers)) == [["a"], seen]
+        assert list(map(value_in, map(procedure_of, (Diary.read, Diary.seen)), answers, strict=True)) == [["a"], seen]
         assert (list(diary.entries.values()), results) == (["a"], [])
         with TemporaryDirectory() as directory:
             await node.export(file := anyio.Path(directory, "file"), stale_ok=True)

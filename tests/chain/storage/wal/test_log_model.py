@@ -47,7 +47,7 @@ class LogMachine(RuleBasedStateMachine):
             action()
         except StorageFull:
             return False
-        except (StorageError, SimulatedCrash):
+        except StorageError, SimulatedCrash:
             self.dead = True
             return False
         return True

@@ -1,7 +1,5 @@
 """Trim the log on a disk that is too full to remove files."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

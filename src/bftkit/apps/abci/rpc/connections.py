@@ -19,6 +19,7 @@ from starlette.types import Scope
 from bftkit import ConfigurationError
 from bftkit.apps.abci.rpc.arguments import RpcError
 from bftkit.apps.abci.rpc.time_slices import TimeSlices
+from bftkit.apps.descriptors import connection_limit
 from bftkit.apps.garbage import Garbage
 
 MAX_CONNECTIONS = 500
@@ -111,12 +112,13 @@ class Clients:
         self._clients: dict[object, _Client] = {}
         """By transport. A client that resets a connection can use its address again while that socket is still open."""
         self._waiting = self._buffered = self._held = self._frames = 0
-        self._garbage = Garbage()
+        self._limit, self._garbage = connection_limit(MAX_CONNECTIONS), Garbage()
         self.slices: TimeSlices = TimeSlices()
 
     def bounded(self, protocol: Any, *, is_http: bool = False) -> Any:
         """Return a subclass of an asyncio protocol, whose connections count towards the bounds."""
         clients, trim, slices, garbage = self._clients, self._trim, self.slices, self._garbage
+        limit = self._limit
 
         class Bounded(protocol):  # type: ignore[misc]
             def connection_made(self, transport: Any) -> None:
@@ -124,7 +126,7 @@ class Clients:
                 self.__client = _Client(transport, time.monotonic() + WRITE_TIMEOUT_S)
                 self.app_state = {"client": self.__client}  # uvicorn copies this to the "state" of each request
                 clients.pop(transport, None)  # a WebSocket continues an HTTP connection
-                if len(clients) < MAX_CONNECTIONS:
+                if len(clients) < limit:
                     clients[transport] = self.__client
                 else:
                     transport.abort()

@@ -40,10 +40,6 @@ def adapted(protocol: Any) -> Any:
             resume = self.flow.resume_reading  # uvicorn would read on while requests are waiting
             self.flow.resume_reading = lambda: None if self.pipeline else resume()
 
-        def connection_lost(self, error: Exception | None) -> None:
-            self._unset_keepalive_if_required()  # after a reset, uvicorn's timer would keep the last request
-            super().connection_lost(error)
-
         def data_received(self, data: bytes) -> None:
             self._head_bytes += len(data)
             self._unset_keepalive_if_required()

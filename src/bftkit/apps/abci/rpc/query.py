@@ -96,7 +96,7 @@ class Query:
     conditions: tuple[Condition, ...]
 
     @classmethod
-    def parse(cls, written: str) -> "Query":
+    def parse(cls, written: str) -> Query:
         """Parse a query, or raise RpcError."""
         if len(written) > MAX_LENGTH:
             raise RpcError("maximum query length exceeded")

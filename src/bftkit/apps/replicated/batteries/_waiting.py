@@ -3,14 +3,12 @@
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 
 from bftkit.apps.replicated.model.calls import TypedCalls
 from bftkit.errors import ClientError, NotReady, OutcomeUnknown
-
-T = TypeVar("T")
 
 CLAIM_S = 5.0
 """A waiter's initial claim time, in seconds, unless its lease is shorter."""
@@ -41,7 +39,7 @@ class RepeatedCalls:
     def __init__(self, node: TypedCalls) -> None:
         self._node = self._view = node
 
-    async def call(self, method: Callable[..., T], *arguments: object) -> T:
+    async def call[T](self, method: Callable[..., T], *arguments: object) -> T:
         """Make one attempt, with the result and errors of `TypedCalls.call`."""
         sent = anyio.current_time()
         try:
@@ -52,7 +50,7 @@ class RepeatedCalls:
             raise
 
 
-async def wait_for_turn(
+async def wait_for_turn[T](
     node: TypedCalls,
     attempt: Callable[[float], Awaitable[T | None]],
     is_waiting: Callable[[Any, str, str], bool],
@@ -93,7 +91,7 @@ async def wait_for_turn(
         pause = min(2 * pause, LONGEST_PAUSE_S)
 
 
-async def give_up(node: TypedCalls, method: Callable[[Any, str, T], object], name: str, owner: T) -> None:
+async def give_up[T](node: TypedCalls, method: Callable[[Any, str, T], object], name: str, owner: T) -> None:
     """Submit a command that frees a lease or a place, even if the task is cancelled.
 
     A failure is only logged, because leases and places also expire.

@@ -175,7 +175,7 @@ class Lock:
                     return lease, deadline
                 _log.warning("the lease of %r ends too soon, at %s: compare the clocks", name, lease.until)
                 await self._give_back(lease, timeout)
-            except (Exception, anyio.get_cancelled_exc_class()):
+            except Exception, anyio.get_cancelled_exc_class():
                 await give_up(node, Locks.abandon_lock, name, holder)
                 raise
             timeout = min(2 * timeout, MAX_EXPIRY_WAIT_S)

@@ -296,7 +296,7 @@ async def pop(node: TypedCalls, queue: str, *, ttl: float, grace: float = 0.0) -
     attempt = partial(RepeatedCalls(node).call, Queue.take, queue, ttl, grace, worker)
     try:
         job, _ = await wait_for_turn(node, attempt, Queue.awaits_job, queue, worker, ttl)
-    except (Exception, anyio.get_cancelled_exc_class()):
+    except Exception, anyio.get_cancelled_exc_class():
         await give_up(node, Queue.abandon_job, queue, worker)
         raise
     return job

@@ -55,7 +55,7 @@ class AsyncConnections:
             return _failure(error)
         return bytes(body) if response.status == 200 else failure_of(response.status, bytes(body))
 
-    async def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure, None]:
+    async def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure]:
         """Open a WebSocket, and yield its messages. Pings detect a node that hangs."""
         socket, failure = None, CLOSED
         try:

@@ -4,15 +4,12 @@ import os
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future
-from typing import TypeVar
 
 import anyio
 from anyio.from_thread import BlockingPortal
 
 from bftkit.apps.replicated.client.client import Client
 from bftkit.errors import NotReady
-
-T = TypeVar("T")
 
 
 def closed() -> NotReady:
@@ -49,14 +46,14 @@ class Background:
                 raise
             started.set_exception(error)
 
-    def start(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
+    def start[T](self, function: Callable[[], Awaitable[T]]) -> Future[T]:
         """Start a task, or raise NotReady."""
         with self._lock:
             if self.is_closed:
                 raise closed()
             return self._portal.start_task_soon(function)
 
-    def result(self, task: Future[T]) -> T:
+    def result[T](self, task: Future[T]) -> T:
         """Wait for a task. Ctrl-C cancels it."""
         try:
             return task.result()

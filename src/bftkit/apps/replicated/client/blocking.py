@@ -5,7 +5,7 @@ import ssl
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from functools import wraps
-from typing import Any, ClassVar, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import Any, ClassVar, Concatenate, Self, cast
 
 from bftkit.apps.replicated.client.background import Background, closed
 from bftkit.apps.replicated.client.client import Client
@@ -15,9 +15,6 @@ from bftkit.apps.replicated.model.calls import TypedCalls
 from bftkit.apps.replicated.node.transaction import LanePool
 from bftkit.apps.replicated.proofs.proof import Proof
 from bftkit.core.statement import PrivateKey
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class _Unsuspended(Client):
@@ -57,7 +54,7 @@ class _Unsuspended(Client):
             background.close()
 
 
-def _finish(operation: Awaitable[R]) -> R:
+def _finish[R](operation: Awaitable[R]) -> R:
     try:
         operation.__await__().send(None)
     except StopIteration as stop:
@@ -65,7 +62,7 @@ def _finish(operation: Awaitable[R]) -> R:
     raise RuntimeError("a blocking operation has been suspended")
 
 
-def _iterate(items: AsyncGenerator[R, None]) -> Generator[R, None, None]:
+def _iterate[R](items: AsyncGenerator[R]) -> Generator[R]:
     try:
         while True:  # a client's streams end only with an error
             yield _finish(items.__anext__())
@@ -73,9 +70,11 @@ def _iterate(items: AsyncGenerator[R, None]) -> Generator[R, None, None]:
         _finish(items.aclose())
 
 
-def _blocking(method: Callable[Concatenate[Client, P], Awaitable[R]]) -> Callable[Concatenate["BlockingClient", P], R]:
+def _blocking[**P, R](
+    method: Callable[Concatenate[Client, P], Awaitable[R]],
+) -> Callable[Concatenate[BlockingClient, P], R]:
     @wraps(method)
-    def run(self: "BlockingClient", /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def run(self: BlockingClient, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return _finish(method(self._client, *args, **kwargs))
 
     return run
@@ -145,7 +144,7 @@ class BlockingClient:
         """
         return self._with(self._view.within(seconds))
 
-    def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def call[**P, R](self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a command or query, with the errors of `Client.call`.
 
         Args:
@@ -158,7 +157,7 @@ class BlockingClient:
         """
         return _finish(self._view.call(method, *args, **kwargs))
 
-    def resubmit(self, method: Callable[..., R], call: Call, /) -> R:
+    def resubmit[R](self, method: Callable[..., R], call: Call, /) -> R:
         """Send a call again after `OutcomeUnknown`, with the errors of `Client.resubmit`. It runs at most once.
 
         Args:
@@ -170,9 +169,9 @@ class BlockingClient:
         """
         return _finish(self._view.resubmit(method, call))
 
-    def watch(
+    def watch[**P, R](
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Generator[R, None, None]:
+    ) -> Generator[R]:
         """Follow the result of a query, with the errors of `Client.watch`.
 
         Args:
@@ -185,7 +184,7 @@ class BlockingClient:
         """
         return _iterate(self._view.watch(method, *args, **kwargs))
 
-    def events(self, kind: type[R], *, after: int | None = None) -> Generator[tuple[int, list[R]], None, None]:
+    def events[R](self, kind: type[R], *, after: int | None = None) -> Generator[tuple[int, list[R]]]:
         """Follow the events of one class, with the errors of `Client.events`.
 
         Args:

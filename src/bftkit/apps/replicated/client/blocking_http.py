@@ -84,7 +84,7 @@ class BlockingConnections:
             return Failure("unreached" if isinstance(error, ConnectTimeoutError) else "lost", str(error))
         return bytes(body) if response.status == 200 else failure_of(response.status, bytes(body))
 
-    async def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure, None]:
+    async def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure]:
         """Open a WebSocket, and yield its messages. Pings detect a node that hangs."""
         parts = urlsplit(attempt.url)
         address = parts.hostname, parts.port or (443 if parts.scheme == "https" else 80)

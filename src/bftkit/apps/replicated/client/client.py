@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import cache, partial
-from typing import Annotated, Any, Final, Self, TypeVar
+from typing import Annotated, Any, Final, Self
 from urllib.parse import quote
 
 import msgspec
@@ -33,8 +33,6 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, NotReady, OutcomeUnknown, Rejected
 from bftkit.extras import missing_extra
-
-T = TypeVar("T")
 
 SCHEMA_AGE_S: Final = 60.0
 """How long a comparison of a method with the chain's schema stays valid, in seconds."""
@@ -256,9 +254,10 @@ class Client(TypedProofs, TypedEvents):
         Returns:
             The JSON document, with `chain_id`, `genesis_hash`, `height`, `account`, `version` and more.
         """
-        return await self._read(Request("/status"), partial(msgspec.json.decode, type=dict[str, Any]), timeout)
+        decode: Callable[[bytes], dict[str, Any]] = partial(msgspec.json.decode, type=dict[str, Any])
+        return await self._read(Request("/status"), decode, timeout)
 
-    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
+    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes]:
         """Follow an encoded query, at the next node if one fails. The errors are those of `query`, without a timeout.
 
         Args:
@@ -276,7 +275,7 @@ class Client(TypedProofs, TypedEvents):
                 stale = False
                 yield value_of(result)
 
-    async def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock, None]:
+    async def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock]:
         """Follow the committed blocks that have events, at the next node if one fails. None is lost or repeated.
 
         Args:
@@ -309,17 +308,17 @@ class Client(TypedProofs, TypedEvents):
 
     # --- Attempts ----------------------------------------------------------------------------------------------------
 
-    async def _read(self, request: Request, decode: Callable[[bytes], T], timeout: float) -> T:
+    async def _read[T](self, request: Request, decode: Callable[[bytes], T], timeout: float) -> T:
         return await self._exchange(Retry(self._route, time.monotonic(), timeout), lambda: request, decode)
 
-    async def _exchange(self, retry: Retry, request: Callable[[], Request], decode: Callable[[bytes], T]) -> T:
+    async def _exchange[T](self, retry: Retry, request: Callable[[], Request], decode: Callable[[bytes], T]) -> T:
         while True:
             connections, attempt = await self._next_attempt(retry)
             if not isinstance(reply := self._decoded(await connections.send(attempt, request()), decode), Failure):
                 return reply
             retry.failed(reply)
 
-    async def _follow(self, request: Callable[[], Request], decode: Callable[[bytes], T]) -> AsyncGenerator[T, None]:
+    async def _follow[T](self, request: Callable[[], Request], decode: Callable[[bytes], T]) -> AsyncGenerator[T]:
         retry = Retry(self._route, time.monotonic(), math.inf)
         while True:
             (connections, attempt), is_first = await self._next_attempt(retry), True
@@ -351,7 +350,7 @@ class Client(TypedProofs, TypedEvents):
                 chain = Failure("wrong_chain", f"its genesis is {chain.genesis_hash}, not {self._genesis_hash.hex()}")
             retry.failed(chain, has_call=False)
 
-    def _decoded(self, reply: bytes | Failure, decode: Callable[[bytes], T]) -> T | Failure:
+    def _decoded[T](self, reply: bytes | Failure, decode: Callable[[bytes], T]) -> T | Failure:
         if isinstance(reply, Failure):  # its text may quote the request
             return Failure(reply.code, reply.detail.replace(self._token, "TOKEN")) if self._token else reply
         try:

@@ -40,7 +40,7 @@ class Connections(Protocol):
     async def send(self, attempt: Attempt, request: Request) -> bytes | Failure:
         """Make one HTTP request, and return the body of a response with the status 200."""
 
-    def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure, None]:
+    def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure]:
         """Open a WebSocket, and yield its binary messages and then why it has ended."""
 
     async def close(self) -> None:

@@ -123,10 +123,10 @@ class DescribedClient(BlockingClient):
         call = Call("", key, 1, expiry_of(key, self._client.now_ms(), timeout), command)
         return value_of(_finish(self._client._order(call, timeout, is_repeat=is_repeat)))
 
-    def answers(self, request: bytes, *, stale: bool) -> Generator[bytes, None, None]:
+    def answers(self, request: bytes, *, stale: bool) -> Generator[bytes]:
         """Follow an encoded query, as `Client.answers` does."""
         return _iterate(self._client.answers(request, stale=stale))
 
-    def event_blocks(self, after: int | None) -> Generator[EventBlock, None, None]:
+    def event_blocks(self, after: int | None) -> Generator[EventBlock]:
         """Follow the blocks that have events, as `Client.event_blocks` does."""
         return _iterate(self._client.event_blocks(after))

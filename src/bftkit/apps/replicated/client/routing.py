@@ -1,18 +1,14 @@
 """A client for several independent chains, which routes each key to one of them."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from bftkit.apps.replicated.model.calls import TypedCalls
 from bftkit.core.routing.shard_router import ShardRouter
 from bftkit.errors import BftkitError, ConfigurationError
 
-C = TypeVar("C", bound=TypedCalls)
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-class RoutingClient(Generic[C]):
+class RoutingClient[C: TypedCalls]:
     """Maps each key to one of several clusters with `ShardRouter`. It neither opens nor closes them.
 
     The position of a cluster in the list determines its keys. Every program must therefore use the same order, and
@@ -53,7 +49,7 @@ class RoutingClient(Generic[C]):
             raise TypeError(f"a key must be a string or bytes, not a {type(key).__name__}")
         return self._router.shard_of(key.encode() if isinstance(key, str) else key)
 
-    async def call(
+    async def call[**P, R](
         self, key: str | bytes, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Call a command or query in the cluster of a key: ``await banks.call("eve", Bank.deposit, "eve", 5)``.

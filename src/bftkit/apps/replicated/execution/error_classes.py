@@ -1,6 +1,5 @@
 """Convert between the classes of exceptions and the names that results contain (decision 0140)."""
 
-import re
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from types import FunctionType
@@ -25,8 +24,6 @@ def exception_name(error: BaseException) -> str:
     """Return a name for an exception's class that is the same in all releases of bftkit, msgspec and Python."""
     if isinstance(error, msgspec.MsgspecError):
         return "ValueError"
-    if isinstance(error, re.error):  # renamed in Python 3.13
-        return "PatternError"
     return next(kind.__name__ for kind in type(error).__mro__ if not _is_private(kind))
 
 
@@ -54,7 +51,7 @@ def rebuild_rejection(codes: Sequence[str], reason: str) -> Rejected:
         if named := [each for each in known if each.code == code]:
             with_same_bases = [each for each in named if _class_codes(each) == list(codes[index:])]
             try:
-                kind = _received_class(tuple(with_same_bases or named))
+                kind = _received_class(tuple(with_same_bases or named))  # type: ignore[arg-type]  # hashable
                 error = kind.__new__(kind)
             except TypeError:  # the classes cannot be combined or instantiated, so try a base class
                 continue

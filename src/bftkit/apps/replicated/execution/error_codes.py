@@ -154,7 +154,7 @@ def message_of(code: str, parameters: Sequence[str]) -> str:
     plain = f"{code}({', '.join(parameters)})"
     try:
         return plain if is_replicated.get() else ErrorCode(code).template.format(*map(_Parameter, parameters))
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return plain
 
 

@@ -19,7 +19,7 @@ deleted. The row `forgotten` therefore keeps the expiries of the last deleted pe
 from collections.abc import Callable
 from enum import Enum, auto
 from hashlib import sha256
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -30,9 +30,6 @@ from bftkit.apps.replicated.execution.results import Result
 from bftkit.apps.replicated.state.rows import Rows
 from bftkit.core.bounds import Digest, Number, Payload, Positive, WireStruct
 from bftkit.core.ids import canonical
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 PERIOD_MS: Final = 3_600_000
 """How far ahead of a block's time a call may expire, in milliseconds."""
@@ -125,7 +122,7 @@ def row_key(period: int, lane: bytes) -> bytes:
     return b"period %d/l%b" % (period, lane)
 
 
-class _Memo(dict[K, V]):
+class _Memo[K, V](dict[K, V]):
     """Computes a missing value from its key."""
 
     def __init__(self, compute: Callable[[K], V]) -> None:

@@ -13,7 +13,7 @@ from contextvars import copy_context
 from decimal import Context, setcontext
 from functools import partial
 from traceback import walk_stack, walk_tb
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -35,9 +35,6 @@ from bftkit.apps.replicated.execution.results import CommandFailure, Result
 from bftkit.apps.replicated.state.rows import StateFailure
 from bftkit.core.bounds import clipped
 from bftkit.errors import LIBRARY_CODES, ApplicationError, ConfigurationError, Rejected
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 MAX_REASON_CHARACTERS = 1_000
 """Maximum length of a rejection reason.
@@ -381,7 +378,7 @@ def _is_unknown_zone(error: BaseException) -> bool:
         return False
     try:
         sys.modules["zoneinfo"].ZoneInfo.no_cache("UTC")
-    except (KeyError, OSError):  # this machine has no zones at all, so the name may be valid
+    except KeyError, OSError:  # this machine has no zones at all, so the name may be valid
         return False
     return True
 
@@ -407,11 +404,10 @@ def isolated(decimals: Context) -> Callable[..., Any]:
     """Return the `run` method of a private copy of the context variables, which has a copy of `decimals`."""
     variables = copy_context()
     variables.run(setcontext, decimals.copy())
-    # Python 3.11 counts a direct call to `run` as a frame only until it optimizes the caller.
-    return partial(variables.run)
+    return variables.run
 
 
-def call_in(context: CommandContext, decimals: Context, function: Callable[[A], T], argument: A) -> T:
+def call_in[A, T](context: CommandContext, decimals: Context, function: Callable[[A], T], argument: A) -> T:
     """Call a function outside a block, in `context` and with the stack depth and decimal settings of a command."""
     run = isolated(decimals)
     run(set_context, context)
@@ -455,7 +451,7 @@ def padding_frames() -> int:
     raise RuntimeError("cannot measure the stack depth: Python accepted a recursion limit of 1")
 
 
-def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
+def at_fixed_depth[A, T](function: Callable[[A], T], argument: A) -> T:
     """Call a function at a fixed stack depth, so that it has the same number of frames on every node.
 
     Nodes call the state machine from different stack depths, so a recursive command could otherwise fail on only
@@ -481,5 +477,5 @@ def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
         raise
 
 
-def _descend(calls: int, function: Callable[[A], T], argument: A) -> T:
+def _descend[A, T](calls: int, function: Callable[[A], T], argument: A) -> T:
     return function(argument) if calls <= 0 else _descend(calls - 1, function, argument)

@@ -72,7 +72,9 @@ def to_json(value: Any, shape: Shape) -> Any:
         case int() | float():
             return _number_to_json(value, shape)
         case list() | tuple():
-            return list(map(to_json, value, (shape.alternative_for(value) or ANY).item_shapes(len(value))))
+            return list(
+                map(to_json, value, (shape.alternative_for(value) or ANY).item_shapes(len(value)), strict=False)
+            )
         case dict():
             return _map_to_json(value, shape.alternative_for(value))
     text, kind = value.hex() if isinstance(value, bytes) else msgspec.to_builtins(value), type(value).__name__

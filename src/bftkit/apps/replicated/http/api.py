@@ -236,7 +236,7 @@ class Api:
         try:
             result, has_result = await self._node.submit_call(call, timeout=timeout), True
             return result
-        except (Rejected, CommandFailed):
+        except Rejected, CommandFailed:
             has_result = True
             raise
         except ValueError as error:

@@ -60,7 +60,7 @@ class Connection:
     always has a deadline, and may be closed to make room for a new one.
     """
 
-    def __init__(self, owner: "Connections", address: str) -> None:
+    def __init__(self, owner: Connections, address: str) -> None:
         self._owner = owner
         self.address: str = address
         """The peer's IP address."""
@@ -194,7 +194,7 @@ class Connections:
             try:
                 for _ in range(_ACCEPTS_IN_A_TURN):
                     self._add(*listener.accept(), tasks)
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 continue
             except OSError as error:
                 self.report("the HTTP API", "cannot accept a connection", str(error))
@@ -297,10 +297,10 @@ def _tracked(protocol: Any) -> Any:
             self.tracked.resume_writing()
             super().resume_writing()
 
-        def connection_lost(self, _error: Exception | None) -> None:
+        def connection_lost(self, error: Exception | None) -> None:
             self.tracked.lifetime.cancel()
             self.tracked.resume_writing()
-            super().connection_lost(None)  # after an error, uvicorn's keep-alive timer would keep the last request
+            super().connection_lost(error)
 
     return Tracked
 

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING
 import anyio
 
 from bftkit.addresses import split_address
+from bftkit.apps.descriptors import connection_limit
 from bftkit.apps.replicated.http.config import HttpConfig
 from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.http.watched_files import WatchedFiles
 from bftkit.apps.replicated.node.node import Node
 from bftkit.errors import ConfigurationError, single_error
 from bftkit.extras import missing_extra
-from bftkit.platform import open_file_limits
 
 if TYPE_CHECKING:
     from bftkit.apps.replicated.http.api import Api
@@ -99,7 +99,7 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
                 await connections.end_requests(0)
 
 
-def _parts(node: Node, config: HttpConfig) -> "tuple[Api, Connections]":
+def _parts(node: Node, config: HttpConfig) -> tuple[Api, Connections]:
     """Build the parts that need the extra."""
     from starlette.middleware.cors import CORSMiddleware
 
@@ -111,18 +111,11 @@ def _parts(node: Node, config: HttpConfig) -> "tuple[Api, Connections]":
     application = CORSMiddleware(api, [*config.origins], ("GET", "POST"), headers) if config.origins else api
     paths = [Path(each) for each in (config.tls_certificate, config.tls_key, config.tls_client_ca) if each is not None]
     tls = WatchedFiles(paths, partial(_tls_context, config)) if paths else None
-    connections = Connections(application, _max_connections(config), tls, api.users.garbage)
+    connections = Connections(application, connection_limit(config.max_connections), tls, api.users.garbage)
     return api, connections
 
 
-def _max_connections(config: HttpConfig) -> int:
-    """Leave file descriptors for the disk and for the peers, which may take half of them."""
-    if (most := open_file_limits()[0] // 3) < config.max_connections:
-        _logger.warning("the limit on open files allows only %d HTTP connections; raise it with `ulimit -n`", most)
-    return min(most, config.max_connections)
-
-
-async def _sweep(api: "Api", connections: "Connections") -> None:
+async def _sweep(api: Api, connections: Connections) -> None:
     checked = api.users.tokens
     while True:
         connections.sweep()

@@ -63,7 +63,7 @@ class Stream:
         with self.connection.waiting_for_peer():
             try:
                 await (self.socket.send_text(message) if isinstance(message, str) else self.socket.send_bytes(message))
-            except (WebSocketDisconnect, RuntimeError):  # the connection is closing
+            except WebSocketDisconnect, RuntimeError:  # the connection is closing
                 self.following.cancel()
             await self.connection.drain()
         await checkpoint()  # neither a stored block nor a writable socket lets other tasks run
@@ -126,7 +126,7 @@ class Streams:
         if failure := stream.problem or failure:
             raise failure
 
-    async def send_answers(self, stream: Stream, user: User, name: str, answers: AsyncGenerator[bytes, None]) -> None:
+    async def send_answers(self, stream: Stream, user: User, name: str, answers: AsyncGenerator[bytes]) -> None:
         """Send the answers of a query whenever they change."""
         last = None
         try:

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import anyio
 from starlette.requests import HTTPConnection
@@ -17,8 +16,6 @@ from bftkit.apps.replicated.http.tokens import CALL, GOVERN, READ, RELAY, WRITE,
 from bftkit.apps.replicated.http.watched_files import WatchedFiles
 from bftkit.apps.replicated.model.procedures import BUILT_IN, Procedure
 from bftkit.apps.replicated.node.transaction import LanePool
-
-T = TypeVar("T")
 
 TOKEN_SUBPROTOCOL = "bearer."
 """A browser cannot set the headers of a WebSocket, so it offers this prefix with its token as a subprotocol."""
@@ -142,7 +139,7 @@ class Users:
             raise Problem(ProblemCode.UNAUTHORIZED, "the token is unknown, revoked, or of another account")
         return user
 
-    async def convert(self, user: User, size: int, function: Callable[[], T]) -> T:
+    async def convert[T](self, user: User, size: int, function: Callable[[], T]) -> T:
         """Run a function that converts about `size` bytes to or from JSON. A user without room gets a Problem."""
         if size <= SMALL_BYTES:
             return function()
@@ -150,7 +147,7 @@ class Users:
             async with user.converting:
                 return await self.in_thread(function)
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         """Convert a large value, which would delay the node's votes. One thread does so in at most half of the time.
 
         The caller holds its user's lock `converting`, so that users alternate.

@@ -4,11 +4,8 @@ import errno
 import logging
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from bftkit.errors import ConfigurationError
-
-T = TypeVar("T")
 
 _TEMPORARY = errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO
 """After these errors, the next read may succeed although the file is unchanged."""
@@ -16,7 +13,7 @@ _TEMPORARY = errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO
 _logger = logging.getLogger("bftkit.http")
 
 
-class WatchedFiles(Generic[T]):
+class WatchedFiles[T]:
     """Keeps the last value that could be loaded.
 
     Args:

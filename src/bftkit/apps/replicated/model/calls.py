@@ -6,15 +6,12 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import lru_cache
 from hashlib import sha256
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.model.procedures import Procedure, procedure_of
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ApplicationError
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class TypedCalls(ABC):
@@ -65,7 +62,7 @@ class TypedCalls(ABC):
         """
 
     @abstractmethod
-    def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
+    def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes]:
         """Follow an encoded query. `watch` encodes and decodes for you, and omits repeated answers.
 
         Args:
@@ -77,11 +74,11 @@ class TypedCalls(ABC):
         """
 
     @property
-    def stale(self) -> "TypedCalls":
+    def stale(self) -> TypedCalls:
         """A view whose queries and watches need no quorum, but may be behind: ``await node.stale.call(...)``."""
         return _View(self, None, is_stale=True)
 
-    def within(self, seconds: float) -> "TypedCalls":
+    def within(self, seconds: float) -> TypedCalls:
         """Override the timeout for calls: ``await node.within(2).call(Bank.deposit, "eve", 5)``.
 
         Args:
@@ -92,7 +89,7 @@ class TypedCalls(ABC):
         """
         return _View(self, seconds, is_stale=False)
 
-    async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def call[**P, R](self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a command or query of a `Replicated` class.
 
         Args:
@@ -115,7 +112,7 @@ class TypedCalls(ABC):
         result = await (self.query(data) if procedure.is_query else self.submit(data))
         return cast(R, value_in(procedure, result))
 
-    async def resubmit(self, method: Callable[..., R], call: Call, /) -> R:
+    async def resubmit[R](self, method: Callable[..., R], call: Call, /) -> R:
         """Send a call again after `OutcomeUnknown`, through any node of the same account. It runs at most once.
 
         Args:
@@ -131,9 +128,9 @@ class TypedCalls(ABC):
         """
         return cast(R, value_in(procedure_of(method), await self.submit_call(call)))
 
-    async def watch(
+    async def watch[**P, R](
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R, None]:
+    ) -> AsyncGenerator[R]:
         """Follow the result of a query: ``async for colour in node.watch(Dict.get, "sky")``.
 
         The node runs the query again after each block, so a slow reader may skip results. A watch has no timeout.
@@ -187,7 +184,7 @@ class _View(TypedCalls):
         """Run a query, using this view's timeout by default."""
         return await self._target.query(request, stale=stale or self._is_stale, **self._default | options)
 
-    def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
+    def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes]:
         """Follow a query."""
         return self._target.answers(request, stale=stale or self._is_stale)
 

@@ -8,14 +8,13 @@ import sys
 from collections.abc import Callable
 from functools import cache
 from types import MethodType
-from typing import Any, TypeVar
+from typing import Any
 
 from bftkit.apps.replicated.model.replicated import Part, Replicated, application_class
 from bftkit.apps.replicated.model.transaction import PART, STATE
 from bftkit.apps.replicated.model.values import class_attributes
 from bftkit.errors import ConfigurationError
 
-F = TypeVar("F", bound=Callable[..., Any])
 Check = Callable[..., object]
 
 Checks = dict[str, list[tuple[Part, Check]]]
@@ -28,7 +27,7 @@ _DECLARED = "__bftkit_declared_checks__"
 """Name of the attribute in which a class records the checks that its body has declared."""
 
 
-def declare_check(command: str, method: F) -> F:
+def declare_check[F: Callable[..., Any]](command: str, method: F) -> F:
     """Mark a method as a check of the named command (see `CommandMethod.check`)."""
     declaring = sys._getframe(1)
     if not inspect.isfunction(method) or declaring.f_locals is declaring.f_globals:

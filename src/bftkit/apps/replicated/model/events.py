@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from dataclasses import is_dataclass
 from functools import cache, lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -14,8 +14,6 @@ from bftkit.apps.replicated.model.timers import executing_schema
 from bftkit.apps.replicated.model.values import ValueCodec
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ApplicationError, ConfigurationError
-
-E = TypeVar("E")
 
 
 def emit(event: object) -> None:
@@ -89,7 +87,7 @@ def event_codec(kind: Any) -> ValueCodec:
         raise TypeError(str(error)) from None
 
 
-def events_of(kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
+def events_of[E](kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
     """Decode the events of class `kind`.
 
     Raises:

@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
 from copy import deepcopy
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta
@@ -30,8 +30,6 @@ from bftkit.core.ids import digest_of
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Rejected
-
-T = TypeVar("T")
 
 MAX_ACCOUNTS: Final = 256
 MAX_KEYS: Final = 64
@@ -414,7 +412,7 @@ def _are_valid(keys: Collection[bytes]) -> bool:
 def _fails(function: Callable[..., object], *arguments: Any) -> bool:
     try:
         function(*arguments)
-    except (ValueError, msgspec.ValidationError):
+    except ValueError, msgspec.ValidationError:
         return True
     return False
 
@@ -451,7 +449,7 @@ class Governor(Governance):
             raise rejection(ErrorCode.NOT_OPEN, "bftkit", 1)
         self._run(self._require_awaited, arguments.serial, arguments.schema, may_write=False)
 
-    def _run(self, function: Callable[..., T], *arguments: Any, may_write: bool = True) -> T:
+    def _run[T](self, function: Callable[..., T], *arguments: Any, may_write: bool = True) -> T:
         limits, self._state.limits = self._state.limits, Limits()
         try:
             return self._state.run(function, *arguments, may_write=may_write)

@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from bftkit.apps.replicated.model.json_values import value_from_json
 from bftkit.apps.replicated.model.replicated import Part, Replicated
@@ -10,10 +10,6 @@ from bftkit.apps.replicated.model.transaction import STATE, ObjectState
 from bftkit.apps.replicated.model.values import Layout, class_attributes, require_encodable, type_hints
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
-
-H = TypeVar("H", bound=Callable[[Any], None])
-E = TypeVar("E", bound=Callable[[Any, bytes], None])
-F = TypeVar("F", bound=Callable[..., None])
 
 END_OF_BLOCK = "__bftkit_end_of_block__"
 ON_EVIDENCE = "__bftkit_on_evidence__"
@@ -27,7 +23,7 @@ MIGRATION_BYTES = 16 << 20
 """Maximum total size of those rows."""
 
 
-def end_of_block(method: H) -> H:
+def end_of_block[H: Callable[[Any], None]](method: H) -> H:
     """Mark a method of a `Replicated` class to run at the end of every block, including empty blocks.
 
     The method takes no arguments, has no `caller()`, and does not cause blocks to be created. Like a command, it is a
@@ -45,7 +41,7 @@ def end_of_block(method: H) -> H:
     return method
 
 
-def on_evidence(method: E) -> E:
+def on_evidence[E: Callable[[Any, bytes], None]](method: E) -> E:
     """Mark a method of a `Replicated` class to run when a block proves that a validator has signed conflicting votes.
 
     The method takes the validator's public key: ``def slash(self, validator: bytes) -> None``. It runs after the
@@ -77,7 +73,7 @@ def marked_hooks(owner: type, mark: str) -> Iterator[tuple[str, Callable[..., No
             yield name, method
 
 
-def genesis(method: F) -> F:
+def genesis[F: Callable[..., None]](method: F) -> F:
     """Mark a method of a `Replicated` class that builds the initial state of a new cluster.
 
     Arguments are passed by name from the cluster's `genesis_arguments`, where `bytes` may be hexadecimal. The
@@ -169,7 +165,7 @@ def call_genesis(methods: Sequence[tuple[Any, GenesisMethod]], application: Any,
         each.method(target, **each.arguments_in(values))
 
 
-def migration(method: H) -> H:
+def migration[H: Callable[[Any], None]](method: H) -> H:
     """Mark the method that converts the state of the `previous` class when this version takes over.
 
     The method runs once, after the last block of the previous version and before any call reaches this version. It

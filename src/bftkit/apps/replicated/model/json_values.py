@@ -60,7 +60,7 @@ def parse_json(text: str | bytes) -> Any:
     try:
         text = text if isinstance(text, str) else text.decode()
         return json.loads(text, parse_float=Decimal, parse_int=integer, parse_constant=refuse, object_pairs_hook=unique)
-    except (RecursionError, ArithmeticError):
+    except RecursionError, ArithmeticError:
         raise ValueError("cannot parse JSON: nested too deeply, or a number is too large") from None
 
 

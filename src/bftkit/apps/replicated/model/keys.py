@@ -386,9 +386,9 @@ def _with_classes(key: Any, kind: types.Type) -> Any:
     """Replace the values in a decoded key with the enum members and NamedTuples that they stand for."""
     match kind:
         case types.TupleType():
-            return tuple(map(_with_classes, key, kind.item_types))
+            return tuple(map(_with_classes, key, kind.item_types, strict=False))
         case types.NamedTupleType():
-            items = map(_with_classes, key, _item_types(kind) or ())
+            items = map(_with_classes, key, _item_types(kind) or (), strict=False)
             return tuple.__new__(get_origin(kind.cls) or kind.cls, items)
         case types.VarTupleType():
             return tuple(_with_classes(item, kind.item_type) for item in key)

@@ -122,7 +122,7 @@ class Interface:
         for command, checks in self.checks.items():
             yield from ((f"{command}.check", part.prefix + check.__name__) for part, check in checks)
 
-    def _previous(self, owner: Any) -> "list[Interface]":
+    def _previous(self, owner: Any) -> list[Interface]:
         if owner.__bftkit_previous__ is None:
             return []
         previous = interface_of(owner.__bftkit_previous__)

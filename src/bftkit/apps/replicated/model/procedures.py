@@ -12,7 +12,7 @@ from decimal import getcontext
 from functools import cache, cached_property, partial, wraps
 from random import Random
 from threading import get_ident
-from typing import Any, Concatenate, Literal, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Literal, Protocol, Self, cast, overload
 
 import msgspec
 
@@ -41,12 +41,6 @@ from bftkit.apps.replicated.state.rows import StateFailure
 from bftkit.core.bounds import MAX_NAME
 from bftkit.errors import ConfigurationError
 
-P = ParamSpec("P")
-F = TypeVar("F", bound=Callable[..., Any])
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
-S = TypeVar("S", bound=Callable[[Random], bytes])
-
 BUILT_IN = "bftkit."
 """The prefix of the names of the library's own methods and fields."""
 
@@ -64,13 +58,13 @@ class _Mark(msgspec.Struct, frozen=True):
     is_open: bool = False
 
 
-class CommandMethod(Protocol[P, R_co]):
+class CommandMethod[**P, R](Protocol):
     """The static type of a method decorated with `@command`."""
 
     __name__: str
     __qualname__: str
 
-    def __call__(self, application: Any, /, *args: P.args, **kwargs: P.kwargs) -> R_co:
+    def __call__(self, application: Any, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the command directly on an application instance."""
         ...
 
@@ -79,9 +73,9 @@ class CommandMethod(Protocol[P, R_co]):
     @overload
     def __get__(self, application: None, owner: type | None = None, /) -> Self: ...
     @overload
-    def __get__(self, application: object, owner: type | None = None, /) -> Callable[P, R_co]: ...
+    def __get__(self, application: object, owner: type | None = None, /) -> Callable[P, R]: ...
 
-    def check(self, method: F, /) -> F:
+    def check[F: Callable[..., Any]](self, method: F, /) -> F:
         """Register a precondition of the command, which refuses a call by raising `Rejected`.
 
         Every node runs the check just before the command, whether a node, a timer or another method calls it. If
@@ -101,9 +95,9 @@ class CommandMethod(Protocol[P, R_co]):
 
 
 @overload
-def command(method: Callable[Concatenate[Any, P], R], /) -> CommandMethod[P, R]: ...
+def command[**P, R](method: Callable[Concatenate[Any, P], R], /) -> CommandMethod[P, R]: ...
 @overload
-def command(
+def command[**P, R](
     *,
     internal: bool = False,
     open_to_all: bool = False,
@@ -141,9 +135,9 @@ def command(
 
 
 @overload
-def query(method: F, /) -> F: ...
+def query[F: Callable[..., Any]](method: F, /) -> F: ...
 @overload
-def query(*, renamed_from: str = "", retired: bool = False) -> Callable[[F], F]: ...
+def query[F: Callable[..., Any]](*, renamed_from: str = "", retired: bool = False) -> Callable[[F], F]: ...
 def query(method: Callable[..., Any] | None = None, /, *, renamed_from: str = "", retired: bool = False) -> Any:
     """Mark a method of a `Replicated` class as a query, which is a linearizable read of the state.
 
@@ -184,7 +178,7 @@ def _is_super_call(instance: Any, method: Callable[..., Any], name: str) -> bool
     return is_overridden and instance.__dict__[STATE].running == (id(instance), name)
 
 
-def _marked(mark: _Mark, method: F) -> F:
+def _marked[F: Callable[..., Any]](mark: _Mark, method: F) -> F:
     """Wrap a method so that a direct call runs as a transaction, just like a call from the node."""
     is_command, name = mark.kind == "command", mark.former_name or method.__name__
     copies_defaults = has_mutable_defaults(method)
@@ -238,7 +232,7 @@ def _marked(mark: _Mark, method: F) -> F:
     return cast(F, call)
 
 
-def sample_command(function: S) -> S:
+def sample_command[S: Callable[[Random], bytes]](function: S) -> S:
     """Mark a function in a `Replicated` class that generates commands for `check-app`.
 
     By default the tool uses random arguments, which the application might always reject.
@@ -252,7 +246,7 @@ def sample_command(function: S) -> S:
     return _sampler("command", function)
 
 
-def sample_query(function: S) -> S:
+def sample_query[S: Callable[[Random], bytes]](function: S) -> S:
     """Mark a function in a `Replicated` class that generates queries for `check-app`.
 
     Args:
@@ -264,7 +258,7 @@ def sample_query(function: S) -> S:
     return _sampler("query", function)
 
 
-def _sampler(kind: str, function: S) -> S:
+def _sampler[S: Callable[[Random], bytes]](kind: str, function: S) -> S:
     function = getattr(function, "__func__", function)  # type checkers want `@staticmethod` below the decorator
     setattr(function, _SAMPLES, kind)
     return cast(S, staticmethod(function))
@@ -431,7 +425,7 @@ def without_defaults(name: str, wire: msgspec.Struct, defaults: list[bytes]) -> 
     return dump((name, *arguments))
 
 
-def encode_call(method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> bytes:
+def encode_call[**P](method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> bytes:
     """Encode a call to a method of a typed class.
 
     Args:

@@ -6,7 +6,7 @@ queries and fields. `bftkit.apps.replicated.model.machine` turns an object of su
 
 import inspect
 import re
-import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Iterable, Iterator, Mapping
 from decimal import Context, getcontext
 from functools import cached_property
@@ -131,7 +131,7 @@ class Replicated(metaclass=_ConstantClass):
         events: Iterable[type] = (),
         decimal_context: Context | None = None,
         version: int | None = None,
-        previous: "type[Replicated] | None" = None,
+        previous: type[Replicated] | None = None,
         **options: Any,
     ) -> None:
         super().__init_subclass__(**options)
@@ -155,7 +155,8 @@ class Replicated(metaclass=_ConstantClass):
                 inner = getattr(method, "__wrapped__", None)
                 if inspect.isfunction(inner) and getattr(inner, METHOD_DECIMALS, context).prec <= context.prec:
                     setattr(inner, METHOD_DECIMALS, context)
-        annotations = _own_annotations(cls)
+        _hide_members_from_annotations(cls)
+        annotations = get_annotations(cls, format=Format.FORWARDREF)  # they may name types that are defined later
         for attribute, value in cls.__dict__.items():
             if isinstance(value, Index) and attribute not in annotations:
                 raise _misplaced_index(f"{cls.__name__}.{attribute}")
@@ -221,13 +222,21 @@ def _checked_version(owner: type, version: object, previous: object) -> int:
     return version
 
 
-def _own_annotations(owner: type) -> dict[str, Any]:
-    """Return the annotations in the body of a class, which may name types that are defined later."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
+def _hide_members_from_annotations(owner: type) -> None:
+    """Keep a method or a field named `list` from hiding that type in the annotations of its class.
 
-        return inspect.get_annotations(owner, format=Format.FORWARDREF)
-    return inspect.get_annotations(owner)
+    Python evaluates annotations on first use, and looks a name up in the finished class first. All annotations in the
+    body of a class reach it through one cell, which gets a namespace without the methods and the fields here.
+    """
+    fields, members = get_annotations(owner, format=Format.STRING), vars(owner)
+    constants = {name for name, annotation in fields.items() if _CLASS_VARIABLE.match(annotation)}
+    hidden = fields.keys() - constants | {name for name, value in members.items() if hasattr(type(value), "__get__")}
+    for annotated in (owner, *members.values()):
+        annotate = getattr(annotated, "__annotate__", None)
+        if inspect.isfunction(annotate) and annotate.__qualname__.startswith(f"{owner.__qualname__}."):
+            cells = dict(zip(annotate.__code__.co_freevars, annotate.__closure__ or (), strict=True))
+            if (cell := cells.get("__classdict__")) is not None:
+                cell.cell_contents = {name: value for name, value in members.items() if name not in hidden}
 
 
 def _has_index(annotation: Any) -> bool:
@@ -245,7 +254,7 @@ class StateField:
     resolved on first use, so properties raise ConfigurationError if the type is unsupported.
     """
 
-    def __init__(self, owner: type, attribute: str, default: Any, within: "Part | None" = None) -> None:
+    def __init__(self, owner: type, attribute: str, default: Any, within: Part | None = None) -> None:
         self._attribute = attribute
         self._owner = owner
         self._title = f"{owner.__name__}.{attribute}"
@@ -282,7 +291,7 @@ class StateField:
                     raise _misplaced_index(f"{columns.owner.__name__}.{attribute}")
         return Lookup(self.name, columns, declare(self._declaration[2], columns, self._title), {})
 
-    def placed(self, within: "Part") -> "StateField":
+    def placed(self, within: Part) -> StateField:
         """Return a copy of this field whose rows are stored under the part `within`."""
         return StateField(self._owner, self._attribute, self._default, within)
 
@@ -309,7 +318,7 @@ class StateField:
         return kind if is_bare else hint, {key: value for each in marks for key, value in each.items()}, indexes
 
     @cached_property
-    def part(self) -> "Part | None":
+    def part(self) -> Part | None:
         """The nested `Part`, or None if the field's type is not a `Replicated` class."""
         kind = self.annotation
         if not (isinstance(kind, type) and Replicated in kind.__mro__):
@@ -429,7 +438,7 @@ class Part:
         }
         """The part's fields by attribute name, including nested parts."""
 
-    def walk(self) -> Iterator["Part"]:
+    def walk(self) -> Iterator[Part]:
         """Yield this part and its nested parts in field name order.
 
         Raises:

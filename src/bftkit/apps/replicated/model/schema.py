@@ -70,7 +70,7 @@ class Schema(msgspec.Struct, frozen=True):
     decimals: tuple[int | str, ...] = ()
     """The settings of the decimal context."""
 
-    def without_retired(self, in_use: Collection[str] = (), scheduled: Collection[str] = ()) -> "Schema":
+    def without_retired(self, in_use: Collection[str] = (), scheduled: Collection[str] = ()) -> Schema:
         """Return the schema without retired definitions, except the fields `in_use` and the `scheduled` commands."""
         fields = {name: each for name, each in self.fields.items() if not each.is_retired or name in in_use}
         methods = {name: each for name, each in self.methods.items() if not each.is_retired or name in scheduled}
@@ -101,7 +101,7 @@ class _Subject(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         return f"the attribute {'.'.join(self.path)} of {self.title}" if self.path else self.title
 
-    def child(self, name: str, is_argument: bool) -> "_Subject":
+    def child(self, name: str, is_argument: bool) -> _Subject:
         """Return the subject for an argument or attribute of this definition."""
         if is_argument:
             return replace(self, title=f"the argument {name} of {self.title}")

@@ -63,7 +63,7 @@ class Attribute(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: str
     """The attribute's name in encoded values."""
-    shape: "Shape"
+    shape: Shape
     default: bytes | None = None
     """The encoded default value, or None unless the default is a constant."""
     may_be_unset: bool = False
@@ -89,7 +89,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
     This is the name of a scalar type, or one of "list", "tuple", "dict", "union", "enum", "object" (attributes by name)
     and "array" (attributes by position).
     """
-    items: tuple["Shape", ...] = ()
+    items: tuple[Shape, ...] = ()
     """The types in a container, or the alternatives of a union."""
     attributes: tuple[Attribute, ...] = ()
     members: tuple[tuple[str, Any], ...] = ()
@@ -101,7 +101,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
     constraints: tuple[tuple[str, Any], ...] = ()
 
     @property
-    def alternatives(self) -> tuple["Shape", ...]:
+    def alternatives(self) -> tuple[Shape, ...]:
         """The alternatives of a union, or a tuple containing only this shape if it is not a union."""
         return self.items if self.kind == "union" else (self,)
 
@@ -118,13 +118,13 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
             return MAX_COLLIDING_KEYS
         return MAX_INTEGER_KEYS if any(each.kind == "int" or each.is_open for each in kinds) else None
 
-    def walk(self) -> Iterator["Shape"]:
+    def walk(self) -> Iterator[Shape]:
         """Yield this shape and all nested shapes."""
         yield self
         for inner in (*self.items, *(each.shape for each in self.attributes)):
             yield from inner.walk()
 
-    def alternative_for(self, value: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> "Shape | None":
+    def alternative_for(self, value: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> Shape | None:
         """Return the union alternative that matches a map or array `value`, or None if no alternative matches."""
         for each in self.alternatives:
             if isinstance(value, dict):
@@ -136,7 +136,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
                 return each
         return None
 
-    def item_shapes(self, count: int) -> list["Shape"]:
+    def item_shapes(self, count: int) -> list[Shape]:
         """Return the shape of each item in an encoded array of `count` items.
 
         The tag and any surplus items have the shape `ANY`.
@@ -302,7 +302,7 @@ def rename(value: Any, shape: Shape, *, to_aliases: bool = False) -> Any:
     if own.kind == "dict":
         return {key: inner(item, own.items[1]) for key, item in value.items()}
     if own.kind != "object":
-        return list(map(inner, value, own.item_shapes(len(value))))
+        return list(map(inner, value, own.item_shapes(len(value)), strict=False))
     rest, renamed = dict(value), {}
     for each in own.attributes:
         old, new = (each.name, each.alias or each.name) if to_aliases else (each.alias or each.name, each.name)
@@ -319,7 +319,7 @@ def fill_defaults(value: Any, shape: Shape) -> Any:
     if own.kind == "dict":
         return {key: fill_defaults(item, own.items[1]) for key, item in value.items()}
     if own.kind != "object":
-        return list(map(fill_defaults, value, own.item_shapes(len(value))))
+        return list(map(fill_defaults, value, own.item_shapes(len(value)), strict=False))
     given = {each.name: decode_plain(each.default) for each in own.attributes if each.default} | value
     attributes = {
         each.name: fill_defaults(given[each.name], each.shape) for each in own.attributes if each.name in given

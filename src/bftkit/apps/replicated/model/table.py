@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from functools import cache, partial
 from threading import get_ident
-from typing import Any, ClassVar, Generic, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, ClassVar, TypedDict, Unpack, cast, overload
 
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.model.indexes.backfill import BACKFILL_ROW, backfills_in
@@ -16,10 +16,6 @@ from bftkit.apps.replicated.model.schema import decode_field_schema, schema_row_
 from bftkit.apps.replicated.model.transaction import MISSING, ObjectState
 from bftkit.apps.replicated.model.values import ValueCodec
 from bftkit.errors import Rejected
-
-K = TypeVar("K")
-V = TypeVar("V")
-T = TypeVar("T")
 
 
 class Scan(TypedDict, total=False):
@@ -44,7 +40,7 @@ class Scan(TypedDict, total=False):
     limit: int | None
 
 
-class Table(MutableMapping[K, V]):
+class Table[K, V](MutableMapping[K, V]):
     """A sorted mapping of any size, used as a field of a `Replicated` class.
 
     A table starts empty.
@@ -100,7 +96,7 @@ class Table(MutableMapping[K, V]):
     @overload
     def get(self, key: K, default: V, /) -> V: ...
     @overload
-    def get(self, key: K, default: T, /) -> V | T: ...
+    def get[T](self, key: K, default: T, /) -> V | T: ...
     def get(self, key: K, default: Any = None, /) -> Any:
         """Look up a row.
 
@@ -240,7 +236,7 @@ class Table(MutableMapping[K, V]):
         """
         return self._scan(scan, self._item) if scan else _Items(self)
 
-    def filter(self, /, **values: object) -> "Selection[K, V]":
+    def filter(self, /, **values: object) -> Selection[K, V]:
         """Select the rows whose attributes have the given values: ``users.filter(city="Bern")``.
 
         Args:
@@ -256,7 +252,7 @@ class Table(MutableMapping[K, V]):
             raise TypeError(f"missing index: {self._field} is not a table of the application")
         return Selection(self._state, self._keys, self._rows, self._lookup.filter(values))
 
-    def order_by(self, attribute: str, /, *others: str) -> "Selection[K, V]":
+    def order_by(self, attribute: str, /, *others: str) -> Selection[K, V]:
         """Select all rows in the order of an `Index`: ``users.order_by("born").values(limit=10)``.
 
         Args:
@@ -271,7 +267,7 @@ class Table(MutableMapping[K, V]):
         """
         return self.filter().order_by(attribute, *others)
 
-    def __bftkit_assign__(self, rows: Mapping[K, V]) -> "Table[K, V]":
+    def __bftkit_assign__(self, rows: Mapping[K, V]) -> Table[K, V]:
         """Assign a mapping to the table's field, and return the table that the field has from now on.
 
         In plain Python, the field would become `rows`, and this table would keep the old rows. The transaction fails
@@ -333,7 +329,7 @@ def _limit_of(scan: Scan) -> int:
     return sys.maxsize if limit is None else limit
 
 
-class Selection(Generic[K, V]):
+class Selection[K, V]:
     """The rows that `Table.filter` or `Table.order_by` finds through an `Index`.
 
     Iterating yields the rows, which a command can change in place. They are sorted by the attributes of the index and
@@ -355,7 +351,7 @@ class Selection(Generic[K, V]):
         self._rows = rows
         self._lookup = lookup
 
-    def order_by(self, attribute: str, /, *others: str) -> "Selection[K, V]":
+    def order_by(self, attribute: str, /, *others: str) -> Selection[K, V]:
         """Sort the rows: ``users.filter(city="Bern").order_by("born")``.
 
         Args:
@@ -485,14 +481,14 @@ def indexes_in(schema: bytes) -> tuple[IndexSchema, ...]:
     return decode_field_schema(schema).indexes
 
 
-class _Items(ItemsView[K, V]):
+class _Items[K, V](ItemsView[K, V]):
     _mapping: Table[K, V]
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
         return self._mapping.items(limit=None)
 
 
-class _Values(ValuesView[V]):
+class _Values[V](ValuesView[V]):
     _mapping: Table[Any, V]
 
     def __iter__(self) -> Iterator[V]:

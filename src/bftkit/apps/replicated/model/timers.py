@@ -5,7 +5,7 @@ Timers are stored as rows, so commits and snapshots include them.
 
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate
 
 import msgspec
 
@@ -19,8 +19,6 @@ from bftkit.apps.replicated.model.table import Table
 from bftkit.apps.replicated.model.transaction import ObjectState
 from bftkit.apps.replicated.model.values import ValueCodec
 from bftkit.errors import Rejected
-
-P = ParamSpec("P")
 
 TIMERS_PER_BLOCK = 100
 """Maximum number of scheduled commands per block.
@@ -151,7 +149,9 @@ class Timers:
         return timer is not None
 
 
-def schedule(when: datetime, method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> int:
+def schedule[**P](
+    when: datetime, method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs
+) -> int:
     """Schedule a command to run once, when `now()` reaches `when`.
 
     Call this in a command or hook: ``schedule(now() + timedelta(days=1), Shop.remind, order)``. The command runs even

@@ -9,7 +9,7 @@ Writes reach the tree only when the command succeeds, so failed commands and que
 
 from collections.abc import Callable, Collection
 from threading import get_ident
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -24,8 +24,6 @@ from bftkit.apps.replicated.state.nodes import PIECE_BYTES
 from bftkit.apps.replicated.state.rows import Rows, StateFailure
 from bftkit.apps.replicated.state.tree import Tree
 from bftkit.errors import BftkitError, ConfigurationError, StorageError
-
-R = TypeVar("R")
 
 STATE = "__bftkit_state__"
 """Name of the attribute in which each `Replicated` instance stores its `ObjectState`."""
@@ -128,7 +126,7 @@ class ObjectState:
         self._large: dict[bytes, int] = {}
         """Sizes of large fields that have not been reported yet."""
 
-    def run(self, function: Callable[..., R], *arguments: Any, may_write: bool, keeps_objects: bool = False) -> R:
+    def run[R](self, function: Callable[..., R], *arguments: Any, may_write: bool, keeps_objects: bool = False) -> R:
         """Run `function` in the current transaction, starting a new transaction if necessary.
 
         If `keeps_objects` is true, the next transaction saves any in-place changes to the values that were read.
@@ -180,7 +178,7 @@ class ObjectState:
                 self.report_large_field(shown_key(key), self._large.pop(key))
             return result
 
-    def run_outside(self, function: Callable[..., R], *arguments: Any) -> R:
+    def run_outside[R](self, function: Callable[..., R], *arguments: Any) -> R:
         """Run a function that accesses the state from outside a command or query.
 
         Writes are allowed until the instance is given to a node, as in `__init__` or a test. After that, the function

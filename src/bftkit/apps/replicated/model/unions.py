@@ -8,7 +8,7 @@ builds a decoder, so this module examines the annotation itself.
 from collections.abc import Iterator
 from contextlib import suppress
 from types import UnionType
-from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, TypeAliasType, TypeVar, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -44,7 +44,7 @@ def _flattened(annotation: Any) -> Iterator[Any]:
         yield from _flattened(annotation.__bound__)
     elif hasattr(annotation, "__supertype__"):
         yield from _flattened(annotation.__supertype__)
-    elif type(alias := origin or annotation).__name__ == "TypeAliasType":
+    elif isinstance(alias := origin or annotation, TypeAliasType):
         yield from _flattened(_bound(alias.__value__, annotation))
     else:
         yield annotation

@@ -406,7 +406,7 @@ def require_bounded_flags(annotation: Any, title: str) -> None:
     for part in _parts(annotation):
         if isinstance(part, types.EnumType) and issubclass(part.cls, Flag):
             boundary, mask = vars(part.cls)["_boundary_"], vars(part.cls)["_flag_mask_"]
-            if boundary is KEEP or mask < 0 or mask.bit_count() > MAX_FLAG_BITS:  # `ALL = -1` has every bit
+            if boundary is KEEP or mask.bit_count() > MAX_FLAG_BITS:
                 raise ConfigurationError(
                     f"unbounded Flag in {title}: Python would cache every value that a caller sends; declare "
                     f"{part.cls.__name__} with `boundary=enum.STRICT` and at most {MAX_FLAG_BITS} bits, or use an int"

@@ -26,8 +26,8 @@ class Note(NamedTuple):
 def notes_of(
     height: int,
     calls: Iterable[tuple[Caller, bytes]],
-    before: "Summary",
-    after: "Summary",
+    before: Summary,
+    after: Summary,
     concluded: Change | None = None,
 ) -> Iterator[Note]:
     """Describe a block, given its successful calls of built-in commands, the states around it, and `Effects.change`.
@@ -65,7 +65,7 @@ def notes_of(
         yield Note("upgrade", text, {"block": height, "version": version})
 
 
-def _rules(state: "Summary") -> dict[str, Any]:
+def _rules(state: Summary) -> dict[str, Any]:
     charter = state.charter
     rules = {"threshold": charter.threshold, "application_governs": charter.application_governs}
     accounts = {f"account {name}": keys for name, keys in state.accounts.items()}

@@ -59,7 +59,7 @@ class CallMeter:
         """The counter of each combination of labels, which `labels` would take several microseconds to find."""
         validator.add_metrics(self._counts, seconds)
 
-    def measure(self, kind: str, call: bytes = b"") -> "MeasuredCall":
+    def measure(self, kind: str, call: bytes = b"") -> MeasuredCall:
         """Return a context manager that encloses one encoded call, or a transaction. The node must be running."""
         try:
             method = decode_method(call).name

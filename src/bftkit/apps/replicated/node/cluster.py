@@ -323,7 +323,7 @@ class Cluster(TypedProofs, anyio.AsyncContextManagerMixin):
         """
         return await self._first().prove(request, timeout=timeout)
 
-    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
+    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes]:
         """Follow an encoded query at the first running node, and at the next one if that node stops.
 
         Args:

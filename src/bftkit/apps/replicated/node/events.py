@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 import msgspec
@@ -18,8 +18,6 @@ from bftkit.apps.replicated.state.store import sealed, unsealed
 from bftkit.chain import Database
 from bftkit.core.bounds import Number
 from bftkit.errors import NotReady
-
-T = TypeVar("T")
 
 FIRST_BLOB: Final = 1 << 60
 """The events of a block are in the blob with this number plus its height. No tree node has so high a number."""
@@ -54,7 +52,7 @@ class TypedEvents(ABC):
     """Mixin that provides `events` for nodes and clients."""
 
     @abstractmethod
-    def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock, None]:
+    def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock]:
         """Follow the committed blocks that have events.
 
         Args:
@@ -64,7 +62,7 @@ class TypedEvents(ABC):
             The encoded events of each block, with its height.
         """
 
-    async def events(self, kind: type[T], *, after: int | None = None) -> AsyncGenerator[tuple[int, list[T]], None]:
+    async def events[T](self, kind: type[T], *, after: int | None = None) -> AsyncGenerator[tuple[int, list[T]]]:
         """Follow the events of one class, with the errors of `event_blocks`.
 
         Args:
@@ -151,7 +149,7 @@ class EventFeed:
         self._has_news.set()
         self._has_news = anyio.Event()
 
-    async def follow(self, after: int) -> AsyncGenerator[EventBlock, None]:
+    async def follow(self, after: int) -> AsyncGenerator[EventBlock]:
         """Yield the blocks with events above a height."""
         while not self._is_closed:
             has_news, floor = self._has_news, self._floor

@@ -9,7 +9,7 @@ from contextlib import aclosing, asynccontextmanager, closing, contextmanager, s
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from weakref import WeakValueDictionary
 
 import anyio
@@ -60,8 +60,6 @@ from bftkit.errors import (
     TransactionRejected,
     single_error,
 )
-
-T = TypeVar("T")
 
 KEPT_ANSWER_BYTES = 64 << 10
 """The size up to which a waiting watch keeps its answer for slower watches of the same query."""
@@ -355,7 +353,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             await self._catch_up(timeout, stale=stale)
             return await self._read(request, name)
 
-    async def answers(self, request: bytes, *, stale: bool = False, name: str = "") -> AsyncGenerator[bytes, None]:
+    async def answers(self, request: bytes, *, stale: bool = False, name: str = "") -> AsyncGenerator[bytes]:
         """Follow an encoded query, with the errors of `query`. The node runs equal queries once for each block.
 
         Args:
@@ -405,7 +403,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             return await self._prover.prove(partial(self._readers.run, name, read), request.since)
         raise NotReady(f"no proof within {timeout:g} s: no quorum has confirmed this node's state, or the node is busy")
 
-    async def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock, None]:
+    async def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock]:
         """Follow the committed blocks that have events. No reader misses one, and none delays the node.
 
         Args:
@@ -635,7 +633,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                         command = self._application.withdrawal(key)
                     if command and self._state.committed.charter.serial == charter.serial:  # the one it has checked
                         await sender.order(lanes.new_call(command, self.now_ms(), 0), CONFIRMATION_S)
-                except (ClientError, TransactionRejected):  # no quorum has ordered it, or the change has ended
+                except ClientError, TransactionRejected:  # no quorum has ordered it, or the change has ended
                     await anyio.sleep(TIMER_POLL_S[0])
                     continue
             while self._state.committed.charter is charter:
@@ -677,12 +675,12 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
 _decode_call = msgspec.msgpack.Decoder(Call).decode
 
 
-async def _in_thread(function: Callable[[], T]) -> T:
+async def _in_thread[T](function: Callable[[], T]) -> T:
     """Call a function in a thread, even if the program around the node occupies all of anyio's default threads."""
     return await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(1))
 
 
-async def _once_restored(read: Callable[[], Awaitable[T]]) -> T:
+async def _once_restored[T](read: Callable[[], Awaitable[T]]) -> T:
     """Read the state, or wait until the node has a certified one again."""
     while True:
         with suppress(Restoring):

@@ -4,11 +4,9 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
-
-T = TypeVar("T")
 
 SLACK_S: Final = 0.005
 """The pause that readers may owe before one has to wait, in seconds."""
@@ -28,7 +26,7 @@ class Readers:
         self._waiting: Counter[str] = Counter()
         self._free_at = 0.0
 
-    async def run(self, name: str, function: Callable[[], T]) -> T:
+    async def run[T](self, name: str, function: Callable[[], T]) -> T:
         """Call a function in a thread when it is the turn of the caller with this name."""
         self._waiting[name] += 1
         try:
@@ -41,7 +39,7 @@ class Readers:
             if not self._waiting[name]:
                 del self._waiting[name], self._locks[name]
 
-    def _timed(self, function: Callable[[], T]) -> T:
+    def _timed[T](self, function: Callable[[], T]) -> T:
         with self._lock:
             started = time.monotonic()
             try:

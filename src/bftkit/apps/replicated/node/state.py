@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -59,8 +59,6 @@ from bftkit.errors import (
     Rejected,
     TransactionRejected,
 )
-
-T = TypeVar("T")
 
 DATABASE_FILE: Final = "state.db"
 """The name of the database in the data directory."""
@@ -676,7 +674,7 @@ class State:
             raise rejection(ErrorCode.ANSWER_TOO_LARGE, len(answer), limits.max_answer_bytes)
         return answer
 
-    def _within(self, limit_s: float, function: Callable[[], T]) -> T:
+    def _within[T](self, limit_s: float, function: Callable[[], T]) -> T:
         """Call a function that only reads, and interrupt it at its next access to a row once its time is up."""
         started, objects, is_late = time.monotonic(), self._machine.timers.state, False
 

@@ -9,7 +9,7 @@ failure is a rejection with a code, and each step first reserves the stack that 
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import Annotated, Any, Concatenate, TypeVar, cast
+from typing import Annotated, Any, Concatenate, cast
 
 import msgspec
 from msgspec import Meta
@@ -31,9 +31,6 @@ from bftkit.chain import Certificate, Genesis, Header, TrustedHeader, verify_hea
 from bftkit.core.bounds import Digest, Number, WireStruct
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import InvalidHeader, StateDamaged, TrustExpired
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 MAX_CHANGES = 64
 """Maximum number of changes of the validators in one proof."""
@@ -67,7 +64,7 @@ class Proof(WireStruct, frozen=True):
 
     def verify(
         self, trusted: Genesis | TrustedHeader, *, trust_period: timedelta | None = None, allow_majority: bool = False
-    ) -> "VerifiedProof":
+    ) -> VerifiedProof:
         """Verify that the proof's state is certified, and is not older than `trusted`.
 
         Args:
@@ -120,7 +117,7 @@ class Proof(WireStruct, frozen=True):
         return canonical(self)
 
     @staticmethod
-    def decode(data: bytes) -> "Proof":
+    def decode(data: bytes) -> Proof:
         """Deserialize a proof without verifying it.
 
         Args:
@@ -183,7 +180,7 @@ class VerifiedProof:
         self._proof, self._trees = proof, trees
         self.trusted: TrustedHeader = trusted
 
-    def row(self, table: Table[K, V], key: K) -> V | None:
+    def row[K, V](self, table: Table[K, V], key: K) -> V | None:
         """Read a row of a table.
 
         Args:
@@ -201,7 +198,7 @@ class VerifiedProof:
         field = field_of(table, is_table=True)
         return cast("V | None", self._read(field, field.row_of(key)))
 
-    def field(self, field: V) -> V:
+    def field[V](self, field: V) -> V:
         """Read a plain field.
 
         Args:
@@ -234,7 +231,7 @@ class VerifiedProof:
         except DECODE_ERRORS as error:
             raise rejection(ErrorCode.PROOF_INCOMPATIBLE, field.name) from _shown(error)
 
-    def result(self, method: Callable[Concatenate[Any, ...], V], caller: Caller, call: Call) -> V:
+    def result[V](self, method: Callable[Concatenate[Any, ...], V], caller: Caller, call: Call) -> V:
         """Read the result of a call.
 
         Args:

@@ -3,7 +3,7 @@
 import secrets
 import time
 from abc import abstractmethod
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -17,8 +17,6 @@ from bftkit.apps.replicated.state.nodes import MAX_KEY_BYTES
 from bftkit.apps.replicated.state.proof import is_absence
 from bftkit.core.bounds import Name, Number
 from bftkit.errors import BftkitError, CommandFailed, OutcomeUnknown, Rejected
-
-K = TypeVar("K")
 
 EXPIRY_MS = 60_000
 """The time for which the call of `submit_with_proof` may run, in milliseconds."""
@@ -72,7 +70,7 @@ class TypedProofs(TypedCalls):
         """
         return time.time_ns() // 1_000_000
 
-    async def prove_row(
+    async def prove_row[K](
         self, table: Table[K, Any], key: K, *, since: int = 0, stale: bool = False, timeout: float = 5.0
     ) -> Proof:
         """Get the proof of a row, or of its absence, for `VerifiedProof.row`.

@@ -190,7 +190,7 @@ class NodeStore:
     raise `StateDamaged` if a node is corrupt.
     """
 
-    def __init__(self, database: "Database", last_number: int = 0) -> None:
+    def __init__(self, database: Database, last_number: int = 0) -> None:
         self.database: Database = database
         self.last_number: int = last_number
         self.new: dict[int, bytes] = {}

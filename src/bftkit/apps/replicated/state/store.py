@@ -11,7 +11,7 @@ The entries that are older than the oldest snapshot are deleted in bounded parts
 
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -25,7 +25,6 @@ from bftkit.errors import StateDamaged
 if TYPE_CHECKING:
     from bftkit.chain import Database
 
-T = TypeVar("T")
 
 MIN_GC_NODES = 512
 """Number of unused nodes that a commit deletes from the stack. A larger commit deletes as many as it writes."""
@@ -74,7 +73,7 @@ def sealed(number: int, value: object) -> bytes:
     return sha256(b"%d " % number + data).digest() + data
 
 
-def unsealed(database: "Database", number: int, kind: type[T]) -> T:
+def unsealed[T](database: Database, number: int, kind: type[T]) -> T:
     """Read a blob that `sealed` has encoded.
 
     Raises:
@@ -88,7 +87,7 @@ def unsealed(database: "Database", number: int, kind: type[T]) -> T:
     return msgspec.msgpack.decode(blob[DIGEST_BYTES:], type=kind)
 
 
-def stored_label(database: "Database") -> bytes:
+def stored_label(database: Database) -> bytes:
     """Return the label of the last commit, or empty bytes if the database has no state.
 
     Raises:
@@ -98,7 +97,7 @@ def stored_label(database: "Database") -> bytes:
 
 
 def replace_state(
-    database: "Database", stream: Iterable[bytes], label: bytes = b"", snapshot: int | None = None
+    database: Database, stream: Iterable[bytes], label: bytes = b"", snapshot: int | None = None
 ) -> Trees:
     """Replace a database's content with a stream, in bounded memory. With a height, the state is also a snapshot.
 
@@ -130,14 +129,14 @@ class StateStore:
         StateDamaged: The catalogue is missing or corrupt.
     """
 
-    def __init__(self, rows: Rows, database: "Database") -> None:
+    def __init__(self, rows: Rows, database: Database) -> None:
         self._rows = rows
         self._database = database
         self._catalogue = catalogue = unsealed(database, _CATALOGUE, _Catalogue)
         rows.use(NodeStore(database, catalogue.last_number), catalogue.trees)
 
     @classmethod
-    def create(cls, rows: Rows, database: "Database") -> "StateStore":
+    def create(cls, rows: Rows, database: Database) -> StateStore:
         """Move rows into a database, in place of any state that it has. The first state has an empty label."""
         rows.flush()
         replace_state(database, rows.stream())

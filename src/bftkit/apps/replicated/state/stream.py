@@ -72,7 +72,7 @@ def whole_stream(nodes: NodeStore, trees: Trees) -> Iterator[bytes]:
         waiting += reversed(node.children())
 
 
-def load(database: "Database", stream: Iterable[bytes | memoryview]) -> tuple[NodeStore, Trees]:
+def load(database: Database, stream: Iterable[bytes | memoryview]) -> tuple[NodeStore, Trees]:
     """Load a stream into an empty database, in many commits and with bounded memory.
 
     Raises:
@@ -87,7 +87,7 @@ def load(database: "Database", stream: Iterable[bytes | memoryview]) -> tuple[No
 
 
 class _Loader:
-    def __init__(self, database: "Database", stream: Iterable[bytes | memoryview]) -> None:
+    def __init__(self, database: Database, stream: Iterable[bytes | memoryview]) -> None:
         self.nodes = NodeStore(database)
         self._stream = iter(stream)
         self._buffer = bytearray()

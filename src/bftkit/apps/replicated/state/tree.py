@@ -75,7 +75,7 @@ class Tree:
         Such an update cannot change the shape, so a frequently written row reaches its leaf only once more.
         """
 
-    def fork(self) -> "Tree":
+    def fork(self) -> Tree:
         """Return a scratch copy in constant time.
 
         The copy must not be flushed, and is valid only until this tree changes.

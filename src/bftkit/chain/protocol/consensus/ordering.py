@@ -10,7 +10,7 @@ To refuse a block is not to answer the engine's request for it. A void block cou
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -57,7 +57,6 @@ SPARE_POSITIONS = 1_024
 LOG_REPLIES_PER_TIMEOUT = 16
 """How often one validator gets the engine's decisions, because a short request has a long reply."""
 
-_T = TypeVar("_T")
 codec_of: Callable[[Any], Codec[Any]] = cache(Codec)
 """Return the codec for an engine's messages."""
 
@@ -158,7 +157,7 @@ class Ordering:
         self._perform(self._engine.start(self._context.now))  # only now, because it may commit the next position
         self._drain()
 
-    def _guarded(self, function: Callable[..., _T], *arguments: Any) -> _T:
+    def _guarded[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function that runs the plugin's code, and blame the plugin for an exception."""
         try:
             return function(*arguments)

@@ -8,7 +8,6 @@ A call that yields no acceptable block costs at most the turn. The mempool learn
 """
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from bftkit.chain.protocol.application import ProposalContext
 from bftkit.chain.protocol.block import Block, Header, SwapRequest, body_hashes, proposal_bytes
@@ -23,10 +22,8 @@ from bftkit.chain.protocol.peers import Peers
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.swap import SwapRequests
 from bftkit.errors import ApplicationError, NotReady
-
-if TYPE_CHECKING:
-    from bftkit.chain.protocol.mempool.gossip import Gossip
-    from bftkit.chain.protocol.mempool.intake import Intake
+lazy from bftkit.chain.protocol.mempool.gossip import Gossip
+lazy from bftkit.chain.protocol.mempool.intake import Intake
 
 UNHEARD_TIMEOUTS = 4
 """How long work waits in one view before this validator reports that it reaches no leader, in leader timeouts."""
@@ -70,7 +67,7 @@ class Proposer:
         votes: Votes,
         evidence: EvidencePool,
         swaps: SwapRequests,
-        mempool: "tuple[Intake, Gossip] | None",
+        mempool: tuple[Intake, Gossip] | None,
     ) -> None:
         self._context, self._peers, self._votes = context, peers, votes
         self._evidence, self._swaps, self._mempool = evidence, swaps, mempool

@@ -120,7 +120,7 @@ class BlockSummary:
     signers: tuple[str, ...]
 
     @classmethod
-    def of(cls, final: FinalBlock) -> "BlockSummary":
+    def of(cls, final: FinalBlock) -> BlockSummary:
         """Summarize a block.
 
         Args:

@@ -11,7 +11,7 @@ def run_check(check: Callable[[bytes], Any], data: bytes) -> tuple[Any, str]:
     """Return the result of the stateless check, and why it has failed. Hostile bytes may cause any exception."""
     try:
         return (None, "the check has returned False") if (value := check(data)) is False else (value, "")
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         raise
     except BaseException as error:  # a panic in a Rust extension is not an `Exception`
         return None, describe(error)

@@ -19,7 +19,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from itertools import islice, zip_longest
-from typing import TypeVar
 
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.mempool.offer import ALL, Offer
@@ -47,8 +46,7 @@ MAX_ROUNDS = 4
 """How often one offer is made again after a recheck, which may refuse transactions. Then it omits the stale ones."""
 
 
-_T = TypeVar("_T")
-_Calls = Generator[Callable[[], Offer], Offer, _T]
+type _Calls[T] = Generator[Callable[[], Offer], Offer, T]
 """A part of a search. It yields how to make the next offer, because a recheck may come first, and gets the outcome."""
 
 

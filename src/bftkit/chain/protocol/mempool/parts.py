@@ -1,20 +1,13 @@
 """Create the parts of a mempool. A validator without one does not import their modules."""
 
-from typing import TYPE_CHECKING
-
 from bftkit.chain.protocol.context import Context
-
-if TYPE_CHECKING:
-    from bftkit.chain.protocol.mempool.gossip import Gossip
-    from bftkit.chain.protocol.mempool.intake import Intake
+lazy from bftkit.chain.protocol.mempool.gossip import Gossip
+lazy from bftkit.chain.protocol.mempool.intake import Intake
 
 
-def mempool_parts(context: Context) -> "tuple[Intake, Gossip] | None":
+def mempool_parts(context: Context) -> tuple[Intake, Gossip] | None:
     """Return the intake and the gossip of a node that has a mempool."""
     if context.mempool is None:
         return None
-    from bftkit.chain.protocol.mempool.gossip import Gossip
-    from bftkit.chain.protocol.mempool.intake import Intake
-
     intake = Intake(context, context.mempool)
     return intake, Gossip(context, intake.pool)

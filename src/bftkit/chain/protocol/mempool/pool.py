@@ -89,7 +89,7 @@ class Entry:
     priority: int = 0
     floor: int = 0
     """The lowest priority of this and its sender's earlier transactions, without which it pays nothing."""
-    lane: "Lane" = field(init=False)
+    lane: Lane = field(init=False)
     position: int = 0
     checked_in: int = 0
     """The version of the state in which the stateful check has last passed."""
@@ -111,11 +111,11 @@ class Entry:
         if key not in (self.source, *self.other_sources) and (has_power or len(self.other_sources) < MAX_SOURCES):
             self.other_sources += (key,)
 
-    def follow(self, previous: "Entry | None") -> None:
+    def follow(self, previous: Entry | None) -> None:
         """Find the floor, given the sender's previous transaction."""
         self.floor = self.priority if previous is None else min(self.priority, previous.floor)
 
-    def rank(self) -> tuple[bool, int, int, "Entry"]:
+    def rank(self) -> tuple[bool, int, int, Entry]:
         """Return a key by which the worst entry comes first."""
         return self.is_ready and self.lane.refused_in is None, self.floor, -self.arrival, self
 

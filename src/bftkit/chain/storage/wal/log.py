@@ -120,7 +120,7 @@ class Log:
         *,
         segment_bytes: int = SEGMENT_BYTES,
         create: bool = True,
-    ) -> "Log":
+    ) -> Log:
         """Open and recover the log in `directory`.
 
         A missing log is created unless `create` is false.

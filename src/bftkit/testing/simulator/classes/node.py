@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.apps.replicated.model.replicated import Replicated
@@ -20,8 +20,6 @@ from bftkit.testing.faults.disk_files import SimulatedCrash
 from bftkit.testing.simulator.ledger import Ledger
 from bftkit.testing.simulator.node import ChainNode
 
-T = TypeVar("T")
-
 
 class _SilentLog(FailureLog):
     def _ignore(self, *arguments: Any, **options: Any) -> None:
@@ -36,7 +34,7 @@ class SimulatedState(State):
     def __init__(self, machine: TypedMachine, genesis: Genesis, first: FirstState) -> None:
         super().__init__(machine, genesis, first, _SilentLog(""))
 
-    def _within(self, limit_s: float, function: Callable[[], T]) -> T:
+    def _within[T](self, limit_s: float, function: Callable[[], T]) -> T:
         return function()
 
 
@@ -50,7 +48,7 @@ class ClassLedger(Ledger):
     executed: Executed | None
 
     def __init__(
-        self, node: "ClassNode", owner: type[Replicated], genesis: Genesis, first: FirstState, check: Callable[..., Any]
+        self, node: ClassNode, owner: type[Replicated], genesis: Genesis, first: FirstState, check: Callable[..., Any]
     ) -> None:
         super().__init__(genesis.initial_height, lambda height: (None, None), {})
         self._node, self._first, self._check = node, first, check

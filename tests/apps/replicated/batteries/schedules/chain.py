@@ -137,7 +137,7 @@ class Caller(TypedCalls):
             return await self._read(request)
         raise NotReady("the query has no answer")
 
-    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes, None]:
+    async def answers(self, request: bytes, *, stale: bool = False) -> AsyncGenerator[bytes]:
         await self._chain.is_up.wait()
         while True:
             has_block = self._chain.has_block

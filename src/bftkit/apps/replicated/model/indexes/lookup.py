@@ -22,12 +22,12 @@ class Lookup(NamedTuple):
     """The encoded value that each attribute must have, by stored name."""
     order: tuple[Column, ...] = ()
 
-    def filter(self, values: dict[str, object]) -> "Lookup":
+    def filter(self, values: dict[str, object]) -> Lookup:
         """Return a lookup for the rows whose attributes have `values`."""
         equal = {self.columns[name].stored_name: self.columns[name].encode(value) for name, value in values.items()}
         return Lookup(self.table, self.columns, self.declared, equal)
 
-    def order_by(self, names: Iterable[str]) -> "Lookup":
+    def order_by(self, names: Iterable[str]) -> Lookup:
         """Return this lookup with another sort order."""
         return self._replace(order=tuple(self.columns[name] for name in names))
 
