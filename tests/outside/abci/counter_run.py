@@ -10,7 +10,11 @@ from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 BFTKIT = [sys.executable, "-m", "bftkit"]
-COUNTER = "import sys, example.counter as c; c.ABCIServer(app=c.SimpleCounter(), port=int(sys.argv[1])).run()"
+COUNTER = """
+import asyncio, sys, example.counter as c
+asyncio.set_event_loop(asyncio.new_event_loop())  # the package expects that Python creates one
+c.ABCIServer(app=c.SimpleCounter(), port=int(sys.argv[1])).run()
+"""
 
 
 def get(node: int, target: str) -> dict:
