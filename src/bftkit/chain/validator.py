@@ -8,11 +8,14 @@ from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import cache, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import anyio
 import msgspec
 from anyio.abc import TaskGroup
+lazy from opentelemetry.trace import TracerProvider
+lazy from prometheus_client import CollectorRegistry
+lazy from prometheus_client.registry import Collector
 
 from bftkit.chain.config import LIVE_SETTINGS, ValidatorConfig
 from bftkit.chain.event_loop import Signal, callback_context, finish_in_thread, thread_safe_caller
@@ -48,17 +51,11 @@ from bftkit.errors import BlockPruned, ConfigurationError, EngineError, NoQuorum
 from bftkit.platform import cores
 from bftkit.plugins import load_engine
 from bftkit.signatures import SignatureVerifier, SigningKey, check_signature_rules
-
-if TYPE_CHECKING:
-    from opentelemetry.trace import TracerProvider
-    from prometheus_client import CollectorRegistry
-    from prometheus_client.registry import Collector
-
-    from bftkit.chain.config_watcher import ConfigWatcher
-    from bftkit.chain.mempool import Mempool, MempoolLink
-    from bftkit.chain.monitoring.document import StatusDocument
-    from bftkit.chain.monitoring.traces import BlockTraces
-    from bftkit.chain.network.tls import TlsTransport
+lazy from bftkit.chain.config_watcher import ConfigWatcher
+lazy from bftkit.chain.mempool import Mempool, MempoolLink
+lazy from bftkit.chain.monitoring.document import StatusDocument
+lazy from bftkit.chain.monitoring.traces import BlockTraces
+lazy from bftkit.chain.network.tls import TlsTransport
 
 MAX_DETAILS_BYTES = 4_096
 """Maximum length of the kind and the details of an application's event, as JSON."""
@@ -82,11 +79,8 @@ async def _background() -> AsyncIterator[TaskGroup]:
 def _check_arguments(
     config: object, key: object, application: object, transport: Transport | None, mempool: object
 ) -> None:
-    if mempool is not None:
-        from bftkit.chain.mempool import Mempool
-
-        if not isinstance(mempool, Mempool):
-            raise ConfigurationError(f"mempool must be a Mempool, not {mempool!r:.200}")
+    if mempool is not None and not isinstance(mempool, Mempool):
+        raise ConfigurationError(f"mempool must be a Mempool, not {mempool!r:.200}")
     if not isinstance(config, ValidatorConfig):
         raise ConfigurationError(f"config must be a ValidatorConfig, such as read_config(path), not {config!r:.200}")
     roles = {"application": application, "key": key} | ({} if transport is None else {"transport": transport})
@@ -175,9 +169,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._own_transport = transport
         self._watcher: ConfigWatcher | None = None
         if config.file:
-            from bftkit.chain import config_watcher
-
-            self._watcher = config_watcher.ConfigWatcher(config.file, config, self._on_edit, self._log)
+            self._watcher = ConfigWatcher(config.file, config, self._on_edit, self._log)
         self._tls: TlsTransport | None = None
         self._is_running = self._has_stopped = False
         self._height = -1
@@ -458,8 +450,6 @@ class Validator(anyio.AsyncContextManagerMixin):
         Raises:
             ConfigurationError: The package `opentelemetry-api` is missing.
         """
-        from bftkit.chain.monitoring.traces import BlockTraces
-
         self.traces = BlockTraces(provider)
         self._measurements.on_block = self.traces._record  # noqa: SLF001 - it is not for applications
 
@@ -679,8 +669,6 @@ class Validator(anyio.AsyncContextManagerMixin):
         after = partial(self._after_turn, machine)
         self._driver = Driver(ingress, store, disk, caller, outboxes, self._clocks, self._perform, after, measurements)
         if self._mempool is not None and machine.intake is not None:
-            from bftkit.chain.mempool import MempoolLink
-
             self._link = MempoolLink(self._mempool, machine.intake, self._workers, self._driver.submit)
             caller.admit = self._link.admitter()
         self._is_running = True
@@ -743,8 +731,6 @@ class Validator(anyio.AsyncContextManagerMixin):
         if self._own_transport is not None:
             yield self._own_transport
             return
-        from bftkit.chain.network.tls import TlsTransport
-
         self._tls = transport = TlsTransport(self._key, self._config, storage, self._store.directory, self._report)
         transport.set_validators(machine.state.validators.powers)
         async with transport:
@@ -763,8 +749,6 @@ class Validator(anyio.AsyncContextManagerMixin):
         if type(key) is not SigningKey:
             context.signing = Signing(config.leader_timeout_ms, is_guarded=is_guarded(key))
         if self._mempool is not None:
-            from bftkit.chain.mempool import MempoolLink
-
             context.mempool = MempoolLink.rules_of(self._mempool)
         context.state_sync, context.can_export = config.state_sync, hasattr(self._application, "export")
         context.can_restore = hasattr(self._application, "restore")

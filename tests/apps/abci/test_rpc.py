@@ -7,7 +7,6 @@ from base64 import b64decode
 from contextlib import ExitStack
 from functools import partial
 from hashlib import sha256
-from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -179,7 +178,7 @@ async def test_a_subscription_cannot_keep_a_long_identifier(node):
 @pytest.fixture
 def six_descriptors(monkeypatch):
     """A limit on open files that leaves two connections for the RPC."""
-    monkeypatch.setattr("bftkit.apps.descriptors.os", SimpleNamespace(sysconf=lambda name: 6))
+    monkeypatch.setattr("bftkit.chain.network.sockets.open_file_limits", lambda: (6, 6))
 
 
 async def test_connections_beyond_the_limit_and_idle_ones_are_closed(six_descriptors, node, monkeypatch):

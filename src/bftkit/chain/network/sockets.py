@@ -1,6 +1,7 @@
 """Non-blocking sockets on asyncio, uvloop and trio. The streams of anyio read ahead, and need a task for each read."""
 
 import errno
+import logging
 import os
 import random
 import socket
@@ -12,12 +13,32 @@ from typing import Final
 import anyio
 
 from bftkit.chain.event_loop import asyncio_loop, callback_context, is_trio
+from bftkit.platform import open_file_limits
 
 BACKLOG: Final = 2_048
 """Number of connections that the kernel queues for a listener."""
 
 CONNECT_TIMEOUTS_S: Final = (2.0, *[0.2] * 20)
 """Time limits of successive attempts. A full backlog drops most of them, and the kernel would retry too rarely."""
+
+_logger = logging.getLogger("bftkit.chain")
+
+
+def connection_limit(wanted: int) -> int:
+    """Limit the connections of a server that runs in a validator's process to a third of the file descriptors.
+
+    Peers may take half of them, and a node without a free one would fail at its next write. Call this after the
+    validator has started, because its transport raises the limit on open files.
+
+    Args:
+        wanted: The number of connections that the server would like to hold.
+
+    Returns:
+        The number that it may hold. A warning is logged if that is less than `wanted`.
+    """
+    if (most := open_file_limits()[0] // 3) < wanted:
+        _logger.warning("the limit on open files lets a server hold only %d connections; raise `ulimit -n`", most)
+    return min(most, wanted)
 
 
 async def resolve(host: str) -> list[str]:

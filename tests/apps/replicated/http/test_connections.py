@@ -96,13 +96,13 @@ async def test_silent_connections_displace_neither_a_websocket_nor_a_new_caller(
 
 
 async def test_connections_take_at_most_a_third_of_the_file_descriptors(monkeypatch, caplog):
-    monkeypatch.setattr("bftkit.apps.descriptors.os", SimpleNamespace(sysconf=lambda name: 12))
+    monkeypatch.setattr("bftkit.chain.network.sockets.open_file_limits", lambda: (12, 12))
     async with running() as site, AsyncExitStack() as stack:
         silent = [(await stack.enter_async_context(site.raw()))[0] for _ in range(10)]
         line = f'bftkit_http_connections{{chain_id="{site.cluster.genesis.chain_id}"}} 4.0'
         assert line in (await site.get("/metrics")).text
         assert await rest_of(silent[0]) == b""
-    assert "the limit on open files allows only 4 HTTP connections" in caplog.text
+    assert "the limit on open files lets a server hold only 4 connections" in caplog.text
 
 
 async def test_a_new_connection_displaces_the_oldest_idle_one_of_the_larger_group():

@@ -19,8 +19,8 @@ from starlette.types import Scope
 from bftkit import ConfigurationError
 from bftkit.apps.abci.rpc.arguments import RpcError
 from bftkit.apps.abci.rpc.time_slices import TimeSlices
-from bftkit.apps.descriptors import connection_limit
 from bftkit.apps.garbage import Garbage
+from bftkit.chain import connection_limit
 
 MAX_CONNECTIONS = 500
 BACKLOG = 128

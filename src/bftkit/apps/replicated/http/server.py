@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 import anyio
 
 from bftkit.addresses import split_address
-from bftkit.apps.descriptors import connection_limit
 from bftkit.apps.replicated.http.config import HttpConfig
 from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.http.watched_files import WatchedFiles
 from bftkit.apps.replicated.node.node import Node
+from bftkit.chain import connection_limit
 from bftkit.errors import ConfigurationError, single_error
 from bftkit.extras import missing_extra
 
