@@ -248,6 +248,7 @@ def test_what_the_code_itself_says_is_a_finding():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("each", one_in(18, HUNTS), ids=lambda each: each.describe())
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")  # as the test that forks does
 def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
     match each:
         case DirectCheck():

@@ -30,7 +30,7 @@ from tests.testing.campaign.test_campaign import OWN, Inline
 pytestmark = pytest.mark.network
 
 WORKER = "from distributed.cli.dask_worker import main; main()"
-WITHOUT_BFTKIT = f"import sys; sys.modules['bftkit'] = None; {WORKER}"
+WITHOUT_BFTKIT = f"import sys; sys.path = [each for each in sys.path if not each.endswith('src')]; {WORKER}"
 WITH_OTHER_SOURCES = (
     f"import {installation.__module__} as version; version.digest_of_sources = lambda _: 'other'; {WORKER}"
 )
