@@ -8,6 +8,7 @@ import pytest
 
 from bftkit import Index, Replicated, Table, command
 from bftkit.apps.replicated.execution.results import CommandFailure
+from bftkit.apps.replicated.model.table import indexes_in
 from tests.apps.replicated.model.test_index_upgrades import AgedUser, User, hosted
 from tests.apps.replicated.state.states import small_nodes
 
@@ -110,4 +111,7 @@ def test_the_first_use_needs_no_more_stack_than_later_uses(use):
         row = make_dataclass("Row", [("age", int), (f"inner{next(NUMBERS)}", row)])
     club = program(Annotated[Table[int, row], Index("age")])
     member, script = hosted(club, club), deepest_success(FIRST_USES[use])
+    run(member, lambda self: 0)  # the first block reads the schema
+    decoded = indexes_in.cache_info().misses  # decoding needs the C stack, which `script` cannot measure
     assert run(member, script) == run(member, script) > 700
+    assert indexes_in.cache_info().misses == decoded

@@ -20,7 +20,8 @@ from bftkit.apps.replicated.model.encoding import MAX_DEPTH, dump
 from bftkit.apps.replicated.model.machine import TypedMachine
 from tests.apps.replicated.model.hosted import run_block
 
-DEPTHS = (2 * MAX_DEPTH, 250, 600, 1_200, 12_000)
+DEPTHS = (2 * MAX_DEPTH, 250, 600, 1_200, 12_000, 150_000)
+"""The last one overflows the C stack, which does not count towards the recursion limit."""
 LEVELS = (b"\x91", b"\x81\xa1k", b"\xdc\x00\x01", b"\x92\xc0")
 """The encodings that open a container whose last item follows."""
 LEAVES = (None, 1 << 70, float("nan"))
