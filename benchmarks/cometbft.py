@@ -132,20 +132,20 @@ async def load(rpcs: list[Address], nodes: list[psutil.Popen], method: str, call
                 else:
                     await asyncio.sleep(0.05)
 
-    async def counters(connection: Connection) -> tuple[int, float, float]:
-        return await connection.committed(), time.monotonic(), sum(sum(node.cpu_times()[:2]) for node in nodes)
+    async def counters() -> tuple[int, float, float]:
+        with closing(await Connection.open(rpcs[0])) as connection:  # the nodes close idle connections
+            return await connection.committed(), time.monotonic(), sum(sum(node.cpu_times()[:2]) for node in nodes)
 
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(send(rpcs[index % NODES])) for index in range(callers)]
-        with closing(await Connection.open(rpcs[0])) as connection:
-            async with asyncio.timeout(START_S):
-                while not latencies or await connection.committed() < 10:
-                    await asyncio.sleep(0.1)
-            await asyncio.sleep(2 * WARM_UP_S)
-            before = await counters(connection)
-            latencies.clear()
-            await asyncio.sleep(seconds)
-            done, took, cpu_s = (late - early for early, late in zip(before, await counters(connection), strict=True))
+        async with asyncio.timeout(START_S):
+            while not latencies or (await counters())[0] < 10:
+                await asyncio.sleep(0.1)
+        await asyncio.sleep(2 * WARM_UP_S)
+        before = await counters()
+        latencies.clear()
+        await asyncio.sleep(seconds)
+        done, took, cpu_s = (late - early for early, late in zip(before, await counters(), strict=True))
         for task in tasks:
             task.cancel()
     return done / took, 1_000 * median(latencies), 1_000 * cpu_s / done
