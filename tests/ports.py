@@ -1,31 +1,17 @@
-"""Ports for validators that another process starts."""
+"""Ports that no other socket takes before a test binds them, or while their listener restarts."""
 
-import random
-import socket
-from contextlib import ExitStack, suppress
+import atexit
+from contextlib import ExitStack
 
-BLOCK = 8
-STARTS = range(16_384, 32_000, BLOCK)
-"""Below the ephemeral range, so that no outgoing connection takes a port while its validator restarts."""
+from bftkit.bench.ports import reserve_ports
+
+_RESERVATIONS = ExitStack()
+atexit.register(_RESERVATIONS.close)
 
 
 def choose_ports(count: int) -> range:
-    """Return consecutive free ports, which stay reserved until this process exits.
-
-    The validators need the TCP ports, so a UDP socket on the first port of each block marks the reservation.
-    """
-    for start in random.SystemRandom().sample(STARTS, len(STARTS)):
-        ports = range(start, start + count)
-        with suppress(OSError), ExitStack() as stack:
-            marks = [stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in ports[::BLOCK]]
-            for mark, port in zip(marks, ports[::BLOCK], strict=True):
-                mark.bind(("127.0.0.1", port))
-            for port in ports:
-                stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            for mark in marks:
-                mark.detach()
-            return ports
-    raise OSError(f"there are no {count} consecutive free ports")
+    """Return consecutive free ports, which stay reserved until this process exits."""
+    return reserve_ports(count, _RESERVATIONS)
 
 
 def base_port() -> str:
