@@ -2,7 +2,6 @@
 
 import re
 import shutil
-import socket
 from typing import get_args
 
 import msgspec
@@ -17,7 +16,7 @@ from bftkit.testing.conformance.case import Trial
 from bftkit.testing.conformance.report import PROPERTIES
 from bftkit.testing.failure import condensed
 from tests.docs.pages import ROOT, Page, blocks_of, is_shown, text_of
-from tests.ports import base_port
+from tests.ports import base_port, choose_ports
 from tests.testing.template.simplex import simplex_spec
 
 pytestmark = pytest.mark.processes
@@ -91,8 +90,7 @@ def test_a_scenario_gets_its_trace(page: Page):
 @pytest.mark.slow
 @pytest.mark.page("docs/engines/campaigns.md")
 def test_campaigns(page: Page):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    [port] = choose_ports(1)
     page.replacements = {
         "8786": str(port),
         "0:1000": "0:4",

@@ -20,6 +20,7 @@ from bftkit.apps.abci.rpc import connections, time_slices
 from bftkit.apps.abci.rpc.http_protocol import MAX_HEAD_BYTES, MAX_PIPELINED
 from bftkit.apps.abci.rpc.methods import Methods
 from tests.apps.abci.parts import hold, members, until
+from tests.ports import choose_ports
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -122,11 +123,11 @@ async def test_a_reset_connection_counts_although_another_has_its_address(tmp_pa
     async with members(tmp_path) as [node]:
         await node.start()
         (called, released), place = hold(node.application, "query"), host_and_port(node.home.settings().rpc)
-        with socket.create_connection(place) as first:
+        address = "127.0.0.1", choose_ports(1).start  # the kernel may give an ephemeral port to several connections
+        with socket.create_connection(place, source_address=address) as first:
             first.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             first.sendall(GET.replace(b"health", b"abci_query") + b"\r\n" + LAST)
             await called.wait()  # the node has stopped reading, so it does not see the reset
-            address = first.getsockname()
         received = b""
         with suppress(ConnectionError), socket.create_connection(place, source_address=address) as second:
             second.sendall(LAST)

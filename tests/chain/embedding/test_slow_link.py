@@ -1,6 +1,5 @@
 """A full node catches up over real sockets, through a link that needs many leader timeouts for one block."""
 
-import socket
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -11,6 +10,7 @@ from anyio.abc import SocketAttribute
 
 from bftkit import SigningKey
 from bftkit.chain import Executed, Genesis, Validator, ValidatorConfig
+from tests.ports import choose_ports
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network, pytest.mark.full]
 
@@ -38,8 +38,7 @@ class Application:
 async def test_a_transfer_that_makes_progress_is_neither_repeated_nor_ended(tmp_path):
     key, other, carried = SigningKey.generate(), SigningKey.generate(), list[int]()
     genesis = Genesis("large", {key.public_key: 1}, max_payload_bytes=SIZE)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    [port] = choose_ports(1)
 
     async def copy(source, target) -> None:
         with suppress(anyio.BrokenResourceError, anyio.ClosedResourceError, anyio.EndOfStream):

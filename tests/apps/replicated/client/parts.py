@@ -4,7 +4,7 @@ import asyncio
 import json
 import re
 from collections import deque
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,6 +14,7 @@ import anyio
 from bftkit import Client, Cluster
 from bftkit.apps.replicated import BlockingClient
 from bftkit.apps.replicated.http import HttpConfig, TokenFile, serve
+from bftkit.bench.ports import reserve_ports
 from tests.apps.replicated.http.parts import PATIENCE_S, Market
 
 HANG, LOSE = "hang", "lose"
@@ -37,8 +38,8 @@ async def read_message(reader):
 class Proxy:
     """Passes requests on to one node. Each request other than for the status or the schema takes the next fault."""
 
-    def __init__(self, port):
-        self.node_port, self.port, self.faults, self.requests = port, 0, deque(), []
+    def __init__(self, node_port, port):
+        self.node_port, self.port, self.faults, self.requests = node_port, port, deque(), []
         self.is_frozen, self._tasks = False, set()
 
     @property
@@ -47,7 +48,6 @@ class Proxy:
 
     async def start(self):
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
-        self.port = self._server.sockets[0].getsockname()[1]
 
     async def stop(self):
         self._server.close()
@@ -115,12 +115,13 @@ class Chain:
 async def served(kind=Market, nodes=2, **options):
     async with Cluster.in_memory(nodes, kind, engine="raft", **options) as cluster, AsyncExitStack() as stack:
         chain = Chain(cluster, stack.enter_context(TemporaryDirectory()))
-        for node in cluster.nodes:
+        ports = reserve_ports(len(cluster.nodes), stack.enter_context(ExitStack()))  # a proxy may stop and start again
+        for node, port in zip(cluster.nodes, ports, strict=True):
             await node.validator.wait_for_height(1)
             tokens = chain.tokens.path if node.account == "local" else None
             config = HttpConfig("127.0.0.1:0", tokens=tokens, public=True, timeout_s=PATIENCE_S)
             server = await stack.enter_async_context(serve(node, config))
-            chain.proxies.append(proxy := Proxy(int(server.url.rpartition(":")[2])))
+            chain.proxies.append(proxy := Proxy(int(server.url.rpartition(":")[2]), port))
             await proxy.start()
             stack.push_async_callback(proxy.stop)
         yield chain
