@@ -24,6 +24,7 @@ from bftkit.chain.storage.store import ChainStore
 from bftkit.cli.diagnosis.doctor import _checks_of
 from bftkit.cli.main import run
 from bftkit.ops import homes_at
+from bftkit.ops.audit.entry import Position
 from bftkit.ops.audit.file import AuditFile
 from bftkit.ops.doctor import examination, machine
 from bftkit.ops.doctor.examination import NETWORK_CHECKS, NODE_CHECKS, examine, findings_of
@@ -77,6 +78,15 @@ def make_audit_log(home):
         for number in range(4):
             log.append(entry(number))
     return home.audit_dir / "000000000001.jsonl"
+
+
+def record_run(home, *, key=None, genesis=None):
+    position = Position((genesis or home.config().genesis.hash).hex(), 0, "")
+    with closing(AuditFile(FileStorage(home.audit_dir))) as log:
+        log.append(
+            entry(0, action="node.started", details={"key": (key or home.public_key()).hex()}, position=position)
+        )
+        log.append(entry(1, action="node.stopped"))
 
 
 def other_key(home):
@@ -152,7 +162,11 @@ FAULTS = [
     ("https", "FAIL .*not valid before", lambda home: certificate(home, 1, 90)),
     ("https", "WARN .*expires", lambda home: certificate(home, -80, 10)),
     ("https", "PASS .*expires", lambda home: certificate(home, -1, 5)),
+    ("data-owner", "WARN the audit log shows a run", record_run),
     ("data-owner", "PASS it belongs", make_data),
+    ("data-owner", "PASS it belongs to this genesis", lambda home: (record_run(home), make_data(home))),
+    ("data-owner", "PASS this key has not run", lambda home: record_run(home, key=bytes(32))),
+    ("data-owner", "PASS .*has not run here", lambda home: record_run(home, genesis=bytes(32))),
     ("audit-log", "PASS 4 entries", make_audit_log),
 ]
 

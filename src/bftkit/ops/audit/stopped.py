@@ -16,13 +16,13 @@ from bftkit.ops.home import Home
 _logger = logging.getLogger("bftkit.node")
 
 
-def last_run(home: Home) -> AuditEntry | None:
-    """Return the newest `node.started` or `node.stopped`, or None if there is none or the log is unreadable."""
+def last_run(home: Home, actions: tuple[str, ...] = ("node.started", "node.stopped")) -> AuditEntry | None:
+    """Return the newest entry with one of the actions, or None if there is none or the log is unreadable."""
     with suppress(BftkitError, OSError):
         for file in reversed(log_files(home.audit_dir)):
             for line in reversed(file.read_bytes().split(b"\n") if file.is_file() else []):
                 with suppress(BrokenLine):
-                    if (entry := decode_line(line)[0]).action in ("node.started", "node.stopped"):
+                    if (entry := decode_line(line)[0]).action in actions:
                         return entry
     return None
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from bftkit.chain import StatusDocument, check_data
 from bftkit.errors import ConfigurationError, EngineError, StorageError
+from bftkit.ops.audit.stopped import last_run
 from bftkit.ops.audit.verify import log_files, read_files, verify_log
 from bftkit.ops.doctor.findings import CannotCheck, Finding
 from bftkit.ops.doctor.node import ExaminedNode
@@ -93,7 +94,7 @@ def data_directory(node: ExaminedNode) -> Iterator[Finding]:
 
 
 def data_owner(node: ExaminedNode) -> Iterator[Finding]:
-    """The data belongs to this genesis and this key."""
+    """The data belongs to this genesis and this key, and has not been lost."""
     try:
         has_run = check_data(node.home.data_dir, node.config.genesis, node.public_key)
     except StorageError as error:
@@ -102,8 +103,20 @@ def data_owner(node: ExaminedNode) -> Iterator[Finding]:
             "it records what the key has signed."
         )
         yield Finding("FAIL", f"{node.home.data_dir}: {error}", advice)
+        return
+    if has_run:
+        yield Finding("PASS", "it belongs to this genesis and key")
+    elif _has_started(node):
+        advice = "Put the directory back, or use `bftkit backup restore`. Without its log, a validator can sign twice."
+        yield Finding("WARN", f"the audit log shows a run with this key, but {node.home.data_dir} does not", advice)
     else:
-        yield Finding("PASS", "it belongs to this genesis and key" if has_run else "this key has not run here yet")
+        yield Finding("PASS", "this key has not run here yet")
+
+
+def _has_started(node: ExaminedNode) -> bool:
+    """Return whether the last start in the audit log has the node's present key and genesis."""
+    last, present = last_run(node.home, ("node.started",)), (node.public_key.hex(), node.config.genesis.hash.hex())
+    return last is not None and (last.details.get("key"), last.position.genesis) == present
 
 
 def audit_log(node: ExaminedNode) -> Iterator[Finding]:
