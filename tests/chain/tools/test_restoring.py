@@ -88,7 +88,9 @@ async def test_a_pruned_node_without_a_snapshot_says_why_it_has_no_backup(tmp_pa
     async with running(tmp_path, [application := Counting(prunes=True)]) as nodes:
         await nodes.grow(6)
         application.snapshots.clear()
-        with pytest.raises(NotReady, match="has not exported a snapshot from height 3 to 5"):
+        with pytest.raises(
+            NotReady, match="a snapshot at height 3 or later, and one more block; the chain is at height 6"
+        ):
             await nodes.save(1, timeout=0.1)
 
 

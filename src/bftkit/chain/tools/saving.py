@@ -29,9 +29,12 @@ async def backup_of(
     if machine.execution.height < genesis.initial_height:
         raise NotReady("this node has no block yet, so its genesis is all that there is to keep")
 
+    def lowest() -> int:
+        return max(genesis.initial_height, store.first_block - 1)
+
     def newest() -> Exported | None:
-        lowest, last = max(genesis.initial_height, store.first_block - 1), store.durable_height
-        return next((each for each in store.shelf.snapshots() if lowest <= each.height < last), None)
+        heights = range(lowest(), store.durable_height)
+        return next((each for each in store.shelf.snapshots() if each.height in heights), None)
 
     def has_all_blocks() -> bool:
         return store.first_block == genesis.initial_height and not genesis.parent_hash
@@ -49,10 +52,10 @@ async def backup_of(
                 await anyio.sleep(RETRY_S)
     if snapshot is None and not has_all_blocks():
         what = (
-            f"has not exported a snapshot from height {store.first_block - (not genesis.parent_hash)} to "
-            f"{machine.execution.height - 1} within {timeout:g} s; try again when a block has followed its next one"
+            f"has exported no usable snapshot within {timeout:g} s. A backup needs a snapshot at height "
+            f"{lowest()} or later, and one more block; the chain is at height {machine.execution.height}"
             if machine.context.can_export
-            else "lacks the method `export`; instead, copy a stopped node's data and its application's state"
+            else 'lacks the method `export`; see "Repair a node: Without snapshots" in the documentation'
         )
         raise NotReady(f"this node has no blocks before height {store.first_block}, and its application {what}")
     frames = _frames(machine, store, snapshot, machine.execution.height)

@@ -90,7 +90,8 @@ def _application(node: ExaminedNode) -> Iterator[Finding]:
         errors = kind_of(node.home).check(node.home)
     except ConfigurationError as error:
         errors = [str(error)]
-    yield from (Finding("FAIL", each, "Correct [application] in node.toml, or the file it names.") for each in errors)
+    advice = "Install what is missing, or correct [application] in node.toml or the file that it names."
+    yield from (Finding("FAIL", each, advice) for each in errors)
     yield Finding("PASS", "the application's settings are valid")
 
 

@@ -79,7 +79,7 @@ def _report(home: Home, founders: Sequence[Identity], warnings: list[str], *, as
 
     document, lines = _describe(read_genesis(home.genesis_file), founders, warnings)
     errors = [each.text for each in problems_of([home]) if each.level == "error"]
-    lines += [f"error: {each}" for each in errors]
+    lines += [f"error: the genesis is written, but the node cannot start: {each}" for each in errors]
     emit(document | {"errors": errors}, "\n".join(map(printable, lines)), as_json=as_json)
     return CHECK_FAILED if errors else FINE
 
