@@ -1,4 +1,4 @@
-"""Project checks: `uv run nox` runs the quick ones, and `uv run nox -s full` runs all that need only Python.
+"""Project checks: `uv run nox` runs the quick ones, and `uv run nox -s full` runs all that need only Python and curl.
 
 Each session has its own virtual environment under `.nox`, built from `uv.lock`. With a warm cache, that takes a second
 or two. Interpreters are never downloaded.
