@@ -173,8 +173,8 @@ def _callers_in(value: Any) -> Iterator[Caller]:
     """Yield the values in a genesis argument that look like callers, accounts or public keys."""
     if isinstance(value, Caller):
         yield value
-    elif isinstance(value, dict | list | tuple):
-        for item in value.items() if isinstance(value, dict) else value:
+    elif isinstance(value, dict | frozendict | list | tuple):
+        for item in value if isinstance(value, list | tuple) else value.items():
             yield from _callers_in(item)
     elif isinstance(value, str) and is_account(value):
         yield Caller(value)

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given, strategies as st
 
 from bftkit import CommandFailed, Index, Rejected, Replicated, Table, command
-from bftkit.apps.replicated.model.objects import objects_of_modules
+from bftkit.apps.replicated.model.objects import mutable_objects, objects_of_modules
 from bftkit.testing import Sandbox
 
 
@@ -141,6 +141,7 @@ def test_what_cannot_be_stored_fails_with_the_reason(script, reason):
 
 
 TEMPLATES = MappingProxyType({"empty": Account()})
+FROZEN = frozendict(notes=[1])
 
 
 @pytest.mark.parametrize(
@@ -158,6 +159,13 @@ def test_a_constant_cannot_become_part_of_a_row(script):
     assert "of the global TEMPLATES" in str(failure.value.__cause__)
     sandbox.call(Bank.run, script.replace("TEMPLATES['empty']", "deepcopy(TEMPLATES['empty'])"))
     assert TEMPLATES["empty"] == Account()
+
+
+def test_a_constant_is_found_inside_a_frozendict():
+    with pytest.raises(CommandFailed) as failure:
+        Sandbox(Bank()).call(Bank.run, "self.last = Account(1, FROZEN['notes'])")
+    assert "of the global FROZEN" in str(failure.value.__cause__)
+    assert mutable_objects(FROZEN) == [[1]]
 
 
 def test_a_refused_assignment_outside_a_command_leaves_no_row():

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from bftkit import Table
-from bftkit.apps.replicated.model.values import MAX_DEPTH, ValueCodec
+from bftkit.apps.replicated.model.values import MAX_DEPTH, ValueCodec, require_unchanged
 from bftkit.errors import ConfigurationError
 
 BIG = 10**40
@@ -141,6 +141,7 @@ MISFITS = {
     "unknown object": (Any, object()),
     "set for list": (list[str], {"a", "b"}),
     "set for Any": (Any, {"a": frozenset("ab")}),
+    "set in a frozendict": (dict[str, list[str]], frozendict(names={"a", "b"})),
     "set that is not compared": (Uncompared, Uncompared({"a", "b"})),
     "set that __eq__ ignores": (list[EqualByNumber], [EqualByNumber(1, {"a", "b"})]),
     "too deep": (Any, nested(MAX_DEPTH + 5)),
@@ -159,8 +160,24 @@ def test_a_misfit_is_refused_with_one_kind_of_error(name):
         codec(annotation).encode(value)
 
 
+@pytest.mark.parametrize("value", [{"a": [1]}, {"a": [BIG]}])
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_a_frozendict_is_encoded_like_a_dict(value, is_stored):
+    encode = ValueCodec(dict[str, list[int]], "Shop.field", is_stored=is_stored).encode
+    assert encode(frozendict(value)) == encode(value)
+
+
+def test_an_argument_may_be_a_frozendict_unless_a_part_of_it_is_lost():
+    require_unchanged(frozendict(a=(1,)), {"a": [1]})
+    require_unchanged(frozendict(x=1), Point(1))
+    with pytest.raises(TypeError, match="lossy"):
+        require_unchanged(frozendict(z=1), Point())
+
+
 @pytest.mark.parametrize(
-    "annotation", [set[int], list[frozenset[str]], Chain, dict[Point, int], complex, list[Table[str, int]]], ids=str
+    "annotation",
+    [set[int], list[frozenset[str]], frozendict[str, int], Chain, dict[Point, int], complex, list[Table[str, int]]],
+    ids=str,
 )
 def test_a_type_that_cannot_be_stored_is_refused(annotation):
     with pytest.raises(ConfigurationError, match=r"Shop\.field"):

@@ -123,7 +123,7 @@ def dump_floats(value: Any) -> bytes:
 def _with_big_integers(value: Any) -> Any:
     if type(value) is int and not -(1 << 63) <= value < 1 << 64:
         return msgspec.msgpack.Ext(_BIG_INTEGER, value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True))
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         # An extension cannot be the key of a dict, so the map is put together from its encoded parts.
         parts = [_encode(_with_big_integers(part)) for item in value.items() for part in item]
         return msgspec.Raw(_map_header(len(value)) + b"".join(parts))

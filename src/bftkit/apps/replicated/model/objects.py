@@ -35,8 +35,8 @@ def mutable_objects(value: Any) -> list[Any]:
         names, is_mutable = _structure(part.__class__)
         if is_mutable:
             found.append(part)
-        if isinstance(part, (list, tuple, dict)):
-            items = part.values() if isinstance(part, dict) else part
+        if isinstance(part, (list, tuple, dict, frozendict)):
+            items = part if isinstance(part, (list, tuple)) else part.values()
             if not _SCALARS.issuperset(map(type, items)):
                 waiting += items
         for name in names:
@@ -77,8 +77,8 @@ def _contents_of_module(module: ModuleType, size: int) -> tuple[dict[int, tuple[
         source = part if issubclass(owner, type | FunctionType) else owner
         modules.add(str(part.__name__ if owner is ModuleType else getattr(source, "__module__", "")))
         items = [getattr(part, each, None) for each in _structure(owner)[0]]
-        if issubclass(owner, dict | MappingProxyType):
-            items += part.values() if owner is MappingProxyType else dict.values(part)
+        if issubclass(owner, dict | frozendict | MappingProxyType):
+            items += dict.values(part) if issubclass(owner, dict) else part.values()
         elif issubclass(owner, list | tuple):
             items += part
         waiting += [(name, each) for each in items]

@@ -284,7 +284,7 @@ def _is_mutable(value: Any) -> bool:
 
 def contents_of(value: Any) -> list[Any]:
     """Return the direct children of a container or an object."""
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return [*value, *value.values()]
     if isinstance(value, msgspec.Struct):
         return list(msgspec.structs.astuple(value))

@@ -49,6 +49,7 @@ MAX_FLAG_BITS = 16
 
 _TOO_DEEP = f"the value exceeds the maximum nesting depth of {MAX_DEPTH}"
 _SIMPLE = (bool, bytes, float, int, str, type(None))
+_DICTS = dict | frozendict
 _RECURSION = types.NoneType()
 """Sentinel for a recursive type."""
 _OBJECTS = types.StructType | types.DataclassType | types.TypedDictType
@@ -230,10 +231,10 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
             )
         if is_strict and len(inner) != len(inner_copy):
             raise TypeError("the value has undeclared keys: remove them, or add them to its type")
-        if _is_object(other) or (isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys()):
+        if _is_object(other) or _have_equal_keys(one, other):
             # By name: a dict may have the attributes in another order, or omit some.
             given, found = (_attributes_of(each) if _is_object(each) else each for each in (one, other))
-            if isinstance(given, dict):
+            if isinstance(given, _DICTS):
                 keys = {key: key for key in found}
                 waiting += [
                     pair for key in given if key in keys for pair in ((key, keys[key]), (given[key], found[key]))
@@ -257,20 +258,24 @@ def require_unchanged(sent: Any, arrived: Any) -> None:
 
 def _paired_contents(sent: Any, arrived: Any) -> list[tuple[Any, Any]] | None:
     """Pair each direct child of `sent` with its decoded copy and return None if the values differ at this level."""
-    if _is_object(arrived) and (isinstance(sent, dict) or _is_object(sent)):
-        given, found = sent if isinstance(sent, dict) else _attributes_of(sent), _attributes_of(arrived)
+    if _is_object(arrived) and (isinstance(sent, _DICTS) or _is_object(sent)):
+        given, found = sent if isinstance(sent, _DICTS) else _attributes_of(sent), _attributes_of(arrived)
         return [(item, found[name]) for name, item in given.items()] if given.keys() <= found.keys() else None
-    if isinstance(sent, dict) and isinstance(arrived, dict) and sent.keys() == arrived.keys():
+    if _have_equal_keys(sent, arrived):
         return [(item, arrived[key]) for key, item in sent.items()]
     if hasattr(sent, "_fields") and sent._fields != getattr(arrived, "_fields", sent._fields):
         return None
-    if isinstance(sent, dict | list | tuple):
+    if isinstance(sent, _DICTS | list | tuple):
         items = contents_of(sent)
         copies = list(_attributes_of(arrived).values()) if _is_object(arrived) else contents_of(arrived)
         if _is_object(arrived) or hasattr(arrived, "_fields"):
             del copies[len(items) :]  # defaults
         return list(zip(items, copies, strict=True)) if len(items) == len(copies) else None
     return [] if _is_same(sent, arrived) else None
+
+
+def _have_equal_keys(one: Any, other: Any) -> bool:
+    return isinstance(one, _DICTS) and isinstance(other, _DICTS) and one.keys() == other.keys()
 
 
 def _attributes_of(value: Any) -> dict[str, Any]:
@@ -377,6 +382,8 @@ def require_encodable(annotation: Any, title: str) -> None:
                     f"unsupported set type in {title}: iteration order is nondeterministic; use a dict with the "
                     "values as keys, or a sorted list"
                 )
+            if isinstance(part, types.FrozenDictType):
+                raise ConfigurationError(f"unsupported type frozendict in {title}: use a dict")
             if isinstance(part, types.StrType) and part.pattern and _depends_on_unicode(part.pattern):
                 raise ConfigurationError(
                     f"unsupported pattern in {title}: \\w, \\d, \\b and (?i) depend on Python's Unicode version; list "
