@@ -243,6 +243,12 @@ async def failing_manager(home):
     yield 1 / 0
 
 
+def test_a_factory_may_import_its_annotations_only_for_type_checkers(tmp_path, monkeypatch):
+    (tmp_path / "annotated_node.py").write_text("def open_node(home: Home) -> Validator: ...")
+    monkeypatch.chdir(tmp_path)
+    bftkit("init", "a", "--factory=annotated_node:open_node")
+
+
 def writing_factory(home):
     (home.data_dir / "ledger").write_text("opened")
     return 1 / 0

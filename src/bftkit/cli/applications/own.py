@@ -1,6 +1,7 @@
 """The operator's own code opens the validator: a `factory` that `node run` calls, or a program that starts itself."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Any
@@ -76,7 +77,7 @@ def _factory(home: Home, settings: Mapping[str, Any]) -> Any:
     if inspect.iscoroutinefunction(factory) or inspect.isasyncgenfunction(factory):
         raise ConfigurationError(f"{_CONTRACT}; use a plain `def`, or `yield` under @asynccontextmanager")
     try:
-        inspect.signature(factory).bind(home)
+        inspect.signature(factory, annotation_format=Format.FORWARDREF).bind(home)
     except (TypeError, ValueError) as error:
         raise ConfigurationError(f"{_CONTRACT}: {error}") from None
     return factory

@@ -5,13 +5,14 @@ from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from random import Random
-from typing import Any
+from textwrap import dedent
+from typing import Any, Optional
 from uuid import UUID
 
 import msgspec
 import pytest
 
-from bftkit import ConfigurationError, Rejected, Replicated, command, query
+from bftkit import ConfigurationError, Rejected, Replicated, Table, command, genesis, query
 from bftkit.apps.replicated.model.machine import TypedMachine, interface_of
 from bftkit.apps.replicated.model.procedures import procedure_of
 from tests.apps.replicated.model.bank import Bank, Odd, Point
@@ -215,6 +216,25 @@ def lists(self, numbers: list[int] = [1]) -> None:  # noqa: B006  # the mistake 
 def test_types_that_would_split_or_stop_a_group_are_refused(make, problem):
     with pytest.raises(ConfigurationError, match=problem):
         interface_of(make())
+
+
+def defined(source: str) -> type:
+    """Return the class `Shop` of a program whose annotations need not be valid."""
+    namespace = globals() | {"Optional": Optional, "Table": Table, "genesis": genesis}
+    exec(dedent(source), namespace)
+    return namespace["Shop"]
+
+
+@pytest.mark.parametrize("mark", ["command", "query", "genesis"])
+def test_an_undefined_name_in_the_annotation_of_a_method_is_reported(mark):
+    source = f"""
+        class Shop(Replicated):
+            touch = touch
+            @{mark}
+            def stock(self, item: Unknown) -> None: ...
+    """
+    with pytest.raises(ConfigurationError, match=r"Shop\.stock: name 'Unknown' is not defined"):
+        interface_of(defined(source))
 
 
 class Pantry(Replicated):

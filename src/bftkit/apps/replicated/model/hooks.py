@@ -7,7 +7,7 @@ from typing import Any
 from bftkit.apps.replicated.model.json_values import value_from_json
 from bftkit.apps.replicated.model.replicated import Part, Replicated
 from bftkit.apps.replicated.model.transaction import STATE, ObjectState
-from bftkit.apps.replicated.model.values import Layout, class_attributes, require_encodable, type_hints
+from bftkit.apps.replicated.model.values import Layout, class_attributes, require_encodable, signature_of, type_hints
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
@@ -68,7 +68,7 @@ def marked_hooks(owner: type, mark: str) -> Iterator[tuple[str, Callable[..., No
     for name, method in class_attributes(owner).items():
         if hasattr(method, mark) and callable(method):
             is_ordinary = not (inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method))
-            if not is_ordinary or len(inspect.signature(method).parameters) != count:
+            if not is_ordinary or len(signature_of(method).parameters) != count:
                 raise ConfigurationError(f"{owner.__name__}.{name} must be an ordinary method that takes {takes}")
             yield name, method
 
@@ -109,7 +109,7 @@ class GenesisMethod:
         hints = type_hints(method, title)
         self.parameters: dict[str, inspect.Parameter] = {}
         """The method's parameters by name, with resolved annotations."""
-        for each in list(inspect.signature(method).parameters.values())[1:]:
+        for each in list(signature_of(method).parameters.values())[1:]:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
                 raise ConfigurationError(
                     f"unsupported parameter `{each}` in {title}: genesis arguments require named parameters"

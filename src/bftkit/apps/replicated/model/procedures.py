@@ -35,6 +35,7 @@ from bftkit.apps.replicated.model.values import (
     require_bounded_flags,
     require_encodable,
     require_unchanged,
+    signature_of,
     type_hints,
 )
 from bftkit.apps.replicated.state.rows import StateFailure
@@ -186,7 +187,7 @@ def _marked[F: Callable[..., Any]](mark: _Mark, method: F) -> F:
     def run_checks(application: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
         checks = active_checks(application, name)
         if checks and not _is_super_call(application, method, name):
-            bound = inspect.signature(method).bind(application, *arguments, **options)
+            bound = signature_of(method).bind(application, *arguments, **options)
             bound.apply_defaults()
             for check in checks:
                 application.__dict__[STATE].run(
@@ -197,7 +198,7 @@ def _marked[F: Callable[..., Any]](mark: _Mark, method: F) -> F:
     def call(application: Any, /, *arguments: Any, **options: Any) -> Any:
         state: ObjectState = application.__dict__[STATE]
         if copies_defaults:
-            bound = inspect.signature(method).bind(application, *arguments, **options)
+            bound = signature_of(method).bind(application, *arguments, **options)
             for key, parameter in bound.signature.parameters.items():
                 bound.arguments.setdefault(key, deepcopy(parameter.default))
             arguments, options = bound.args[1:], bound.kwargs
@@ -280,7 +281,7 @@ class Procedure:
         self._title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
             raise ConfigurationError(f"{self._title} must be an ordinary method, not a coroutine or generator")
-        self.signature: inspect.Signature = inspect.signature(method)
+        self.signature: inspect.Signature = signature_of(method)
         parameters = list(self.signature.parameters.values())[1:]
         hints = type_hints(method, self._title)
         self._has_keywords = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
@@ -508,5 +509,5 @@ def validate_check(check: Callable[..., object], command: Procedure) -> None:
 
 def _parameters(method: Callable[..., Any]) -> list[tuple[str, Any, Any]]:
     hints = type_hints(method, method.__qualname__)
-    parameters = list(inspect.signature(method).parameters.values())[1:]
+    parameters = list(signature_of(method).parameters.values())[1:]
     return [(each.name, each.kind, hints.get(each.name, Any)) for each in parameters]

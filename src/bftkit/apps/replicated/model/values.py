@@ -5,8 +5,10 @@ equal to their default are omitted, so the rows of a previous version remain can
 """
 
 import dataclasses
+import inspect
 import re
 import reprlib
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
@@ -357,6 +359,11 @@ def class_attributes(owner: type) -> dict[str, Any]:
     """Return a class's own and inherited attributes in name order, without invoking descriptors."""
     found = {name: value for base in reversed(owner.__mro__) for name, value in vars(base).items()}
     return dict(sorted(found.items()))
+
+
+def signature_of(method: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of a method, also if its annotations have undefined names, which `type_hints` reports."""
+    return inspect.signature(method, annotation_format=Format.FORWARDREF)
 
 
 def type_hints(owner: Any, title: str, names: dict[str, Any] | None = None) -> dict[str, Any]:
