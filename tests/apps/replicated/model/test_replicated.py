@@ -1,12 +1,13 @@
 """Typed classes: calls, refusals, and the mistakes that are reported at the start."""
 
 import enum
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from random import Random
 from textwrap import dedent
-from typing import Any, Optional
+from typing import Annotated, Any, Optional
 from uuid import UUID
 
 import msgspec
@@ -220,7 +221,7 @@ def test_types_that_would_split_or_stop_a_group_are_refused(make, problem):
 
 def defined(source: str) -> type:
     """Return the class `Shop` of a program whose annotations need not be valid."""
-    namespace = globals() | {"Optional": Optional, "Table": Table, "genesis": genesis}
+    namespace = globals() | {"Annotated": Annotated, "Optional": Optional, "Table": Table, "genesis": genesis}
     exec(dedent(source), namespace)
     return namespace["Shop"]
 
@@ -234,6 +235,43 @@ def test_an_undefined_name_in_the_annotation_of_a_method_is_reported(mark):
             def stock(self, item: Unknown) -> None: ...
     """
     with pytest.raises(ConfigurationError, match=r"Shop\.stock: name 'Unknown' is not defined"):
+        interface_of(defined(source))
+
+
+def test_a_command_of_a_mixin_hides_no_type_and_its_constants_stay_visible():
+    source = """
+        class Listing:
+            MOST: int = 1
+            @command
+            def list(self, numbers: Annotated[list[int], msgspec.Meta(max_length=MOST)]) -> list[int]:
+                return numbers
+        class Shop(Listing, Replicated): ...
+    """
+    shop: Any = defined(source)
+    assert call(TypedMachine(shop()), shop.list, [1]) == [1]
+
+
+@pytest.mark.parametrize(
+    ("attributes", "is_hidden"),
+    [
+        ("date: Optional[date] = None", True),
+        ("created: date; date: int | None = None", True),
+        ("date: date", False),
+        ("date: 'date | None' = None", False),
+        ("date: Optional[datetime] = None", False),
+    ],
+)
+def test_a_row_is_refused_if_its_default_would_silently_replace_a_type(attributes, is_hidden):
+    source = f"""
+        @dataclass
+        class Base: {attributes}
+        @dataclass
+        class Sale(Base): ...
+        class Shop(Replicated):
+            sales: Table[int, Sale]
+            touch = touch
+    """
+    with pytest.raises(ConfigurationError, match=r"Sale\.date hides the type date") if is_hidden else nullcontext():
         interface_of(defined(source))
 
 

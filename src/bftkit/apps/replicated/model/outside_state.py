@@ -49,9 +49,7 @@ def _problem_with(attribute: Any) -> str | None:
     if isinstance(value, MemberDescriptorType):
         return "replace the slot with a field"
     if _is_mutable(value):
-        return (
-            "make it a field; a constant belongs in the module, unless it is a tuple, a frozenset or a frozendict"
-        )
+        return "make it a field; a constant belongs in the module, unless it is a tuple, a frozenset or a frozendict"
     # A static method cannot read the fields, so it may have a cache.
     is_static = isinstance(value, staticmethod | classmethod)
     method = inspect.unwrap(value, stop=lambda each: hasattr(each, "cache_info") and not is_static)

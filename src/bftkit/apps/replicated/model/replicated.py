@@ -7,7 +7,7 @@ queries and fields. `bftkit.apps.replicated.model.machine` turns an object of su
 import inspect
 import re
 from annotationlib import Format, get_annotations
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from decimal import Context, getcontext
 from functools import cached_property
 from threading import get_ident
@@ -22,6 +22,7 @@ from bftkit.apps.replicated.model.indexes.declaration import Columns, Index, dec
 from bftkit.apps.replicated.model.indexes.entries import TableIndexes
 from bftkit.apps.replicated.model.indexes.lookup import Lookup
 from bftkit.apps.replicated.model.keys import KeyCodec, field_key
+from bftkit.apps.replicated.model.objects import is_library_module
 from bftkit.apps.replicated.model.schema import FieldSchema
 from bftkit.apps.replicated.model.shapes import FORMER_NAME, RETIRED, shape_of
 from bftkit.apps.replicated.model.table import Table
@@ -33,7 +34,7 @@ from bftkit.apps.replicated.model.transaction import (
     ObjectState,
     undeclared_attribute,
 )
-from bftkit.apps.replicated.model.values import ValueCodec, class_attributes, type_hints
+from bftkit.apps.replicated.model.values import ValueCodec, class_attributes, class_namespace, type_hints
 from bftkit.errors import ConfigurationError
 
 _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
@@ -94,7 +95,7 @@ class Replicated(metaclass=_ConstantClass):
     Every node has one object of the class, and a program calls it with ``await node.call(Bank.deposit, "eve", 5)``.
     Fields, arguments and results need annotations of types that msgspec supports: numbers, strings, bytes, lists,
     dicts, dates, enums, dataclasses, Structs. Dictionaries keep their order. Sets are refused, as each node would
-    iterate over them in a different order.
+    iterate over them in a different order. An annotation can name a `ClassVar` of its class, but no field or method.
 
     Use a `Table` for data that grows. Any other field needs a default and is stored as one row, which is decoded in
     full on access. Values must match their annotations, and cannot share objects. A command that raises is rolled
@@ -155,7 +156,12 @@ class Replicated(metaclass=_ConstantClass):
                 inner = getattr(method, "__wrapped__", None)
                 if inspect.isfunction(inner) and getattr(inner, METHOD_DECIMALS, context).prec <= context.prec:
                     setattr(inner, METHOD_DECIMALS, context)
-        _hide_members_from_annotations(cls)
+        declared = get_annotations(cls, format=Format.STRING)
+        fields = [attribute for attribute, text in declared.items() if not _CLASS_VARIABLE.match(text)]
+        _hide_members_from_annotations(cls, fields)
+        for base in cls.__mro__:
+            if not (isinstance(base, _ConstantClass) or is_library_module(base.__module__)):  # a mixin has no fields
+                _hide_members_from_annotations(base, ())
         annotations = get_annotations(cls, format=Format.FORWARDREF)  # they may name types that are defined later
         for attribute, value in cls.__dict__.items():
             if isinstance(value, Index) and attribute not in annotations:
@@ -222,21 +228,20 @@ def _checked_version(owner: type, version: object, previous: object) -> int:
     return version
 
 
-def _hide_members_from_annotations(owner: type) -> None:
+def _hide_members_from_annotations(owner: type, fields: Collection[str]) -> None:
     """Keep a method or a field named `list` from hiding that type in the annotations of its class.
 
     Python evaluates annotations on first use, and looks a name up in the finished class first. All annotations in the
     body of a class reach it through one cell, which gets a namespace without the methods and the fields here.
     """
-    fields, members = get_annotations(owner, format=Format.STRING), vars(owner)
-    constants = {name for name, annotation in fields.items() if _CLASS_VARIABLE.match(annotation)}
-    hidden = fields.keys() - constants | {name for name, value in members.items() if hasattr(type(value), "__get__")}
+    members = vars(owner)
+    visible = {
+        name: value for name, value in members.items() if not (name in fields or hasattr(type(value), "__get__"))
+    }
     for annotated in (owner, *members.values()):
-        annotate = getattr(annotated, "__annotate__", None)
-        if inspect.isfunction(annotate) and annotate.__qualname__.startswith(f"{owner.__qualname__}."):
-            cells = dict(zip(annotate.__code__.co_freevars, annotate.__closure__ or (), strict=True))
-            if (cell := cells.get("__classdict__")) is not None:
-                cell.cell_contents = {name: value for name, value in members.items() if name not in hidden}
+        cell = class_namespace(annotate := getattr(annotated, "__annotate__", None))
+        if cell is not None and getattr(annotate, "__qualname__", "").startswith(f"{owner.__qualname__}."):
+            cell.cell_contents = visible
 
 
 def _has_index(annotation: Any) -> bool:

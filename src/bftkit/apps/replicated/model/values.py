@@ -5,6 +5,7 @@ equal to their default are omitted, so the rows of a previous version remain can
 """
 
 import dataclasses
+import dis
 import inspect
 import re
 import reprlib
@@ -14,7 +15,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
 from enum import KEEP, Enum, Flag
-from types import UnionType
+from types import CellType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -361,6 +362,24 @@ def class_attributes(owner: type) -> dict[str, Any]:
     return dict(sorted(found.items()))
 
 
+def class_namespace(annotate: Any) -> CellType | None:
+    """Return the cell in which an `__annotate__` function looks up names first, if a class body has defined it."""
+    if not inspect.isfunction(annotate):
+        return None
+    return dict(zip(annotate.__code__.co_freevars, annotate.__closure__ or (), strict=True)).get("__classdict__")
+
+
+def _types_hidden_by_none(owner: type) -> Iterator[str]:
+    """Yield the names in a class's annotations that Python resolves to an attribute's default of None.
+
+    Any other default is not a type, and so causes an error anyway.
+    """
+    for base in owner.__mro__:
+        if (cell := class_namespace(annotate := getattr(base, "__annotate__", None))) is not None:
+            loaded = (each.argval for each in dis.Bytecode(annotate) if each.opname.startswith("LOAD_FROM_DICT"))
+            yield from (name for name in loaded if cell.cell_contents.get(name, name) is None)
+
+
 def signature_of(method: Callable[..., Any]) -> inspect.Signature:
     """Return the signature of a method, also if its annotations have undefined names, which `type_hints` reports."""
     return inspect.signature(method, annotation_format=Format.FORWARDREF)
@@ -403,6 +422,11 @@ def require_encodable(annotation: Any, title: str) -> None:
             if isinstance(part, types.DictType) and any(isinstance(each, _NO_KEYS) for each in _walk(part.key_type)):
                 raise ConfigurationError(
                     f"unsupported dict key type in {title}: use strings, numbers or tuples instead of objects"
+                )
+            if isinstance(part, _OBJECTS) and (name := next(_types_hidden_by_none(_class_of(part)), None)):
+                raise ConfigurationError(
+                    f"{title}: the attribute {_class_of(part).__name__}.{name} hides the type {name} in the "
+                    "annotations of its class; import the type under another name"
                 )
             if isinstance(part, types.CustomType):
                 kind = _class_of(part).__name__
