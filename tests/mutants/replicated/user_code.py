@@ -1,6 +1,10 @@
 """The results of commands that raise exceptions, broken on purpose."""
 
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
+
+import pytest
 
 from bftkit import Replicated, command
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
@@ -39,6 +43,12 @@ class _Machine(Replicated):
             return self._depth() + 1
         except RecursionError:
             return 0
+
+
+def _uses_a_lazy_import() -> None:
+    test = test_objects.test_a_lazy_import_does_not_run_in_the_first_call_that_needs_it
+    with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as monkeypatch:
+        test("lazy import indirect", "indirect.RATE", Path(directory), monkeypatch)
 
 
 def _results(command: bytes) -> list[Result]:
@@ -179,6 +189,13 @@ MUTANTS = (
         "bftkit.apps.replicated.model.transaction:ObjectState._require_unshared",
         lambda original: lambda state, objects: None,
         fails(test_objects.test_a_constant_cannot_become_part_of_a_row, "self.last = TEMPLATES['empty']"),
+    ),
+    Mutant(
+        "user code: a call performs a lazy import",
+        "A module's constants do not depend on which call has used them first.",
+        "bftkit.apps.replicated.model.objects:_perform_lazy_imports",
+        lambda original: lambda module: None,
+        fails(_uses_a_lazy_import),
     ),
     Mutant(
         "user code: an instance keeps other attributes",

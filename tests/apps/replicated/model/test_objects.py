@@ -3,6 +3,9 @@
 import sys
 from copy import deepcopy
 from dataclasses import dataclass, field
+from decimal import Decimal
+from importlib import import_module
+from textwrap import dedent
 from types import MappingProxyType, ModuleType, SimpleNamespace
 from typing import Annotated, Any
 
@@ -186,3 +189,42 @@ def test_a_constant_is_found_through_an_imported_function(monkeypatch):
         monkeypatch.setitem(sys.modules, name, module := ModuleType(name))
         exec(source, vars(module))
     assert id(module.extras()) in objects_of_modules([module.Inn])
+
+
+@pytest.mark.parametrize(
+    ("statement", "name"),
+    [
+        ("lazy from rates.loans.daily import RATE", "RATE"),
+        ("lazy from rates.loans import daily", "daily.RATE"),
+        ("lazy import rates.loans.daily", "rates.loans.daily.RATE"),
+        ("lazy import indirect", "indirect.RATE"),
+    ],
+)
+def test_a_lazy_import_does_not_run_in_the_first_call_that_needs_it(statement, name, tmp_path, monkeypatch):
+    (tmp_path / "rates/loans").mkdir(parents=True)
+    (tmp_path / "rates/loans/daily.py").write_text("from decimal import Decimal\nRATE = Decimal(1) / 3")
+    (tmp_path / "indirect.py").write_text("lazy from rates.loans.daily import RATE")
+    source = f"""
+        from decimal import Decimal, localcontext
+        from bftkit import Replicated, command, query
+        lazy import an_optional_package
+        {statement}
+
+        class Lender(Replicated):
+            @query
+            def rounded(self) -> Decimal:
+                with localcontext(prec=2):
+                    return +{name}
+
+            @command
+            def exact(self) -> Decimal:
+                return {name}
+    """
+    (tmp_path / "lender.py").write_text(dedent(source))
+    monkeypatch.syspath_prepend(tmp_path)
+    try:
+        sandbox = Sandbox((lender := import_module("lender").Lender)())
+        assert (sandbox.call(lender.rounded), sandbox.call(lender.exact)) == (Decimal("0.33"), Decimal(1) / 3)
+    finally:
+        for module in ("lender", "indirect", "rates", "rates.loans", "rates.loans.daily"):
+            sys.modules.pop(module, None)

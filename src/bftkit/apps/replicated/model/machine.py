@@ -262,6 +262,8 @@ class TypedMachine:
         self.interface: Interface = interface_of(type(application))
         """The newest version, which need not be active yet."""
         require_declared_context([part.owner for part in self.interface.parts])
+        for version in self.interface.versions:
+            _ = version.program.module_objects  # performs the lazy imports before any call can
         self.application_version: int = self.interface.version
         """The highest version of the application that this program can run."""
         self.make_command: Callable[[Random], bytes] = self.interface.make_command

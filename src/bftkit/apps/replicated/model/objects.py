@@ -3,9 +3,10 @@
 import dataclasses
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from enum import Enum
 from functools import cache, cached_property
-from types import FunctionType, MappingProxyType, ModuleType
+from types import FunctionType, LazyImportType, MappingProxyType, ModuleType
 from typing import Any
 
 import msgspec
@@ -50,6 +51,7 @@ def objects_of_modules(classes: Iterable[type]) -> dict[int, tuple[str, Any]]:
 
     The search follows every imported module, function and class, except those of Python and bftkit. Whether it finds an
     object that a command uses therefore does not depend on unrelated imports, such as that of the previous version.
+    It also performs the lazy imports of these modules.
     """
     waiting, visited = [base.__module__ for each in classes for base in each.__mro__], set[str]()
     found: dict[int, tuple[str, Any]] = {}
@@ -57,6 +59,7 @@ def objects_of_modules(classes: Iterable[type]) -> dict[int, tuple[str, Any]]:
         name = waiting.pop()
         if name not in visited and not is_library_module(name) and type(module := sys.modules.get(name)) is ModuleType:
             visited.add(name)
+            _perform_lazy_imports(module)
             objects, modules = _contents_of_module(module, len(vars(module)))
             found |= objects
             waiting += modules
@@ -83,6 +86,21 @@ def _contents_of_module(module: ModuleType, size: int) -> tuple[dict[int, tuple[
             items += part
         waiting += [(name, each) for each in items]
     return {key: each for key, each in seen.items() if is_mutable_class(type(each[1]))}, sorted(modules)
+
+
+def _perform_lazy_imports(module: ModuleType) -> None:
+    """Import what a module has imported lazily, and the submodules that any module has imported lazily from it.
+
+    A module's body would otherwise run in the decimal context of whichever call uses it first on each node.
+    """
+    names = [name for name, value in vars(module).items() if type(value) is LazyImportType]
+    prefix = f"{module.__name__}."
+    names += sorted(
+        each.removeprefix(prefix).partition(".")[0] for each in {*sys.lazy_modules} if each.startswith(prefix)
+    )
+    for name in names:
+        with suppress(ImportError, AttributeError):  # it may be optional, and a call that needs it fails again
+            getattr(module, name)
 
 
 def is_library_module(name: str) -> bool:
