@@ -210,7 +210,7 @@ class Founders(Replicated):
 
 
 class Recursive(Replicated):
-    """On Python 3.11, the depth that overflows depends on how often the command has run."""
+    """Recurses through C code, as deeply as its caller asks."""
 
     @command
     def count(self, levels: int) -> int:
