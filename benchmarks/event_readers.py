@@ -144,7 +144,7 @@ def run(readers: int, rate: float, seconds: float) -> dict[str, float]:
             await anyio.lowlevel.checkpoint()
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, readers + 1_024), hard))  # the nodes inherit it
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, readers + 1_024), hard))
     with started(Layout(readers=readers)) as nodes:
         return anyio.run(measure_and_close, nodes)
 

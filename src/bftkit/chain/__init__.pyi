@@ -10,7 +10,7 @@ from .monitoring.document import StatusDocument as StatusDocument
 from .monitoring.event_log import ValidatorEvent as ValidatorEvent
 from .monitoring.traces import BlockTraces as BlockTraces
 from .network.memory import MemoryNetwork as MemoryNetwork
-from .network.sockets import connection_limit as connection_limit
+from .network.sockets import require_file_descriptors as require_file_descriptors
 from .network.transport import Transport as Transport
 from .protocol.application import (
     Application as Application,

@@ -175,13 +175,14 @@ async def test_a_subscription_cannot_keep_a_long_identifier(node):
         assert json.loads(await websocket.recv())["error"]["code"] == -32600
 
 
-@pytest.fixture
-def six_descriptors(monkeypatch):
-    """A limit on open files that leaves two connections for the RPC."""
-    monkeypatch.setattr("bftkit.chain.network.sockets.open_file_limits", lambda: (6, 6))
+def test_the_rpc_needs_descriptors_for_the_sockets_that_it_has_not_yet_counted(monkeypatch):
+    monkeypatch.setattr("bftkit.chain.network.sockets.open_file_limits", lambda: (2_048, 2_048))
+    with pytest.raises(ConfigurationError, match="needs a limit of 3036 open files, but this process has 2048"):
+        connections.listen("127.0.0.1", 0)
 
 
-async def test_connections_beyond_the_limit_and_idle_ones_are_closed(six_descriptors, node, monkeypatch):
+async def test_connections_beyond_the_limit_and_idle_ones_are_closed(node, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_CONNECTIONS", 2)
     monkeypatch.setattr(connections, "WRITE_TIMEOUT_S", 300)
     place = host_and_port(node.home.settings().rpc)
     async with await anyio.connect_tcp(*place) as first, await anyio.connect_tcp(*place) as second:

@@ -182,8 +182,8 @@ def test_a_check_finds_its_fault(homes, check, expected, change):
     ("check", "expected", "owner", "name", "value"),
     [
         ("clock", "WARN", platform, "is_clock_synchronized", False),
-        ("open-files", "WARN", platform, "open_file_limits", (1_024, 2_048)),
-        ("open-files", "FAIL", platform, "open_file_limits", (256, 256)),
+        ("open-files", "WARN", platform, "open_file_limits", (1_024, 3_072)),
+        ("open-files", "FAIL", platform, "open_file_limits", (1_024, 2_048)),
         ("memory", "WARN", platform, "memory_limit", 128 << 20),
         ("file-system", "FAIL", platform, "file_system", "tmpfs"),
         ("file-system", "WARN", platform, "file_system", "overlay"),

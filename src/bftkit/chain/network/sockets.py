@@ -1,7 +1,6 @@
 """Non-blocking sockets on asyncio, uvloop and trio. The streams of anyio read ahead, and need a task for each read."""
 
 import errno
-import logging
 import os
 import random
 import socket
@@ -13,7 +12,8 @@ from typing import Final
 import anyio
 
 from bftkit.chain.event_loop import asyncio_loop, callback_context, is_trio
-from bftkit.platform import open_file_limits
+from bftkit.errors import ConfigurationError
+from bftkit.platform import open_file_limits, raise_open_file_limit
 
 BACKLOG: Final = 2_048
 """Number of connections that the kernel queues for a listener."""
@@ -21,24 +21,25 @@ BACKLOG: Final = 2_048
 CONNECT_TIMEOUTS_S: Final = (2.0, *[0.2] * 20)
 """Time limits of successive attempts. A full backlog drops most of them, and the kernel would retry too rarely."""
 
-_logger = logging.getLogger("bftkit.chain")
 
+def require_file_descriptors(sockets: int) -> None:
+    """Raise the limit on open files so that a server in a validator's process takes at most a third of it.
 
-def connection_limit(wanted: int) -> int:
-    """Limit the connections of a server that runs in a validator's process to a third of the file descriptors.
-
-    Peers may take half of them, and a node without a free one would fail at its next write. Call this after the
-    validator has started, because its transport raises the limit on open files.
+    Peers may take half of the limit, and a node without a free descriptor would fail at its next write.
 
     Args:
-        wanted: The number of connections that the server would like to hold.
+        sockets: The number of sockets that the server may hold at once.
 
-    Returns:
-        The number that it may hold. A warning is logged if that is less than `wanted`.
+    Raises:
+        ConfigurationError: The hard limit is too low.
     """
-    if (most := open_file_limits()[0] // 3) < wanted:
-        _logger.warning("the limit on open files lets a server hold only %d connections; raise `ulimit -n`", most)
-    return min(most, wanted)
+    with suppress(OSError, ValueError):  # a sandbox may forbid it
+        raise_open_file_limit(3 * sockets)
+    if (limit := open_file_limits()[0]) < 3 * sockets:
+        raise ConfigurationError(
+            f"a server with {sockets} sockets needs a limit of {3 * sockets} open files, but this process has {limit}; "
+            "raise it with `ulimit -n`, or with LimitNOFILE in the systemd unit"
+        )
 
 
 async def resolve(host: str) -> list[str]:

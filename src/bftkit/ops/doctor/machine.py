@@ -16,8 +16,8 @@ from bftkit.ops.doctor.node import ExaminedNode, address_of, socket_address
 from bftkit.ops.health.disk_space import DiskSpace, size
 
 CONNECT_S = 3.0
-MIN_OPEN_FILES, OPEN_FILES = 1_024, 4_096
-"""The limits on open files below which a node may run out of them, and below which strangers can make it."""
+MIN_OPEN_FILES, OPEN_FILES = 3_072, 4_096
+"""The limits on open files below which an API may refuse to start, and below which strangers can exhaust them."""
 
 BASE_MEMORY_BYTES = 256 << 20
 """Memory for the interpreter, the caches of the databases and the mempool, without the blocks in progress."""

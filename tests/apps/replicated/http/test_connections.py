@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
+from bftkit import ConfigurationError
 from bftkit.apps import garbage
 from bftkit.apps.replicated.http import HttpConfig, connections, server as http_server, users
 from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES
@@ -95,14 +96,20 @@ async def test_silent_connections_displace_neither_a_websocket_nor_a_new_caller(
         assert line in (await site.get("/metrics")).text
 
 
-async def test_connections_take_at_most_a_third_of_the_file_descriptors(monkeypatch, caplog):
-    monkeypatch.setattr("bftkit.chain.network.sockets.open_file_limits", lambda: (12, 12))
-    async with running() as site, AsyncExitStack() as stack:
-        silent = [(await stack.enter_async_context(site.raw()))[0] for _ in range(10)]
-        line = f'bftkit_http_connections{{chain_id="{site.cluster.genesis.chain_id}"}} 4.0'
-        assert line in (await site.get("/metrics")).text
-        assert await rest_of(silent[0]) == b""
-    assert "the limit on open files lets a server hold only 4 connections" in caplog.text
+async def test_connections_take_at_most_a_third_of_the_file_descriptors(monkeypatch):
+    soft, hard = 256, 1_024
+
+    def raise_limit(wanted):
+        nonlocal soft
+        soft = min(wanted, hard)
+
+    monkeypatch.setattr("bftkit.chain.network.sockets.open_file_limits", lambda: (soft, hard))
+    monkeypatch.setattr("bftkit.chain.network.sockets.raise_open_file_limit", raise_limit)
+    async with running(max_connections=341):
+        assert soft == 1_023
+    with pytest.raises(ConfigurationError, match="needs a limit of 1026 open files, but this process has 1024"):
+        async with running(max_connections=342):
+            pass
 
 
 async def test_a_new_connection_displaces_the_oldest_idle_one_of_the_larger_group():

@@ -20,11 +20,11 @@ from bftkit import ConfigurationError
 from bftkit.apps.abci.rpc.arguments import RpcError
 from bftkit.apps.abci.rpc.time_slices import TimeSlices
 from bftkit.apps.garbage import Garbage
-from bftkit.chain import connection_limit
+from bftkit.chain import require_file_descriptors
 
 MAX_CONNECTIONS = 500
 BACKLOG = 128
-"""The event loop may accept this many connections before the first of them is counted."""
+"""Asyncio accepts this many connections in each iteration, and closes those beyond the limit three iterations later."""
 
 MAX_UNSENT_BYTES = 64 << 20
 """The size of all unsent replies at which further calls wait."""
@@ -66,6 +66,7 @@ SWEEP_S = 0.25
 
 def listen(host: str, port: int) -> socket.socket:
     """Bind the RPC's address, or raise ConfigurationError."""
+    require_file_descriptors(MAX_CONNECTIONS + 4 * BACKLOG)
     try:
         listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
@@ -112,13 +113,12 @@ class Clients:
         self._clients: dict[object, _Client] = {}
         """By transport. A client that resets a connection can use its address again while that socket is still open."""
         self._waiting = self._buffered = self._held = self._frames = 0
-        self._limit, self._garbage = connection_limit(MAX_CONNECTIONS), Garbage()
+        self._garbage = Garbage()
         self.slices: TimeSlices = TimeSlices()
 
     def bounded(self, protocol: Any, *, is_http: bool = False) -> Any:
         """Return a subclass of an asyncio protocol, whose connections count towards the bounds."""
         clients, trim, slices, garbage = self._clients, self._trim, self.slices, self._garbage
-        limit = self._limit
 
         class Bounded(protocol):  # type: ignore[misc]
             def connection_made(self, transport: Any) -> None:
@@ -126,7 +126,7 @@ class Clients:
                 self.__client = _Client(transport, time.monotonic() + WRITE_TIMEOUT_S)
                 self.app_state = {"client": self.__client}  # uvicorn copies this to the "state" of each request
                 clients.pop(transport, None)  # a WebSocket continues an HTTP connection
-                if len(clients) < limit:
+                if len(clients) < MAX_CONNECTIONS:
                     clients[transport] = self.__client
                 else:
                     transport.abort()

@@ -25,8 +25,8 @@ class HttpConfig:
         tls_client_ca: The path of the authorities of which each client must show a certificate. The token still names
             the caller.
         timeout_s: How long a request waits for the chain, in seconds.
-        max_connections: Maximum number of connections. The server takes at most a third of the process's limit on open
-            files, which peers share.
+        max_connections: Maximum number of connections. The process must be allowed three times as many open
+            files.
         max_requests: Maximum number of one token's unanswered requests and open WebSockets. Callers without a token
             share one limit.
 

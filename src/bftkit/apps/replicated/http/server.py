@@ -19,7 +19,7 @@ from bftkit.apps.replicated.http.config import HttpConfig
 from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.http.watched_files import WatchedFiles
 from bftkit.apps.replicated.node.node import Node
-from bftkit.chain import connection_limit
+from bftkit.chain import require_file_descriptors
 from bftkit.errors import ConfigurationError, single_error
 from bftkit.extras import missing_extra
 
@@ -64,7 +64,7 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
 
     Raises:
         ConfigurationError: A file is invalid, the address cannot be bound, the node has tokens but no account, the
-            extra `http` is missing, or the event loop is trio's.
+            limit on open files is too low, the extra `http` is missing, or the event loop is trio's.
     """
     if missing := missing_extra("the HTTP API", "httptools", "starlette", "uvicorn", "websockets"):
         raise ConfigurationError(missing)
@@ -78,6 +78,7 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
             f"tokens need an account, but this node signs with {key}, which no account of the genesis has; "
             "pass `call_key` to the Node, or `account` if the key was added later"
         )
+    require_file_descriptors(config.max_connections)
     api, connections = _parts(node, config)
     with _listen(config) as listener, single_error(), api.metrics.counting(connections.open, api.streams.open):
         host, port = split_address(config.listen)[0], listener.getsockname()[1]
@@ -111,7 +112,7 @@ def _parts(node: Node, config: HttpConfig) -> tuple[Api, Connections]:
     application = CORSMiddleware(api, [*config.origins], ("GET", "POST"), headers) if config.origins else api
     paths = [Path(each) for each in (config.tls_certificate, config.tls_key, config.tls_client_ca) if each is not None]
     tls = WatchedFiles(paths, partial(_tls_context, config)) if paths else None
-    connections = Connections(application, connection_limit(config.max_connections), tls, api.users.garbage)
+    connections = Connections(application, config.max_connections, tls, api.users.garbage)
     return api, connections
 
 
