@@ -80,7 +80,7 @@ def typing(session: nox.Session) -> None:
 
 @nox.session(reuse_venv=True)
 def fast(session: nox.Session) -> None:
-    """Run the fast tests, and the examples of the README on real processes."""
+    """Run the fast tests, and the programs of the README on real processes."""
     synchronize(session)
     run_tests(session, 2, "-m", "fast", *session.posargs)
 

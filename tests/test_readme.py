@@ -23,9 +23,18 @@ def test_the_readme_runs(page: Page) -> None:
         "uv run nox": f"nox --list --noxfile {shlex.quote(str(ROOT / 'noxfile.py'))}",
         "26650": base_port(),
     }
-    printed = page.run()
+    printed = page.run(before="bftkit bench run")
+    page.steps.popleft()  # the next test runs the benchmark, which keeps all cores busy
+    page.run()
     for result in ("verdict ok", "* fast -> Run the fast tests"):
         assert result in printed
+
+
+@pytest.mark.processes
+@pytest.mark.page("README.md")
+def test_the_benchmark_of_the_readme_runs(page: Page) -> None:
+    page.skip(before="bftkit bench run")
+    page.run()
 
 
 @pytest.mark.processes
