@@ -91,6 +91,21 @@ TestHistory.settings = settings(stateful_step_count=25, max_examples=settings().
 
 
 @small_nodes()
+@pytest.mark.parametrize("snapshot", [None, 1])
+def test_the_cache_keeps_no_node_that_a_commit_has_replaced(snapshot):
+    database, rows, store = stored(sample(200, 100))
+    store.commit(snapshot=snapshot)
+    for changes, cleared in [({b"row 00000": b"new"}, []), ({}, [b"row 0001"])]:
+        rows.put(changes, cleared)
+        executed = rows.flush()
+        rows.show(store.trees)
+        content_of(rows)  # as a query does between `execute` and `commit`
+        rows.show(executed)
+        store.commit()
+        assert rows.nodes._cache and set(rows.nodes._cache) <= reachable(database)
+
+
+@small_nodes()
 def test_a_commit_deletes_a_bounded_part_of_the_subtrees_that_several_commits_have_left(monkeypatch):
     monkeypatch.setattr("bftkit.apps.replicated.state.store.MIN_GC_NODES", 1)
     database, rows, store = stored(sample(400, 100))

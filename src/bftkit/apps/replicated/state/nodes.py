@@ -237,12 +237,16 @@ class NodeStore:
         return node
 
     def _remember(self, number: int, node: Node) -> None:
-        if number in self._cache:
-            self._cached_bytes -= self._cache[number].memory
+        self.evict(number)
         self._cache[number] = node
         self._cached_bytes += node.memory
         while self._cached_bytes > CACHE_BYTES:
             self._cached_bytes -= self._cache.popitem(last=False)[1].memory
+
+    def evict(self, number: int) -> None:
+        """Remove a node from the cache, if it is there."""
+        if (node := self._cache.pop(number, None)) is not None:
+            self._cached_bytes -= node.memory
 
     def add(self, node: Node, *, is_cached: bool = True) -> Ref:
         """Hash a node whose children have been added, and return a reference to the node."""
@@ -262,8 +266,7 @@ class NodeStore:
 
     def drop(self, number: int) -> None:
         """Record that the current state no longer uses a node."""
-        if (node := self._cache.pop(number, None)) is not None:
-            self._cached_bytes -= node.memory
+        self.evict(number)
         if self.new.pop(number, None) is None:
             self.replaced.append(number)
 

@@ -205,6 +205,7 @@ class StateStore:
             head += 1
         kept, queued = snapshots[-1].last_number if snapshots else 0, list[int]()
         for number in replaced + unused:
+            self._rows.nodes.evict(number)  # a reader of the previous state may have cached it again
             (queued if 0 < number <= kept else removed).append(number)
         if queued:
             blobs[tail] = sealed(tail, queued)
