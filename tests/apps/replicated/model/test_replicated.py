@@ -1,13 +1,14 @@
 """Typed classes: calls, refusals, and the mistakes that are reported at the start."""
 
 import enum
-from contextlib import nullcontext
+import gc
+import typing
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from random import Random
 from textwrap import dedent
-from typing import Annotated, Any, Optional
+from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -221,7 +222,7 @@ def test_types_that_would_split_or_stop_a_group_are_refused(make, problem):
 
 def defined(source: str) -> type:
     """Return the class `Shop` of a program whose annotations need not be valid."""
-    namespace = globals() | {"Annotated": Annotated, "Optional": Optional, "Table": Table, "genesis": genesis}
+    namespace = vars(typing) | globals() | {"Table": Table, "genesis": genesis}
     exec(dedent(source), namespace)
     return namespace["Shop"]
 
@@ -251,28 +252,43 @@ def test_a_command_of_a_mixin_hides_no_type_and_its_constants_stay_visible():
     assert call(TypedMachine(shop()), shop.list, [1]) == [1]
 
 
+def shop_with(row: str, table: str = "Table[int, Sale]") -> type:
+    return defined(f"{row}\nclass Shop(Replicated):\n    sales: {table}\n    touch = touch")
+
+
 @pytest.mark.parametrize(
-    ("attributes", "is_hidden"),
+    "row",
     [
-        ("date: Optional[date] = None", True),
-        ("created: date; date: int | None = None", True),
-        ("date: date", False),
-        ("date: 'date | None' = None", False),
-        ("date: Optional[datetime] = None", False),
+        "@dataclass\nclass Sale: date: Optional[date] = None",
+        "@dataclass\nclass Sale: created: date; date: int | None = None",
+        "@dataclass(slots=True)\nclass Sale: created: date; date: int | None = None",
+        "class Sale(NamedTuple): created: date; date: int | None = None",
     ],
 )
-def test_a_row_is_refused_if_its_default_would_silently_replace_a_type(attributes, is_hidden):
-    source = f"""
-        @dataclass
-        class Base: {attributes}
-        @dataclass
-        class Sale(Base): ...
-        class Shop(Replicated):
-            sales: Table[int, Sale]
-            touch = touch
-    """
-    with pytest.raises(ConfigurationError, match=r"Sale\.date hides the type date") if is_hidden else nullcontext():
-        interface_of(defined(source))
+def test_a_row_is_refused_if_a_default_of_none_has_replaced_a_type(row):
+    shop = shop_with(row)
+    gc.collect()  # `slots=True` discards the class in which the annotations were written
+    with pytest.raises(ConfigurationError, match=r"Sale\.\w+ has the type None.*hides the type"):
+        interface_of(shop)
+
+
+@pytest.mark.parametrize(
+    "attributes",
+    [
+        "date: date",
+        "date: 'date | None' = None",
+        "MOST: ClassVar[int | None] = None; count: Annotated[int, msgspec.Meta(le=MOST)]",
+    ],
+)
+def test_a_row_whose_attributes_hide_no_type_is_accepted(attributes):
+    assert interface_of(shop_with(f"@dataclass\nclass Sale: {attributes}")).fields
+
+
+@pytest.mark.parametrize("table", ["Table[int, Sale]", "Table[Sale, int]"])
+@pytest.mark.parametrize("kind", ["Unknown", "enum.Unknown"])
+def test_an_undefined_name_in_a_key_or_a_row_is_reported(kind, table):
+    with pytest.raises(ConfigurationError, match=r"Shop\.sales: .*Unknown"):
+        interface_of(shop_with(f"@dataclass(frozen=True)\nclass Sale: item: {kind}", table))
 
 
 class Pantry(Replicated):

@@ -9,6 +9,7 @@ from math import nan
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
+import attrs
 import msgspec
 import pytest
 
@@ -165,6 +166,19 @@ def test_a_misfit_is_refused_with_one_kind_of_error(name):
 def test_a_frozendict_is_encoded_like_a_dict(value, is_stored):
     encode = ValueCodec(dict[str, list[int]], "Shop.field", is_stored=is_stored).encode
     assert encode(frozendict(value)) == encode(value)
+
+
+@attrs.define
+class WithAttrs:
+    tags: list[str]
+
+
+@pytest.mark.parametrize("value", [WithAttrs({"a", "b"}), Enum("Groups", {"ALL": frozenset("ab")}).ALL])
+def test_a_result_cannot_hide_a_set_in_another_object_that_msgspec_encodes(value):
+    with pytest.raises(TypeError, match="are not supported"):
+        ValueCodec(Any, "Shop.result", is_stored=False).encode(value)
+    with pytest.raises(ConfigurationError, match="attrs classes are not supported"):
+        codec(WithAttrs)
 
 
 def test_an_argument_may_be_a_frozendict_unless_a_part_of_it_is_lost():

@@ -28,7 +28,7 @@ from uuid import UUID
 from msgspec import inspect as types
 
 from bftkit.apps.replicated.model.encoding import MAX_DEPTH
-from bftkit.apps.replicated.model.shapes import type_info
+from bftkit.apps.replicated.model.shapes import ANNOTATION_ERRORS, type_info
 from bftkit.errors import ConfigurationError
 
 FIELD_ROWS = b"\x00"
@@ -79,7 +79,7 @@ class KeyCodec:
         """
         try:
             kind = type_info(annotation)
-        except TypeError as error:
+        except ANNOTATION_ERRORS as error:
             raise ConfigurationError(f"{title}: {error}") from None
         self.prefix: bytes = field.encode() + b"\x00"
         """The bytes with which all row keys of the table start."""

@@ -34,7 +34,7 @@ from bftkit.apps.replicated.model.transaction import (
     ObjectState,
     undeclared_attribute,
 )
-from bftkit.apps.replicated.model.values import ValueCodec, class_attributes, class_namespace, type_hints
+from bftkit.apps.replicated.model.values import ValueCodec, class_attributes, type_hints
 from bftkit.errors import ConfigurationError
 
 _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
@@ -239,9 +239,11 @@ def _hide_members_from_annotations(owner: type, fields: Collection[str]) -> None
         name: value for name, value in members.items() if not (name in fields or hasattr(type(value), "__get__"))
     }
     for annotated in (owner, *members.values()):
-        cell = class_namespace(annotate := getattr(annotated, "__annotate__", None))
-        if cell is not None and getattr(annotate, "__qualname__", "").startswith(f"{owner.__qualname__}."):
-            cell.cell_contents = visible
+        annotate = getattr(annotated, "__annotate__", None)
+        if inspect.isfunction(annotate) and annotate.__qualname__.startswith(f"{owner.__qualname__}."):
+            cells = dict(zip(annotate.__code__.co_freevars, annotate.__closure__ or (), strict=True))
+            if (cell := cells.get("__classdict__")) is not None:
+                cell.cell_contents = visible
 
 
 def _has_index(annotation: Any) -> bool:

@@ -30,6 +30,9 @@ FORMER_NAME = "x-renamed-from"
 RETIRED = "x-retired"
 """Keys of the metadata that `renamed_from` and `retired` return."""
 
+ANNOTATION_ERRORS = AttributeError, NameError, TypeError
+"""What `type_info` raises for an invalid type. It evaluates the annotations of the classes in that type."""
+
 _SCALARS: dict[type[types.Type], Any] = {
     types.AnyType: Any,
     types.BoolType: bool,

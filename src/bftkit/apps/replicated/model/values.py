@@ -5,7 +5,6 @@ equal to their default are omitted, so the rows of a previous version remain can
 """
 
 import dataclasses
-import dis
 import inspect
 import re
 import reprlib
@@ -15,7 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
 from enum import KEEP, Enum, Flag
-from types import CellType, UnionType
+from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -34,6 +33,7 @@ from bftkit.apps.replicated.model.encoding import (
 )
 from bftkit.apps.replicated.model.objects import is_mutable_class
 from bftkit.apps.replicated.model.shapes import (
+    ANNOTATION_ERRORS,
     Shape,
     contents_of,
     has_missing_hook,
@@ -51,6 +51,7 @@ MAX_FLAG_BITS = 16
 """Maximum number of bits that a Flag in an argument may define."""
 
 _TOO_DEEP = f"the value exceeds the maximum nesting depth of {MAX_DEPTH}"
+_NO_ATTRS = "attrs classes are not supported; use a dataclass or a msgspec.Struct"
 _SIMPLE = (bool, bytes, float, int, str, type(None))
 _DICTS = dict | frozendict
 _RECURSION = types.NoneType()
@@ -221,6 +222,10 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
             raise TypeError(
                 "sets are not supported: their iteration order is nondeterministic; use a sorted list or a dict"
             )
+        if hasattr(type(one), "__attrs_attrs__"):  # msgspec encodes them, but no check looks inside
+            raise TypeError(_NO_ATTRS)
+        if isinstance(one, Enum):
+            waiting.append((one.value, one.value))
         if not is_strict and _is_object(one) and not _is_object(other):
             # The schema would not describe the object, so a new attribute would change the result's bytes.
             raise TypeError(f"undeclared class {type(one).__name__}: add it to the type annotation")
@@ -362,24 +367,6 @@ def class_attributes(owner: type) -> dict[str, Any]:
     return dict(sorted(found.items()))
 
 
-def class_namespace(annotate: Any) -> CellType | None:
-    """Return the cell in which an `__annotate__` function looks up names first, if a class body has defined it."""
-    if not inspect.isfunction(annotate):
-        return None
-    return dict(zip(annotate.__code__.co_freevars, annotate.__closure__ or (), strict=True)).get("__classdict__")
-
-
-def _types_hidden_by_none(owner: type) -> Iterator[str]:
-    """Yield the names in a class's annotations that Python resolves to an attribute's default of None.
-
-    Any other default is not a type, and so causes an error anyway.
-    """
-    for base in owner.__mro__:
-        if (cell := class_namespace(annotate := getattr(base, "__annotate__", None))) is not None:
-            loaded = (each.argval for each in dis.Bytecode(annotate) if each.opname.startswith("LOAD_FROM_DICT"))
-            yield from (name for name in loaded if cell.cell_contents.get(name, name) is None)
-
-
 def signature_of(method: Callable[..., Any]) -> inspect.Signature:
     """Return the signature of a method, also if its annotations have undefined names, which `type_hints` reports."""
     return inspect.signature(method, annotation_format=Format.FORWARDREF)
@@ -423,17 +410,26 @@ def require_encodable(annotation: Any, title: str) -> None:
                 raise ConfigurationError(
                     f"unsupported dict key type in {title}: use strings, numbers or tuples instead of objects"
                 )
-            if isinstance(part, _OBJECTS) and (name := next(_types_hidden_by_none(_class_of(part)), None)):
-                raise ConfigurationError(
-                    f"{title}: the attribute {_class_of(part).__name__}.{name} hides the type {name} in the "
-                    "annotations of its class; import the type under another name"
-                )
+            if isinstance(part, types.DataclassType) and not dataclasses.is_dataclass(_class_of(part)):
+                raise ConfigurationError(f"unsupported type {_class_of(part).__name__} in {title}: {_NO_ATTRS}")
+            _require_no_hidden_type(part, title)
             if isinstance(part, types.CustomType):
                 kind = _class_of(part).__name__
                 advice = ": a Table cannot be nested, so use tuple keys instead" if kind == "Table" else ""
                 raise ConfigurationError(f"unsupported type {kind} in {title}: msgpack cannot encode it{advice}")
-    except (TypeError, NameError) as error:
+    except ANNOTATION_ERRORS as error:
         raise ConfigurationError(f"{title}: {error}") from None
+
+
+def _require_no_hidden_type(part: types.Type, title: str) -> None:
+    """Refuse a class in which `date: date | None = None` has made None the meaning of `date` in all annotations."""
+    fields: tuple[types.Field, ...] = getattr(part, "fields", ())
+    for field in fields if any(each.default is None for each in fields) else ():
+        if isinstance(field.type, types.NoneType):
+            raise ConfigurationError(
+                f"{title}: {_class_of(part).__name__}.{field.name} has the type None; an attribute with the name of a "
+                "type hides the type, so import the type under another name"
+            )
 
 
 def require_bounded_flags(annotation: Any, title: str) -> None:
