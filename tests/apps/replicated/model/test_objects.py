@@ -191,6 +191,15 @@ def test_a_constant_is_found_through_an_imported_function(monkeypatch):
     assert id(module.extras()) in objects_of_modules([module.Inn])
 
 
+INDIRECT = """
+    import functools, types
+    lazy from rates.loans.daily import RATE
+    def plain(unused=None):
+        return RATE
+    cached, applied, bound = functools.cache(plain), functools.partial(plain), types.MethodType(plain, 1)
+"""
+
+
 @pytest.mark.parametrize(
     ("statement", "name"),
     [
@@ -198,16 +207,18 @@ def test_a_constant_is_found_through_an_imported_function(monkeypatch):
         ("lazy from rates.loans import daily", "daily.RATE"),
         ("lazy import rates.loans.daily", "rates.loans.daily.RATE"),
         ("lazy import indirect", "indirect.RATE"),
+        *((f"from indirect import {name}", f"{name}()") for name in ("plain", "cached", "applied", "bound")),
     ],
 )
 def test_a_lazy_import_does_not_run_in_the_first_call_that_needs_it(statement, name, tmp_path, monkeypatch):
     (tmp_path / "rates/loans").mkdir(parents=True)
     (tmp_path / "rates/loans/daily.py").write_text("from decimal import Decimal\nRATE = Decimal(1) / 3")
-    (tmp_path / "indirect.py").write_text("lazy from rates.loans.daily import RATE")
+    (tmp_path / "indirect.py").write_text(dedent(INDIRECT))
+    (tmp_path / "unusable.py").write_text("raise OSError('a library is missing')")
     source = f"""
         from decimal import Decimal, localcontext
         from bftkit import Replicated, command, query
-        lazy import an_optional_package
+        lazy import an_optional_package, unusable
         {statement}
 
         class Lender(Replicated):

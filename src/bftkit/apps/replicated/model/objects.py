@@ -5,13 +5,19 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
-from functools import cache, cached_property
-from types import FunctionType, LazyImportType, MappingProxyType, ModuleType
+from functools import cache, cached_property, partial
+from types import FunctionType, LazyImportType, MappingProxyType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
 
 _SCALARS = frozenset({bool, bytes, float, int, str, type(None)})
+_WRAPPERS: dict[type, tuple[str, ...]] = {
+    MethodType: ("__func__", "__self__"),
+    partial: ("func", "args"),
+    type(cache(len)): ("__wrapped__",),
+}
+"""Python's own callables that lead to a function of the program, with the attributes that do."""
 
 
 @cache
@@ -84,6 +90,8 @@ def _contents_of_module(module: ModuleType, size: int) -> tuple[dict[int, tuple[
             items += dict.values(part) if issubclass(owner, dict) else part.values()
         elif issubclass(owner, list | tuple):
             items += part
+        elif owner in _WRAPPERS:
+            items += (getattr(part, each) for each in _WRAPPERS[owner])
         waiting += [(name, each) for each in items]
     return {key: each for key, each in seen.items() if is_mutable_class(type(each[1]))}, sorted(modules)
 
@@ -99,7 +107,7 @@ def _perform_lazy_imports(module: ModuleType) -> None:
         each.removeprefix(prefix).partition(".")[0] for each in {*sys.lazy_modules} if each.startswith(prefix)
     )
     for name in names:
-        with suppress(ImportError, AttributeError):  # it may be optional, and a call that needs it fails again
+        with suppress(Exception):  # the module may be optional; Python tries again for the code that needs it
             getattr(module, name)
 
 
