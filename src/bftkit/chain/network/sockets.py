@@ -38,7 +38,7 @@ def require_file_descriptors(sockets: int) -> None:
     if (limit := open_file_limits()[0]) < 3 * sockets:
         raise ConfigurationError(
             f"a server with {sockets} sockets needs a limit of {3 * sockets} open files, but this process has {limit}; "
-            "raise it with `ulimit -n`, or with LimitNOFILE in the systemd unit"
+            "raise it with `ulimit -n` or LimitNOFILE, or lower the server's max_connections if it has that setting"
         )
 
 
