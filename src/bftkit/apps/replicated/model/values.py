@@ -53,7 +53,7 @@ MAX_FLAG_BITS = 16
 _TOO_DEEP = f"the value exceeds the maximum nesting depth of {MAX_DEPTH}"
 _NO_ATTRS = "attrs classes are not supported; use a dataclass or a msgspec.Struct"
 _SIMPLE = (bool, bytes, float, int, str, type(None))
-_DICTS = dict | frozendict
+_DICTS = dict, frozendict
 _RECURSION = types.NoneType()
 """Sentinel for a recursive type."""
 _OBJECTS = types.StructType | types.DataclassType | types.TypedDictType
@@ -273,7 +273,7 @@ def _paired_contents(sent: Any, arrived: Any) -> list[tuple[Any, Any]] | None:
         return [(item, arrived[key]) for key, item in sent.items()]
     if hasattr(sent, "_fields") and sent._fields != getattr(arrived, "_fields", sent._fields):
         return None
-    if isinstance(sent, _DICTS | list | tuple):
+    if isinstance(sent, (*_DICTS, list, tuple)):
         items = contents_of(sent)
         copies = list(_attributes_of(arrived).values()) if _is_object(arrived) else contents_of(arrived)
         if _is_object(arrived) or hasattr(arrived, "_fields"):
