@@ -73,7 +73,7 @@ def lint(session: nox.Session) -> None:
 
 @nox.session(reuse_venv=True)
 def typing(session: nox.Session) -> None:
-    """Check the types of sources, tests and this file."""
+    """Check the types of the source, the benchmarks and this file."""
     synchronize(session)
     session.run("mypy", "--strict")
 

@@ -46,7 +46,7 @@ SETTINGS = {
 """CometBFT's settings that differ from its defaults, which suit a public network."""
 
 Address = tuple[str, int]
-Plan = list[tuple[list[str], Address, Address]]
+Plan = list[tuple[list[str], Address | str, Address]]
 """For each node, its command and the addresses of its application and its RPC."""
 Figures = tuple[float, float, float]
 """Committed transactions a second, the median latency of a call in ms, and the CPU time for a transaction in ms."""
@@ -72,7 +72,7 @@ def plan_cometbft(directory: Path) -> Plan:
     run("testnet", f"--v={NODES}", f"--o={directory}", f"--home={directory}")
     homes, ports = [f"--home={directory}/node{index}" for index in range(NODES)], choose_ports(3 * NODES)
     peers = [f"{run('show-node-id', home)}@127.0.0.1:{port}" for home, port in zip(homes, ports, strict=False)]
-    plan = []
+    plan: Plan = []
     for index, home in enumerate(homes):
         peer, application, rpc = ports[index::NODES]
         others = ",".join(peers[:index] + peers[index + 1 :])
@@ -154,7 +154,9 @@ async def load(rpcs: list[Address], nodes: list[psutil.Popen], method: str, call
 def measure(planner: Callable[[Path], Plan], method: str, callers: int, seconds: int) -> Figures:
     with disk_directory() as directory, ExitStack() as stack:
         plan = planner(directory / "nodes")
-        for index, (_, (host, port), _) in enumerate(plan):
+        for index, (_, address, _) in enumerate(plan):
+            assert not isinstance(address, str), "both plans use TCP, not a Unix socket"
+            host, port = address
             options = f"--address=tcp://{host}:{port}", f"--persist={directory}/application{index}"
             stack.enter_context(running(["abci-cli", "kvstore", *options]))
         nodes = [stack.enter_context(running(command)) for command, _, _ in plan]

@@ -15,9 +15,11 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager
 from itertools import count
+from typing import Any
 
 import anyio
 import psutil
@@ -34,6 +36,8 @@ KEYS = [SigningKey(bytes([number]) * 32) for number in range(4)]
 GENESIS = Genesis("transfers", {key.public_key: 1 for key in KEYS}, block_interval_ms=100)
 SENDERS = 50
 
+type Figures = dict[str, object]
+
 
 def signed(total: int) -> list[bytes]:
     keys = [SigningKey.generate() for _ in range(SENDERS)]
@@ -45,14 +49,14 @@ def cpu_s(process: psutil.Process) -> float:
 
 
 @asynccontextmanager
-async def alone(bank: Bank, workers: int, **rules):
+async def alone(bank: Bank, workers: int, **rules: Any) -> AsyncIterator[Validator]:
     with tempfile.TemporaryDirectory() as directory:
         config = ValidatorConfig(Genesis("alone", {KEYS[0].public_key: 1}, **rules), directory, workers=workers)
         async with Validator(config, KEYS[0], bank, mempool=bank.mempool) as validator:
             yield validator
 
 
-async def admit(workers: int, total: int) -> dict:
+async def admit(workers: int, total: int) -> Figures:
     bank, transfers = Bank(max_bytes=1 << 30), signed(total)
     async with alone(bank, workers, time_ms=time.time_ns() // 1_000_000, block_interval_ms=3_600_000):
         while workers:  # until a round has needed no check in this process
@@ -62,14 +66,16 @@ async def admit(workers: int, total: int) -> dict:
                 break
             await anyio.sleep(0.2)
         processes = [psutil.Process(), *psutil.Process().children()]
-        before, began = list(map(cpu_s, processes)), time.perf_counter()
+        spent_before, began = list(map(cpu_s, processes)), time.perf_counter()
         await [await bank.mempool.submit(each) for each in transfers][-1].admitted()
         rate = total / (time.perf_counter() - began)
-        own, *others = [1e6 * (cpu_s(each) - start) / total for each, start in zip(processes, before, strict=True)]
+        own, *others = [
+            1e6 * (cpu_s(each) - start) / total for each, start in zip(processes, spent_before, strict=True)
+        ]
     return {"per_s": round(rate), "own_us": round(own), "workers_us": round(sum(others))}
 
 
-async def threads(number: int, total: int) -> dict:
+async def threads(number: int, total: int) -> Figures:
     """Let the event loop work for 30 microseconds on each verified transfer, as a mempool does."""
     transfers, began = signed(total), time.perf_counter()
     with ThreadPoolExecutor(max(1, number)) as executor:
@@ -83,7 +89,7 @@ async def threads(number: int, total: int) -> dict:
     return {"per_s": round(total / (time.perf_counter() - began))}
 
 
-async def light(workers: int, total: int) -> dict:
+async def light(workers: int, total: int) -> Figures:
     bank, transfers = Bank(), signed(total)
     async with alone(bank, workers):
         began, worked = time.perf_counter(), time.process_time()
@@ -93,7 +99,7 @@ async def light(workers: int, total: int) -> dict:
         return {"ms": round(ms, 2), "cpu_ms": round(cpu_ms, 2), "processes": 1 + len(psutil.Process().children())}
 
 
-async def pay_well(bank: Bank, validator: Validator, seconds: int) -> dict:
+async def pay_well(bank: Bank, validator: Validator, seconds: int) -> Figures:
     key, end, waits, sizes = SigningKey.generate(), time.monotonic() + seconds, [], []
     first = validator.status().height
     for sequence in count():
@@ -132,10 +138,15 @@ async def flood(mode: str, seeds: list[str]) -> None:
             await checkpoint()
 
 
-def network(mode: str, seconds: int) -> dict:
+def next_line(process: subprocess.Popen[str]) -> str:
+    assert process.stdout is not None
+    return process.stdout.readline()
+
+
+def network(mode: str, seconds: int) -> Figures:
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
 
-        def start(*more):
+        def start(*more: object) -> subprocess.Popen[str]:
             command = [sys.executable, "-m", "benchmarks.transactions", *map(str, (mode, seconds, *more))]
             process = stack.enter_context(subprocess.Popen(command, stdin=-1, stdout=-1, text=True))
             stack.callback(process.kill)
@@ -144,17 +155,18 @@ def network(mode: str, seconds: int) -> dict:
         nodes, addresses = [], list[str]()
         for node in range(len(KEYS)):
             nodes.append(start(node, f"{directory}/{node}", *addresses[:1]))
-            addresses.append(json.loads(nodes[-1].stdout.readline()))
+            addresses.append(json.loads(next_line(nodes[-1])))
         for each in nodes:
-            each.stdout.readline()
+            next_line(each)
         start("flood", *addresses)
         for each in nodes:
             print(file=each.stdin, flush=True)
-        return [json.loads(each.stdout.readline()) for each in nodes][1]
+        figures: list[Figures] = [json.loads(next_line(each)) for each in nodes]
+        return figures[1]
 
 
 def main(mode: str, first: str, *more: str) -> None:
-    def run(function, *arguments):
+    def run(function: Callable[..., Awaitable[object]], *arguments: object) -> object:
         return anyio.run(function, *arguments, backend_options={"use_uvloop": True})
 
     if more[:1] == ("flood",):

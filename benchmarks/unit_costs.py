@@ -33,7 +33,7 @@ def fastest_us(step: Callable[[], object], repeat: int) -> float:
 
 def main() -> None:
     """Measure and print."""
-    codec = Codec(SPEC.messages)
+    codec: Codec[object] = Codec(SPEC.messages)
     vote = Prepare(0, 1, bytes(32), bytes(64))
     encoded = codec.encode(vote)
     key = SigningKey.generate()

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -20,7 +21,7 @@ import anyio
 import psutil
 
 from bftkit import SigningKey
-from bftkit.chain import Executed, Genesis, Validator, ValidatorConfig
+from bftkit.chain import Application, Block, Certificate, Executed, Genesis, ProposalContext, Validator, ValidatorConfig
 
 VALIDATORS = 4
 WARM_UP_S = 2
@@ -31,44 +32,51 @@ class Load:
     def __init__(self, size: int) -> None:
         self.payload = bytes(size)
 
-    def tip(self):
+    def tip(self) -> int:
         return 0
 
-    def propose(self, context):
+    def propose(self, context: ProposalContext) -> bytes | None:
         return self.payload or None
 
-    def validate(self, block, pending):
+    def validate(self, block: Block, pending: Sequence[Block]) -> bool:
         return True
 
-    def execute(self, block):
+    def execute(self, block: Block) -> Executed:
         return Executed(block.height, block.header.payload_hash)
 
-    def commit(self, block, certificate):
+    def commit(self, block: Block, certificate: Certificate) -> None:
         pass
 
 
-class AsyncLoad(Load):
-    async def propose(self, context):
-        return super().propose(context)
+class AsyncLoad:
+    def __init__(self, load: Load) -> None:
+        self.load = load
 
-    async def validate(self, block, pending):
+    def tip(self) -> int:
+        return self.load.tip()
+
+    async def propose(self, context: ProposalContext) -> bytes | None:
+        return self.load.propose(context)
+
+    async def validate(self, block: Block, pending: Sequence[Block]) -> bool:
         return True
 
-    async def execute(self, block):
-        return super().execute(block)
+    async def execute(self, block: Block) -> Executed:
+        return self.load.execute(block)
 
-    async def commit(self, block, certificate):
+    async def commit(self, block: Block, certificate: Certificate) -> None:
         pass
 
 
-async def serve(arguments) -> None:
+async def serve(arguments: argparse.Namespace) -> None:
     """Run one node, and answer each line on standard input with its height."""
     stakes = {key.public_key: 1 for key in KEYS[:VALIDATORS]}
     genesis = Genesis("benchmark", stakes, engine=arguments.engine, max_payload_bytes=max(1 << 20, arguments.size))
     seeds, listed = arguments.seed, [KEYS[VALIDATORS].public_key]
     config = ValidatorConfig(genesis, arguments.directory, listen="127.0.0.1:0", seeds=seeds, allowed_peers=listed)
-    load = (Load if arguments.threads else AsyncLoad)(arguments.size)
-    async with Validator(config, KEYS[arguments.node], load) as validator:
+    load = Load(arguments.size)
+    application: Application = load if arguments.threads else AsyncLoad(load)
+    async with Validator(config, KEYS[arguments.node], application) as validator:
         print(validator.address, flush=True)
         while line := await anyio.to_thread.run_sync(sys.stdin.readline):
             if line.strip() == "idle":
@@ -78,28 +86,30 @@ async def serve(arguments) -> None:
             print(validator.status().height, flush=True)
 
 
-def ask(process, line="") -> int:
+def ask(process: subprocess.Popen[str], line: str = "") -> int:
+    assert process.stdout is not None
     print(line, file=process.stdin, flush=True)
     return int(process.stdout.readline())
 
 
-def measure(arguments) -> dict:
+def measure(arguments: argparse.Namespace) -> dict[str, object]:
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         addresses: list[str] = []
 
-        def start(node: int):
+        def start(node: int) -> subprocess.Popen[str]:
             more = ["--node", str(node), "--directory", str(Path(directory, str(node))), "--seed", *addresses[:1]]
             command = [sys.executable, "-m", "benchmarks.validators", *sys.argv[1:], *more]
             process = stack.enter_context(
                 subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             )
             stack.callback(process.kill)
+            assert process.stdout is not None
             addresses.append(process.stdout.readline().strip())
             return process
 
         processes = [start(node) for node in range(VALIDATORS)]
 
-        def sample():
+        def sample() -> tuple[int, float, float]:
             cpu_s = sum(sum(psutil.Process(each.pid).cpu_times()[:2]) for each in processes)
             return ask(processes[0]), cpu_s, time.monotonic()
 

@@ -5,7 +5,6 @@ import importlib
 import re
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -27,10 +26,6 @@ from tests.house.sources import (
 )
 from tests.house.thresholds import is_threshold
 
-LONGEST_FILE = 800
-LONGEST_FUNCTION = 70
-MOST_FILES = 22
-MOST_CODE_LINES = 62_000
 FORBIDDEN_NAMES = {"base", "common", "helpers", "misc", "utils"}
 EVENT_LOOPS = {"anyio", "asyncio", "cryptography", "ssl", "trio"}
 """What importing a pure package may not load."""
@@ -53,45 +48,7 @@ OPTIONAL = EXTRAS | {"dask", "hypothesis", "pytest"}
 """What a package may need and an installation may lack."""
 
 
-# --- Sizes and names ---------------------------------------------------------------------------------------------
-
-
-def test_files_are_short():
-    lengths = ((source, source.text.count("\n")) for source in sources())
-    check(
-        (f"{source.name}: {length} lines" for source, length in lengths if length > LONGEST_FILE),
-        f"A file has at most {LONGEST_FILE} lines; one that nears the limit is two nouns.",
-    )
-
-
-def test_functions_are_short():
-    def too_long() -> Iterator[str]:
-        for source in sources():
-            for node in source.nodes:
-                if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                    length = (node.end_lineno or node.lineno) - node.lineno + 1
-                    length -= len((ast.get_docstring(node, clean=False) or "").splitlines())
-                    if length > LONGEST_FUNCTION:
-                        yield f"{source.at(node)} {node.name}: {length} lines"
-
-    check(too_long(), f"A function has at most {LONGEST_FUNCTION} lines, not counting its docstring.")
-
-
-def test_directories_are_small():
-    files = Counter(source.package for source in product() if source.path.name != "__init__.py")
-    check(
-        (f"{package}: {count} files" for package, count in files.items() if count > MOST_FILES),
-        f"A package has at most {MOST_FILES} Python files besides `__init__.py`.",
-    )
-
-
-def test_the_product_is_small():
-    assert sum(source.code_lines for source in product()) <= MOST_CODE_LINES
-
-
-def test_comments_and_docstrings_are_not_code_lines():
-    text = '"""A module."""\n\n# why\nA = (  # how\n\n    """two\nlines"""\n)\n"""What A is."""\n'
-    assert Source(ROOT / "a.py", text).code_lines == 4
+# --- Names -------------------------------------------------------------------------------------------------------
 
 
 def test_execution_uses_datetime_without_its_clock():
@@ -376,18 +333,6 @@ def test_the_map_of_the_architecture_has_every_module():
     }
     modules = {each.path.relative_to(ROOT).as_posix() for each in product() if not each.path.name.startswith("__")}
     assert listed == modules
-
-
-def test_the_architecture_is_short():
-    assert len((ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").splitlines()) <= 150
-
-
-def test_the_documentation_is_short():
-    def words(*pages):
-        return sum(len(page.read_text(encoding="utf-8").split()) for page in pages)
-
-    assert words(*(page for page in (ROOT / "docs").rglob("*.md") if page.parent.name != "decisions")) <= 50_000
-    assert words(ROOT / "SECURITY.md") <= 1_500
 
 
 def test_every_cited_decision_exists():

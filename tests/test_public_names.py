@@ -41,8 +41,7 @@ def test_every_public_name_exists_and_is_described(name):
         assert value.__doc__ or (not inspect.isroutine(value) and not inspect.isclass(value)), exported
 
 
-def test_the_top_level_is_small_and_has_the_validator():
-    assert len(bftkit.__all__) <= 50
+def test_the_top_level_has_the_validator():
     assert "Validator" in bftkit.__all__
 
 

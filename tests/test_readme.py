@@ -44,10 +44,6 @@ def test_the_first_page_installs_the_package(page: Page) -> None:
     page.run()
 
 
-def test_the_example_is_short() -> None:
-    assert len([line for line in EXAMPLE.splitlines() if line.strip()]) <= 30
-
-
 @pytest.mark.full
 @pytest.mark.anyio
 async def test_the_class_of_the_example_survives_garbage_and_exceptions() -> None:

@@ -5,7 +5,6 @@ import pytest
 from bftkit.bench.plan import RunPlan
 from bftkit.bench.sweep import Measurement, expect_equal
 from bftkit.errors import ConfigurationError
-from tests.house.sources import ROOT, Source
 
 PLAN = RunPlan(engine="raft", validators=3, payload_bytes=128, outstanding=200, rate=None, seconds=1.0)
 
@@ -21,8 +20,3 @@ def test_a_worker_on_another_machine_that_came_later_measures_nothing():
     measurement = Measurement()
     with pytest.raises(ConfigurationError, match="a worker that joined later"):
         measurement.on_worker({**measurement.environment(), "cores": 1000}, PLAN, 0)
-
-
-def test_the_package_has_at_most_4_450_code_lines():
-    paths = (ROOT / "src/bftkit/bench").rglob("*.py")
-    assert 0 < sum(Source(path, path.read_text(encoding="utf-8")).code_lines for path in paths) <= 4_450

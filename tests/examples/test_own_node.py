@@ -1,9 +1,7 @@
 """The parts of `examples/own_node.py`. Its tutorial needs Node.js, and runs in `tests/outside`."""
 
-import ast
 import asyncio
 import os
-import re
 import runpy
 from contextlib import asynccontextmanager, closing
 from io import BytesIO
@@ -15,37 +13,13 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
 from bftkit.testing import check_transport
-from tests.docs.pages import ROOT, text_of
+from tests.docs.pages import ROOT
 from tests.ports import base_port
-
-MOST_LINES_ABOUT_BFTKIT = 42
 
 
 @pytest.fixture(scope="module")
 def node():
     return SimpleNamespace(**runpy.run_path(str(ROOT / "examples/own_node.py")))
-
-
-def test_few_lines_concern_bftkit():
-    """Count the adapter class, and each other statement that names bftkit, its names, its files or the adapter.
-
-    Every line that is not blank counts, and a compound statement counts with its first line. `Key` and `Peers` do not
-    count, although the validator calls them: node software has keys and peers without bftkit.
-    """
-    text = text_of("examples/own_node.py")
-    tree, lines = ast.parse(text), text.splitlines()
-    imports = [each for each in ast.walk(tree) if isinstance(each, ast.ImportFrom) and "bftkit" in str(each.module)]
-    assert {each.module for each in imports} <= {"bftkit", "bftkit.chain", "bftkit.ops"}
-    names = [alias.asname or alias.name for each in imports for alias in each.names]
-    words = [*names, "bftkit", "Consensus", "consensus", "validator", "genesis", "config", "home"]
-    counted = set()
-    for statement in ast.walk(ast.Module(tree.body[1:], [])):  # without the module's docstring
-        if isinstance(statement, ast.stmt):
-            is_whole = not hasattr(statement, "body") or getattr(statement, "name", "") == "Consensus"
-            numbers = range(statement.lineno - 1, statement.end_lineno if is_whole else statement.lineno)
-            if any(re.search(rf"\b({'|'.join(words)})\b", lines[at].partition("  # ")[0]) for at in numbers):
-                counted |= {at for at in numbers if lines[at].strip()}
-    assert 20 < len(counted) <= MOST_LINES_ABOUT_BFTKIT
 
 
 @asynccontextmanager

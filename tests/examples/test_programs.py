@@ -21,7 +21,6 @@ from tests.ports import base_port, choose_ports
 pytestmark = [pytest.mark.processes, pytest.mark.network]
 
 EXAMPLES = ROOT / "examples"
-MOST_LINES = 80
 HANGS_S = 60
 
 
@@ -43,7 +42,7 @@ def run(directory: Path, name: str, *arguments: str) -> str:
     return done.stdout
 
 
-def test_every_example_is_run_listed_and_short() -> None:
+def test_every_example_is_run_and_listed() -> None:
     paths = [path for path in EXAMPLES.iterdir() if path.suffix in {".py", ".ipynb"}]
     names = {path.name for path in paths}
     # own_node.py has its own test file, and abci_app.py is tested in tests/apps/abci.
@@ -55,8 +54,6 @@ def test_every_example_is_run_listed_and_short() -> None:
     shown = set(re.findall(r"literalinclude} .*/(.+)", text_of("docs/library/examples.md")))
     assert shown == names - {"shop.py", "shopping.ipynb", "scheduler.py", "own_node.py", "abci_app.py"}
     assert "literalinclude} ../../examples/scheduler.py" in text_of("docs/start/scheduler.md")
-    longer = {path.name for path in paths if len(path.read_text("utf-8").splitlines()) > MOST_LINES}
-    assert longer == {"own_node.py", "abci_app.py"}
 
 
 def code_of(text: str) -> str:

@@ -1,9 +1,7 @@
 """The files of the repository, read and parsed once for all rules."""
 
 import ast
-import io
 import subprocess
-import tokenize
 import tomllib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -58,17 +56,6 @@ class Source:
             return False
         top, _, rest = self.package.partition(".")
         return top in engine_packages() or (top == "bftkit" and rest.startswith(PURE))
-
-    @property
-    def code_lines(self) -> int:
-        """The number of its lines without comments, docstrings and blank lines."""
-        tokens = tokenize.generate_tokens(io.StringIO(self.text).readline)
-        code = (token for token in tokens if token.type != tokenize.COMMENT and token.string.strip())
-        lines = {line for token in code for line in range(token.start[0], token.end[0] + 1)}
-        for node in self.nodes:
-            if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and type(node.value.value) is str:
-                lines -= set(range(node.lineno, (node.end_lineno or node.lineno) + 1))
-        return len(lines)
 
     def at(self, node: ast.AST) -> str:
         return f"{self.name}:{getattr(node, 'lineno', 1)}"

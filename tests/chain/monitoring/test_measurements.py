@@ -21,7 +21,6 @@ from bftkit.chain.runtime import measurements
 from bftkit.chain.runtime.measurements import STAGES
 from bftkit.testing import LocalChain
 from tests.chain.test_operation import add, until
-from tests.chain.test_size import PROGRAM
 from tests.chain.test_validator import GENESIS, KEY, AsyncNotary, NoPeers, Notary, alone, include
 
 pytestmark = pytest.mark.anyio
@@ -162,6 +161,30 @@ async def test_a_failing_sampler_does_not_stop_the_validator(caplog):
         for payload in (b"a", b"b"):
             await add(validator, notary, payload)
     assert caplog.text.count("cannot trace block") == 1
+
+
+PROGRAM = """
+import sys, anyio
+from bftkit import SigningKey
+from bftkit.chain import Executed, Genesis, Validator, ValidatorConfig
+
+class Empty:
+    tip = lambda self: 0
+    propose = lambda self, context: None
+    validate = lambda self, block, pending: True
+    execute = lambda self, block: Executed(block.height)
+    commit = lambda self, block, certificate: None
+
+async def main():
+    key = SigningKey.generate()
+    genesis = Genesis("lone", {key.public_key: 1}, engine="hotstuff", empty_block_interval_ms=0)
+    config = ValidatorConfig(genesis, "data", listen="127.0.0.1:0", monitor="127.0.0.1:0")
+    async with Validator(config, key, Empty()) as validator:
+        await validator.wait_for_height(2)
+        validator.status_document()
+
+anyio.run(main)
+"""
 
 
 @pytest.mark.full

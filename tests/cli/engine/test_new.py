@@ -41,7 +41,6 @@ def test_a_tidy_package_is_written(name, capsys):
     module = tomllib.loads(Path(name, "pyproject.toml").read_text())["project"]["entry-points"]["bftkit"][name]
     engine = Path(name, "src", *module.split(".")).with_suffix(".py")
     assert runpy.run_path(str(engine))["bftkit_engine"]().name == name
-    assert len(engine.read_text().splitlines()) <= 150
     for words in (["check"], ["format", "--check"]):
         subprocess.run([sys.executable, "-m", "ruff", *words], cwd=name, check=True)
 

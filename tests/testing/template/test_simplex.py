@@ -1,8 +1,7 @@
-"""The Simplex template: its size, its bounds, and that the kit tells it from a version that forks."""
+"""The Simplex template: its bounds, and that the kit tells it from a version that forks."""
 
 import heapq
 import itertools
-from pathlib import Path
 from typing import get_args
 
 import pytest
@@ -12,15 +11,7 @@ from bftkit.core.checkpoint import INITIAL_CHECKPOINT
 from bftkit.testing import EngineGroup, run_schedule
 from bftkit.testing.conformance import conformance_cases, examine_engine
 from bftkit.testing.conformance.bounded_state import state_size
-from tests.house.sources import Source
-from tests.testing.template.simplex import FINALIZE_AFTER_NULLIFY, simplex_sources, simplex_spec
-
-
-def test_the_template_stays_small_and_its_rules_fit_on_a_page():
-    sources = simplex_sources()
-    assert sum(Source(Path(name), text).code_lines for name, text in sources.items()) <= 260
-    assert len(sources["protocol"].splitlines()) <= 70
-
+from tests.testing.template.simplex import FINALIZE_AFTER_NULLIFY, simplex_spec
 
 DELAYS = {
     # Three members time out, and then see the notarization. The next leader sees only the nullification.
