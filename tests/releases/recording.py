@@ -14,9 +14,6 @@ import anyio
 
 from bftkit import SigningKey
 from bftkit.chain import ScheduledSwap, write_genesis
-from bftkit.chain.keys.link import REPLY, REQUEST, Reply, Request
-from bftkit.chain.network.handshake import Identity
-from bftkit.chain.protocol.block import vote_bytes
 from bftkit.chain.protocol.messages import CODEC, Vote
 from bftkit.chain.signer.directory import create_signer
 from bftkit.chain.storage.files import FileStorage
@@ -28,7 +25,7 @@ from tests.apps.abci.parts import members
 from tests.ops.commands import bftkit
 from tests.ops.in_process import node_in
 from tests.ops.networks import new_testnet
-from tests.releases import wire
+from tests.releases import stored
 from tests.releases.applications import STOPS, validators_in
 
 
@@ -36,7 +33,8 @@ def record(directory: Path) -> None:
     seeds = (f"insecure test key {number}".encode().ljust(32) for number in count())
     with TemporaryDirectory() as name, patch.object(SigningKey, "generate", lambda: SigningKey(next(seeds))):
         root = Path(name)
-        facts = {"links": wire.link_bytes(), **_record_chain(root), **_record_signer(root)}
+        facts = _record_chain(root)
+        _record_signer(root)
         _record_class(root)
         facts |= anyio.run(_record_abci, root)
         directory.mkdir(exist_ok=True)
@@ -45,8 +43,8 @@ def record(directory: Path) -> None:
                 archive.add(path, path.name, filter=_anonymous)
     (directory / "facts.json").write_text(json.dumps(facts, indent=1) + "\n")
     lines = (
-        {"union": union, "type": type(each).__name__, "bytes": canonical(each).hex(), "values": wire.values_of(each)}
-        for union, each in wire.examples()
+        {"union": union, "type": type(each).__name__, "bytes": canonical(each).hex(), "values": stored.values_of(each)}
+        for union, each in stored.examples()
     )
     (directory / "messages.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
 
@@ -104,19 +102,14 @@ def _record_chain(root: Path) -> dict:
         facts[engine] = {"voted_block": vote.result.block_hash.hex(), "epoch": epoch_of(homes[0])}
     bftkit("prove", root / "block.proof", "--home", homes[0].path)
     bftkit("verify", root / "block.proof", "--genesis", homes[0].genesis_file, "--save", root / "trusted.header")
-    client = Identity(homes[0].key(), genesis.hash, "192.0.2.1:26656", 1)
-    return facts | {"knock": client.knock(homes[1].public_key(), "192.0.2.2:26656").hex()}
+    return facts
 
 
-def _record_signer(root: Path) -> dict:
-    """Move a key into a signer, and note the answer to a second result at its last height, and to the next vote."""
-    home, height = homes_at(root / "running")[0], STOPS["hotstuff"]
-    key, genesis_hash = home.key(), home.config().genesis.hash
+def _record_signer(root: Path) -> None:
+    """Move a key into a signer, which takes over the node's last vote."""
+    home = homes_at(root / "running")[0]
     create_signer(root / "signer", "192.0.2.3:26650", node=(home.config(), home.key_file))
     shutil.rmtree(root / "running")
-    votes = tuple(vote_bytes(genesis_hash, each, wire.DIGEST) for each in (height, height + 1))
-    request, reply = Request(genesis_hash, votes), Reply((b"", key.sign(votes[1])), "", height + 1)
-    return {"signer": {"request": REQUEST.encode(request).hex(), "reply": REPLY.encode(reply).hex()}}
 
 
 def _record_class(root: Path) -> None:

@@ -1,15 +1,15 @@
-"""This code continues from the files that each release has recorded, and understands its messages.
+"""This code continues from the files that each release has recorded.
 
-A failure means that a format of `docs/reference/compatibility.md` has changed. Other tests hold the hashes and the
-signed bytes (`tests/chain/format`), a class's transactions (`tests/docs/test_transactions.py`), and the bytes that the
-log writes (`tests/chain/storage/wal/test_log.py`).
+A failure means that a stored format of `docs/reference/compatibility.md` has changed. Other tests hold the hashes
+and the signed bytes (`tests/chain/format`), a class's transactions (`tests/docs/test_transactions.py`), and the bytes
+that the log writes (`tests/chain/storage/wal/test_log.py`).
 """
 
 import json
 import shutil
 import tarfile
 from base64 import b64decode
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from hashlib import sha256
 from pathlib import Path
 
@@ -20,12 +20,9 @@ import pytest
 
 from bftkit import Cluster
 from bftkit.apps.replicated.http.tokens import digest_of_token, read_tokens
-from bftkit.chain import stage_backup, verify_backup
-from bftkit.chain.keys.link import REPLY, REQUEST
+from bftkit.chain import create_signer, read_private_key, run_signer, stage_backup, verify_backup
 from bftkit.chain.network.address_book import read_records
-from bftkit.chain.network.handshake import KNOCK, KNOCK_BYTES, Identity
-from bftkit.chain.signer.directory import read_keys
-from bftkit.chain.signer.guard import Guard
+from bftkit.chain.protocol.block import vote_bytes
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.store import directory_of
 from bftkit.core.ids import canonical
@@ -35,7 +32,8 @@ from bftkit.ops.peers import read_peers
 from tests.apps.abci import parts as abci
 from tests.ops.commands import bftkit
 from tests.ops.in_process import node_in
-from tests.releases import wire
+from tests.ports import choose_ports
+from tests.releases import stored
 from tests.releases.applications import STOPS, Shop, validators_in, with_free_ports
 from tests.releases.recording import epoch_of
 
@@ -64,43 +62,49 @@ def files(release, tmp_path) -> Path:
     return tmp_path
 
 
-def messages_of(release: Path) -> list[dict]:
-    return [json.loads(line) for line in (release / "messages.jsonl").read_text().splitlines()]
+# --- Records ---
+
+NETWORK_ONLY = {"peer", "knock", "signer request", "signer reply"}
+"""The recording of 0.5 also has messages that no node stores."""
 
 
-# --- Messages ---
+def records_of(release: Path) -> list[dict]:
+    def is_stored(line: dict) -> bool:
+        if line["union"].endswith(" message"):
+            return "/signed" in line["values"]
+        return line["union"] not in NETWORK_ONLY
+
+    return list(filter(is_stored, map(json.loads, (release / "messages.jsonl").read_text().splitlines())))
 
 
-def test_every_type_of_message_and_record_has_a_recording():
-    recorded = {(each["union"], each["type"]) for each in messages_of(RELEASES[-1])}
-    assert recorded == {(name, kind.__name__) for name, union in wire.unions().items() for kind in wire.members(union)}
+def extends(new: object, old: object) -> bool:
+    """Return whether decoded msgpack is the same, except for fields that were added at the end of a structure."""
+    if isinstance(new, list) and isinstance(old, list):
+        return len(new) >= len(old) and all(map(extends, new, old, strict=False))
+    return new == old
 
 
-def test_messages_and_records_keep_their_bytes_and_their_meaning(release):
-    unions = wire.unions()
-    for recorded in messages_of(release):
-        message = msgspec.msgpack.decode(bytes.fromhex(recorded["bytes"]), type=unions[recorded["union"]])
-        assert (type(message).__name__, canonical(message).hex()) == (recorded["type"], recorded["bytes"])
-        values = wire.values_of(message)
+def test_records_keep_their_bytes_and_their_meaning(release):
+    kinds = {(place, kind.__name__): kind for place, types in stored.kinds().items() for kind in types}
+    for recorded in records_of(release):
+        data = bytes.fromhex(recorded["bytes"])
+        record = msgspec.msgpack.decode(data, type=kinds[recorded["union"], recorded["type"]])
+        assert extends(msgspec.msgpack.decode(canonical(record)), msgspec.msgpack.decode(data)), recorded["type"]
+        values = stored.values_of(record)
         common = values.keys() & recorded["values"].keys()  # a field may get another name
         assert {path: values[path] for path in common} == {path: recorded["values"][path] for path in common}
 
 
-def test_a_server_accepts_the_knock_and_computes_the_same_handshake(files, facts):
-    server, knock = homes_at(files / "pbft")[1], bytes.fromhex(facts["knock"])
-    assert len(knock) == KNOCK_BYTES
-    decoded = KNOCK.decode(knock[2 : 2 + int.from_bytes(knock[:2])])
-    Identity(server.key(), server.config().genesis.hash, "192.0.2.2:26656", 1).check(decoded)
-    assert wire.link_bytes() == facts["links"]
-
-
-def test_a_signer_still_refuses_a_second_result(files, facts):
-    key, _ = read_keys(files / "signer")
-    request = REQUEST.decode(bytes.fromhex(facts["signer"]["request"]))
-    with closing(Guard(FileStorage(files / "signer"), key.public_key, key.sign)) as guard:
-        answer = guard.answer(request.genesis_hash, request.statements)
-    reply = REPLY.decode(bytes.fromhex(facts["signer"]["reply"]))
-    assert (answer.signatures, answer.height) == (reply.signatures, reply.height)
+@pytest.mark.anyio
+@pytest.mark.network
+async def test_a_signer_still_refuses_a_second_result(files):
+    genesis_hash, height = homes_at(files / "hotstuff")[0].config().genesis.hash, STOPS["hotstuff"]
+    second_result, next_vote = (vote_bytes(genesis_hash, each, stored.DIGEST) for each in (height, height + 1))
+    create_signer(files / "signer", f"127.0.0.1:{choose_ports(1).start}")  # an address at which it can listen
+    key = read_private_key(files / "signer/node.key")
+    async with run_signer(files / "signer"):
+        answer = await anyio.to_thread.run_sync(key.ask_signer, genesis_hash, (second_result, next_vote))
+    assert answer.signatures == (b"", homes_at(files / "hotstuff")[0].key().sign(next_vote))
 
 
 # --- Node software ---

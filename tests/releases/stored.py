@@ -1,4 +1,4 @@
-"""An example of each message and log record, and the other bytes that two processes must compute alike."""
+"""An example of each record that a node stores. Messages that only cross the network may change in any release."""
 
 from collections.abc import Iterator
 from hashlib import sha256
@@ -10,10 +10,7 @@ from msgspec import inspect
 
 from bftkit import SigningKey
 from bftkit.chain import BlockParameters, EngineChoice, ValidatorSet
-from bftkit.chain.keys import link
-from bftkit.chain.network import handshake, tls_stream
 from bftkit.chain.network.address_book import NodeRecord
-from bftkit.chain.protocol.messages import Message
 from bftkit.chain.protocol.records import Record
 from bftkit.core import statement_bytes
 from bftkit.core.statement import SignedMessage
@@ -30,12 +27,16 @@ _VALID = {
 """The types whose constructors check more than the bounds of their fields."""
 
 
-def unions() -> dict[str, Any]:
-    """Return the type as which each kind of message or record is decoded."""
-    found = {"peer": Message, "log": Record, "knock": handshake.Knock, "address": NodeRecord}
-    found |= {"signer request": link.Request, "signer reply": link.Reply}
+def kinds() -> dict[str, tuple[Any, ...]]:
+    """Return the types of the stored records, by the place in which they are stored.
+
+    An engine's signed messages count, because logs and commit proofs keep signatures of their statements.
+    """
+    found = {"log": members(Record), "address": (NodeRecord,)}
     for spec in map(load_engine, STOPS):
-        found |= {f"{spec.name} {spec.version} message": spec.messages, f"{spec.name} {spec.version} log": spec.records}
+        found[f"{spec.name} {spec.version} log"] = members(spec.records)
+        signed = (kind for kind in members(spec.messages) if issubclass(kind, SignedMessage))
+        found[f"{spec.name} {spec.version} message"] = tuple(signed)
     return found
 
 
@@ -44,9 +45,9 @@ def members(union: Any) -> tuple[Any, ...]:
 
 
 def examples() -> Iterator[tuple[str, msgspec.Struct]]:
-    """Yield a value of each type in each union. No field is absent, and neighbouring fields have different values."""
-    for name, union in unions().items():
-        yield from ((name, _example(inspect.type_info(kind), count(1))) for kind in members(union))
+    """Yield a value of each type in each place. No field is absent, and neighbouring fields have different values."""
+    for place, types in kinds().items():
+        yield from ((place, _example(inspect.type_info(kind), count(1))) for kind in types)
 
 
 def _example(kind: Any, numbers: Iterator[int]) -> Any:
@@ -83,16 +84,3 @@ def values_of(value: Any, path: str = "") -> dict[str, Any]:
             fields["signed"] = sha256(statement_bytes(DIGEST, value.statement())).digest()
         return {key: leaf for name, each in fields.items() for key, leaf in values_of(each, f"{path}/{name}").items()}
     return {path: value.hex() if isinstance(value, bytes) else msgspec.to_builtins(value)}
-
-
-def link_bytes() -> dict[str, str]:
-    """Return the parts of the two handshakes, and the frames, that are not messages."""
-    record = NodeRecord(DIGEST, 1, DIGEST[::-1], bytes(32), "192.0.2.1:26656", bytes(64))
-    kinds = tls_stream.MESSAGE, tls_stream.HANDSHAKE, tls_stream.ADDRESS, tls_stream.WANTED
-    found = {
-        "peer frames": b"".join(tls_stream.HEADER.pack(kind, 258) for kind in kinds),
-        "peer proof": handshake.proof_statement(record, DIGEST, DIGEST[::-1]),
-        "signer frame": link.framed(b"request"),
-        "signer knock": link.knock_of(DIGEST, DIGEST[::-1]),
-    }
-    return {name: data.hex() for name, data in found.items()}
