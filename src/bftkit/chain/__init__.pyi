@@ -44,6 +44,7 @@ from .restart import check_genesis as check_genesis, restart_genesis as restart_
 from .signer.directory import create_signer as create_signer
 from .signer.server import run_signer as run_signer
 from .storage.database import Database as Database, MemoryDatabase as MemoryDatabase
+from .storage.database_format import DatabaseFormat as DatabaseFormat
 from .storage.files import FileStorage as FileStorage
 from .storage.interface import Storage as Storage
 from .storage.memory import MemoryStorage as MemoryStorage

@@ -8,6 +8,7 @@ from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.storage.atomic_write import join
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.signers import LOG_DIRECTORY, require_no_failed_restore
+from bftkit.chain.storage.sqlite import check_format
 from bftkit.chain.storage.store import BLOCKS_FILE, directory_of
 from bftkit.chain.storage.wal.segment import list_segments, read_segment_header, segment_name
 from bftkit.errors import CorruptLog, StorageError, UnsupportedFormat
@@ -38,6 +39,8 @@ def check_data(data_dir: Path, genesis: Genesis, public_key: bytes) -> bool:
         if others and not genesis.restarts:
             raise StorageError(f"it holds the chain {others[0].partition('.')[0]}, not {genesis.chain_id}", others[0])
         return False
+    if (blocks := data_dir / directory / BLOCKS_FILE).exists():
+        check_format(str(blocks))
     logs = join(directory, LOG_DIRECTORY)
     keys = storage.list(logs) if storage.exists(logs) else []
     if public_key.hex() not in keys:

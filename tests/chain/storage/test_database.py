@@ -12,7 +12,7 @@ import pytest
 from bftkit.chain.storage import sqlite
 from bftkit.chain.storage.database import MemoryDatabase
 from bftkit.chain.storage.sqlite import SqliteDatabase
-from bftkit.errors import StateDamaged, StorageFull
+from bftkit.errors import StateDamaged, StorageFull, UnsupportedFormat
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode
 
@@ -182,6 +182,6 @@ def test_damage_to_a_file_of_sqlite_raises_no_other_error(tmp_path):
         (tmp_path / str(number)).write_bytes(data if number % 10 else intact[: page + 100])
         try:
             use(tmp_path / str(number))
-        except StateDamaged:
+        except StateDamaged, UnsupportedFormat:  # the format number has no checksum
             found += 1
     assert found > 10

@@ -13,14 +13,18 @@ import os
 import sqlite3
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import chain
 from typing import Any, Literal
 from urllib.parse import quote
 
+from bftkit.chain.storage.database_format import DatabaseFormat
 from bftkit.chain.storage.interface import FILE_MODE
 from bftkit.errors import StateDamaged, StorageError, StorageFull
 from bftkit.platform import reserve_space, sync_directory, sync_file
+
+FORMAT = DatabaseFormat(1)
+"""The format of the blocks and of a class's state. Release 0.5.0 wrote the same format without a number."""
 
 ROWS_PER_STATEMENT = 256
 """Maximum number of rows per SQL statement.
@@ -76,11 +80,30 @@ SQLite treats a file with higher versions as read-only.
 """
 
 
+def check_format(path: str) -> None:
+    """Raise UnsupportedFormat if a later release has written a database, which its node may have open.
+
+    Raises:
+        StorageError: The database cannot be read.
+    """
+    # A reader would create the WAL and leave it behind. Without a WAL, the file is complete and no node has it open.
+    access = "mode=ro" if os.path.exists(f"{path}-wal") else "immutable=1"
+    try:
+        with closing(sqlite3.connect(f"file:{quote(path)}?{access}", uri=True)) as connection:
+            FORMAT.check(connection, path)
+    except sqlite3.Error as error:
+        raise StorageError(f"cannot read the database {path}: {error}", path) from error
+
+
 class SqliteDatabase:
     """A database with a single SQLite connection that all threads share."""
 
     def __init__(self, path: str) -> None:
-        """Open the database at an absolute path, and create it if it is missing."""
+        """Open the database at an absolute path, and create it if it is missing.
+
+        Raises:
+            UnsupportedFormat: A later release has written the database.
+        """
         self._path = path
         self._lock = threading.Lock()
         self._syncs = 0
@@ -95,6 +118,8 @@ class SqliteDatabase:
                 f"file:{quote(path)}?mode=rw", uri=True, isolation_level=None, check_same_thread=False
             )
             opened.callback(connection.close)
+            self._has_format_number = FORMAT.check(connection, path) == FORMAT.number
+            """Otherwise the first commit records it, so that reading needs no space on the disk."""
             connection.text_factory = bytes  # a flipped bit may turn a blob into a TEXT value
             self._cursor = connection.cursor()
             self._cursor.executescript(_SETTINGS)
@@ -150,6 +175,8 @@ class SqliteDatabase:
     def _transact(self, blobs: Mapping[int, bytes], numbers: list[int]) -> None:
         if not self._cursor.connection.in_transaction:
             self._cursor.execute("BEGIN")
+        if not self._has_format_number:
+            FORMAT.record(self._cursor.connection)
         # Delete first, so that the new blobs reuse the freed pages.
         self._each("DELETE FROM blobs WHERE number IN ({})", "?", numbers)
         self._each("INSERT OR REPLACE INTO blobs VALUES {}", "(?, ?)", list(chain.from_iterable(blobs.items())))
@@ -157,6 +184,7 @@ class SqliteDatabase:
             reserve_space(self._file.fileno(), size + SPARE_BYTES)
             self._reserved = size + SPARE_BYTES
         self._cursor.execute("COMMIT")
+        self._has_format_number = True
         size = self._size() if numbers else size
         if (numbers and size + 2 * SPARE_BYTES <= self._reserved) or self._wal_bytes() > max(WAL_BYTES, size):
             self._checkpoint("TRUNCATE")
