@@ -9,6 +9,7 @@ from .mempool import Mempool as Mempool, Receipt as Receipt
 from .monitoring.document import StatusDocument as StatusDocument
 from .monitoring.event_log import ValidatorEvent as ValidatorEvent
 from .monitoring.traces import BlockTraces as BlockTraces
+from .network.host_guard import HostGuard as HostGuard
 from .network.memory import MemoryNetwork as MemoryNetwork
 from .network.sockets import require_file_descriptors as require_file_descriptors
 from .network.transport import Transport as Transport

@@ -1,6 +1,7 @@
 """The settings of one node, as an object."""
 
 import os
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
@@ -53,6 +54,11 @@ class ValidatorConfig:
             HTTP.
 
             The port is read-only and has no authentication, so use a private address, such as "127.0.0.1:26660".
+        host_names: The domain names by which callers reach this node's HTTP ports, such as "node2.example.org".
+
+            The monitor and an application's API refuse a request without a token that names another domain, because a
+            web page may have pointed that domain at them. IP addresses, names without a dot, the names of Kubernetes
+            and the host of `advertise` need no entry.
         workers: The number of processes for signatures and stateless checks. "auto" starts none below four cores.
         state_sync: How a node gets a snapshot. With None, a new node replays all blocks, and one that prunes uses the
             defaults.
@@ -76,6 +82,7 @@ class ValidatorConfig:
     allowed_peers: Collection[bytes] = ()
     public: bool = False
     monitor: str | None = None
+    host_names: Collection[str] = ()
     workers: int | Literal["auto"] = "auto"
     state_sync: StateSync | None = None
     file: Path | None = field(default=None, compare=False)
@@ -95,6 +102,7 @@ class ValidatorConfig:
         for name in ("listen", "advertise", "monitor"):
             if not isinstance(given[name], str | None):
                 raise ConfigurationError(f'{name} must be a string, such as "192.0.2.1:26656", not {given[name]!r}')
+        _check_host_names(given["host_names"])
         keys = given["allowed_peers"]
         if not isinstance(keys, Collection) or any(type(key) is not bytes for key in keys):
             raise ConfigurationError(f"allowed_peers must be a list of public keys of 32 bytes, not {keys!r:.200}")
@@ -119,3 +127,14 @@ class ValidatorConfig:
     def engine_choice(self) -> EngineChoice | None:
         """The configured engine with its options, or None."""
         return None if self.engine is None else EngineChoice.of(self.engine, self.engine_options)
+
+
+def _check_host_names(names: object) -> None:
+    if isinstance(names, str) or not isinstance(names, Collection):
+        raise ConfigurationError(f'host_names must be a list, such as ["node2.example.org"], not {names!r:.200}')
+    for name in names:
+        if not isinstance(name, str) or not re.fullmatch(r"[\w.-]+", name, re.ASCII):
+            raise ConfigurationError(
+                f'host_names cannot contain {name!r:.200}: write a name such as "node2.example.org", without a scheme, '
+                "a port or a wildcard"
+            )

@@ -772,7 +772,8 @@ class Validator(anyio.AsyncContextManagerMixin):
             return
         from bftkit.chain.monitoring.server import monitor_port
 
-        async with monitor_port(self._config.monitor, self._reporter, self.export_metrics) as self._monitor_address:
+        port = monitor_port(self._config.monitor, self._config, self._reporter, self.export_metrics)
+        async with port as self._monitor_address:
             yield
 
     def _surroundings(self) -> list[Trouble]:

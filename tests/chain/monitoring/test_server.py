@@ -105,10 +105,13 @@ async def test_a_port_in_use_is_a_configuration_error():
                 pass
 
 
-async def test_a_web_page_cannot_read_a_loopback_port_by_dns_rebinding():
+async def test_a_web_page_cannot_read_the_port_by_dns_rebinding(caplog):
     codes = {"evil.example:80": 421, "127.0.0.1.evil.example": 421, "127.0.0.1:80": 200, "[::1]:80": 200, "node": 200}
-    async with alone(Notary(), monitor=ANY_PORT) as validator:
+    codes["node2.example.org:26660"] = 200
+    async with alone(Notary(), monitor=ANY_PORT, host_names=["node2.example.org"]) as validator:
         assert {host: exchange(validator, "GET /events", host)[0] for host in codes} == codes
+        assert "host_names" in caplog.text
+        assert await anyio.to_thread.run_sync(exchange, validator, "GET /livez", "evil.example") == (200, b"ok\n")
 
 
 async def test_a_probe_does_not_wait_for_the_documents_that_were_requested_before(monkeypatch):

@@ -18,6 +18,14 @@ def _mutant(name, breaks, target, old, new, *test) -> Mutant:
 
 MUTANTS = [
     _mutant(
+        "a public node answers to any host",
+        "No web page reads a node through DNS rebinding.",
+        "users:Users._refuse_foreign_pages",
+        "not self._guard.admits(host)",
+        "False",
+        users.test_a_web_page_cannot_read_a_public_node_by_dns_rebinding,
+    ),
+    _mutant(
         "every node is public",
         "Without `public`, a request needs a token.",
         "users:Users.identify",
@@ -44,7 +52,7 @@ MUTANTS = [
     _mutant(
         "any origin may read a public node",
         "A browser without a token needs a listed origin.",
-        "users:Users.identify",
+        "users:Users._refuse_foreign_pages",
         "origin is not None and",
         "False and",
         users.test_browsers_need_a_listed_origin_or_a_token,

@@ -15,15 +15,16 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
-from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from bftkit.addresses import split_address
+from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.event_loop import finish_in_thread
 from bftkit.chain.forks import close_in_children, forget
 from bftkit.chain.monitoring.reporter import Reporter
+from bftkit.chain.network.host_guard import HostGuard
 from bftkit.chain.network.sockets import join_address, open_listener
 from bftkit.errors import ConfigurationError
 
@@ -46,8 +47,9 @@ SHARE = 0.1
 """The fraction of the time that sockets and probes may use, here and in the event loop. Documents get as much."""
 
 _REQUEST = re.compile(rb"([A-Z]+) (/[^ ?]*)(?:\?(\S*))? HTTP/1\.[01]\r?\n")
-_HOST = re.compile(rb"\nhost:[ \t]*([^\s:]*)", re.IGNORECASE)
+_HOST = re.compile(rb"\nhost:[ \t]*(\S*)", re.IGNORECASE)
 _DOCUMENTS = b"/status", b"/events", b"/metrics"
+_PROBES = b"/livez", b"/readyz"
 _TEXT, _JSON, _METRICS = "text/plain; charset=utf-8", "application/json", "text/plain; version=0.0.4; charset=utf-8"
 _Response = tuple[int, str, bytes]
 _Export = Callable[["CollectorRegistry"], None]
@@ -65,7 +67,9 @@ class _Client:
 
 
 @asynccontextmanager
-async def monitor_port(address: str, reporter: Reporter, export_metrics: _Export) -> AsyncIterator[str]:
+async def monitor_port(
+    address: str, config: ValidatorConfig, reporter: Reporter, export_metrics: _Export
+) -> AsyncIterator[str]:
     """Serve a validator's status, events, probes and metrics, and yield the "host:port".
 
     Raises:
@@ -78,8 +82,8 @@ async def monitor_port(address: str, reporter: Reporter, export_metrics: _Export
     with listener, ExitStack() as stack:
         stack.callback(forget, close_in_children(listener.fileno()))
         stop, stopped = map(stack.enter_context, socket.socketpair())
-        name = split_address(address)[0] if ip_address(listener.getsockname()[0]).is_loopback else None
-        server = _Server(reporter, export_metrics, stack.enter_context(selectors.DefaultSelector()), name)
+        guard = HostGuard.for_node(config, address)
+        server = _Server(reporter, export_metrics, stack.enter_context(selectors.DefaultSelector()), guard)
         thread = threading.Thread(target=server.run, args=(listener, stopped), name="bftkit monitor", daemon=True)
         thread.start()
         try:
@@ -91,11 +95,10 @@ async def monitor_port(address: str, reporter: Reporter, export_metrics: _Export
 
 class _Server:
     def __init__(
-        self, reporter: Reporter, export_metrics: _Export, selector: selectors.BaseSelector, local_name: str | None
+        self, reporter: Reporter, export_metrics: _Export, selector: selectors.BaseSelector, guard: HostGuard
     ) -> None:
         self._reporter, self._export_metrics, self._selector = reporter, export_metrics, selector
-        self._local_name = local_name
-        """The host in the setting, if the port is on the loopback interface."""
+        self._guard = guard
         self._registry: CollectorRegistry | None = None
         self._clients: dict[socket.socket, _Client] = {}
         self._answers: dict[tuple[bytes, bytes], _Response] = {}
@@ -192,19 +195,22 @@ class _Server:
         state.is_head = method == b"HEAD"
         if method not in (b"GET", b"HEAD"):
             return 405 if method else 400, _TEXT, b"only GET and HEAD are allowed\n"
+        host = found[1].decode("latin-1") if (found := _HOST.search(state.request)) else None
+        if not self._guard.admits(host):
+            return self._answer_foreign(host, path)
         if path not in _DOCUMENTS:
             return self._cached_answer(path, b"")
-        if self._is_foreign(state.request):
-            return 421, _TEXT, b"this port is on the loopback interface; call it by its address, or as localhost\n"
         state.wanted = path, query if path == b"/events" else b""
         return None
 
-    def _is_foreign(self, request: bytes) -> bool:
-        """Return whether a request names a domain, whose owner may have pointed it here for a page (DNS rebinding)."""
-        host = found[1].decode("latin-1").lower() if (found := _HOST.search(request)) else ""
-        if self._local_name is None or host == self._local_name.lower():
-            return False
-        return "." in host and not host.replace(".", "").isdigit()
+    def _answer_foreign(self, host: str | None, path: bytes) -> _Response:
+        """Answer a request that may be a web page's. A load balancer names any host, so a probe gets its verdict."""
+        if path in _PROBES:
+            code = self._cached_answer(path, b"")[0]
+            return code, _TEXT, f"{HTTPStatus(code).phrase.lower()}\n".encode()
+        refusal = self._guard.refusal(host)
+        self._reporter.report("foreign-host", f"the monitor has refused a request: {refusal}")
+        return 421, _TEXT, f"{refusal}\n".encode()
 
     def _cached_answer(self, path: bytes, query: bytes) -> _Response:
         if (path, query) not in self._answers:

@@ -1,6 +1,5 @@
 """Serve the page. No request reaches a node, and no request changes anything."""
 
-import ipaddress
 import socket
 import socketserver
 import threading
@@ -12,10 +11,10 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import msgspec
 
+from bftkit.chain import HostGuard
 from bftkit.errors import ConfigurationError
 from bftkit.ops.home import Home
 from bftkit.ops.page.observer import Observer
@@ -52,7 +51,7 @@ class _Server(socketserver.ThreadingTCPServer):
 
     def __init__(self, host: str, port: int) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self.host = host
+        self.guard = HostGuard([host])
         self.files = {
             f"/{file.relative_to(STATIC).as_posix()}": (_TYPES[file.suffix], file.read_bytes())
             for file in STATIC.rglob("*")
@@ -90,7 +89,7 @@ class _Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        if not _is_own_name(self.headers.get("Host", ""), self.server.host):
+        if not self.server.guard.admits(self.headers.get("Host")):
             self._send(HTTPStatus.MISDIRECTED_REQUEST, "text/plain", b"open this page by its IP address or localhost\n")
         elif file := self.server.files.get(self.path.partition("?")[0]):
             self._send(HTTPStatus.OK, *file)
@@ -106,15 +105,6 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header(name, str(value))
         self.end_headers()
         self.wfile.write(body)
-
-
-def _is_own_name(header: str, own: str) -> bool:
-    """Return whether a Host header is safe. A foreign site can point its name at this port, but not an IP address."""
-    try:
-        host = urlsplit(f"//{header}").hostname or ""
-        return host in ("localhost", own.lower()) or ipaddress.ip_address(host) is not None
-    except ValueError:
-        return False
 
 
 @contextmanager

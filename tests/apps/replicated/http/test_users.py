@@ -4,6 +4,7 @@ import json
 
 import anyio
 import pytest
+from websockets.asyncio.client import connect
 
 from bftkit.apps.garbage import Garbage
 from bftkit.apps.replicated import encode_call
@@ -141,6 +142,29 @@ async def test_browsers_need_a_listed_origin_or_a_token():
         for origin, offered, code in [(good, [], None), (bad, [], "forbidden"), (bad, [f"bearer.{site.eve}"], None)]:
             async with site.socket("/events", "", origin=origin, subprotocols=["json", *offered]) as socket:
                 assert (socket.subprotocol, (await message_of(socket)).get("code")) == ("json", code)
+
+
+async def test_a_web_page_cannot_read_a_public_node_by_dns_rebinding():
+    foreign = {"Host": "other.example:8080"}
+    async with running(public=True, origins=["https://app.example"]) as site:
+        for path in ("/status", "/metrics", "/blocks/1", "/calls/balance?name=eve"):
+            response = await site.get(path, "", headers=foreign)
+            assert code_of(response) == (421, "misdirected")
+            assert "host_names" in response.json()["detail"]
+        await site.logs("has named a foreign host")
+        port = int(site.url.rpartition(":")[2])
+        async with connect("ws://other.example/events", host="127.0.0.1", port=port, proxy=None) as socket:
+            assert (await message_of(socket))["code"] == "misdirected"
+
+        assert (await site.get("/status", headers=foreign)).status_code == 200  # a page has no token
+        assert (await site.get("/livez", "", headers=foreign)).status_code == 200
+        for host in ("localhost:8080", "bftkit-n0.chain.svc:26657", "app.example"):
+            assert (await site.get("/status", "", headers={"Host": host})).status_code == 200
+
+
+async def test_a_node_that_every_page_may_read_answers_to_any_host():
+    async with running(public=True, origins=["*"]) as site:
+        assert (await site.get("/status", "", headers={"Host": "other.example"})).status_code == 200
 
 
 async def test_a_token_at_its_limit_does_not_stop_the_others():

@@ -42,6 +42,7 @@ JSON_EXPANSION = 4
 _OFFENCES = {
     ProblemCode.UNAUTHORIZED: "has been refused",
     ProblemCode.FORBIDDEN: "lacks a right",
+    ProblemCode.MISDIRECTED: "has named a foreign host",
     ProblemCode.TOO_LARGE: "has sent a body that is too large",
     ProblemCode.BUSY: "has reached its limit",
     ProblemCode.QUOTA: "has met a quota of the chain",
@@ -61,7 +62,7 @@ class Api:
 
     def __init__(self, node: Node, config: HttpConfig) -> None:
         self._node, self._config = node, config
-        self.users: Users = Users(node.account, config)
+        self.users: Users = Users(node.account, config, node.validator.config)
         self.streams: Streams = Streams(node, self.users)
         self._active = Version(node.program, node.procedures)
         self._description: tuple[Version, bytes] | None = None

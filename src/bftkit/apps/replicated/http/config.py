@@ -4,6 +4,7 @@ import math
 import os
 from collections.abc import Collection
 from dataclasses import KW_ONLY, dataclass
+from urllib.parse import urlsplit
 
 from bftkit.addresses import split_address
 from bftkit.errors import ConfigurationError
@@ -17,6 +18,8 @@ class HttpConfig:
         listen: The address, as "host:port". Port 0 selects a free port.
         tokens: The path of a `TokenFile`. The server reloads it when it changes.
         public: Whether callers without a token have the rights `read` and `relay`. Set this only on a full node.
+
+            Without TLS, they must call the node by its address, or by one of the `host_names` of its `ValidatorConfig`.
         origins: The sites whose pages may call the API from a browser, such as "https://app.example.com", or "*" for
             all.
         tls_certificate: The path of a certificate chain in PEM, to serve HTTPS. The server reloads the TLS files when
@@ -59,6 +62,11 @@ class HttpConfig:
             raise ConfigurationError("tls_key and tls_client_ca need tls_certificate")
         if isinstance(self.origins, str):
             raise ConfigurationError(f"origins must be a list, such as [{self.origins!r}]")
+        for origin in self.origins:
+            try:
+                urlsplit(origin)
+            except ValueError as error:
+                raise ConfigurationError(f"origins cannot contain {origin!r}: {error}") from None
         for name in ("timeout_s", "max_connections", "max_requests"):
             if not isinstance(value := getattr(self, name), int | float) or not 0 < value < math.inf:
                 raise ConfigurationError(f"{name} must be a positive number, not {value!r}")

@@ -36,6 +36,7 @@ class ProblemCode(Enum):
     EXPIRED = 410, "The call has expired, and the chain keeps no result for it."
     PRUNED = 410, "The node no longer keeps the block or its events."
     TOO_LARGE = 413, "The body is too large."
+    MISDIRECTED = 421, "A request without a token names a domain that is not in the node's `host_names`."
     CONFLICT = 422, "The `Idempotency-Key` has been used for another call, or with a higher number."
     QUOTA = 429, "The account has exceeded a quota of the chain."
     BUSY = 429, "The token has too many requests or unread responses at this node. Retry."

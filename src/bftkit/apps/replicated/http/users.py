@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import anyio
 from starlette.requests import HTTPConnection
@@ -16,6 +17,7 @@ from bftkit.apps.replicated.http.tokens import CALL, GOVERN, READ, RELAY, WRITE,
 from bftkit.apps.replicated.http.watched_files import WatchedFiles
 from bftkit.apps.replicated.model.procedures import BUILT_IN, Procedure
 from bftkit.apps.replicated.node.transaction import LanePool
+from bftkit.chain import HostGuard, ValidatorConfig
 
 TOKEN_SUBPROTOCOL = "bearer."
 """A browser cannot set the headers of a WebSocket, so it offers this prefix with its token as a subprotocol."""
@@ -93,8 +95,10 @@ class User:
 class Users:
     """The users of one node."""
 
-    def __init__(self, account: str, config: HttpConfig) -> None:
+    def __init__(self, account: str, config: HttpConfig, node_config: ValidatorConfig) -> None:
         self._account, self._config = account, config
+        sites = [urlsplit(origin).hostname or "" for origin in config.origins]  # their pages may read anyway
+        self._guard = HostGuard.for_node(node_config, config.listen, sites)
         path = None if config.tokens is None else Path(config.tokens)
         self._file = None if path is None else WatchedFiles([path], partial(read_tokens, path))
         self.tokens: dict[str, Token] = {}
@@ -123,10 +127,7 @@ class Users:
         offered = [each for each in request.scope.get("subprotocols", ()) if each.startswith(TOKEN_SUBPROTOCOL)]
         shown = request.headers.getlist("authorization") + [each.replace(".", " ", 1) for each in offered]
         if not shown and self._config.public:
-            # CORS does not stop a page's WebSockets, and this node may be public only within its network.
-            origin, origins = request.headers.get("origin"), self._config.origins
-            if origin is not None and origin not in origins and "*" not in origins:
-                raise Problem(ProblemCode.FORBIDDEN, "the request's origin is not in the node's `origins`")
+            self._refuse_foreign_pages(request)
             return self._anonymous
         if not shown and request.scope["path"] == "/transactions":
             needed = f"this node is not public, so even a signed transaction needs a token with the right {RELAY}"
@@ -138,6 +139,19 @@ class Users:
         if (user := self._by_digest.get(digest_of_token(text.strip()))) is None:
             raise Problem(ProblemCode.UNAUTHORIZED, "the token is unknown, revoked, or of another account")
         return user
+
+    def _refuse_foreign_pages(self, request: HTTPConnection) -> None:
+        """Raise a Problem if a page that is not in `origins` may have sent a request. The network may be private."""
+        if "*" in self._config.origins:
+            return
+        # After DNS rebinding, the browser takes this port for the page's own site, and a GET has no `Origin`.
+        host = request.headers.get("host")
+        if self._config.tls_certificate is None and not self._guard.admits(host):
+            raise Problem(ProblemCode.MISDIRECTED, self._guard.refusal(host))
+        # CORS does not stop a page's WebSockets.
+        origin = request.headers.get("origin")
+        if origin is not None and origin not in self._config.origins:
+            raise Problem(ProblemCode.FORBIDDEN, "the request's origin is not in the node's `origins`")
 
     async def convert[T](self, user: User, size: int, function: Callable[[], T]) -> T:
         """Run a function that converts about `size` bytes to or from JSON. A user without room gets a Problem."""
