@@ -6,6 +6,7 @@ from tests.chain import test_attacks as attacks, test_block_rules as blocks, tes
 from tests.chain.lone import TICK, TIMEOUT
 from tests.chain.protocol import test_execution as execution, test_handoff as handoff, test_swap as swap
 from tests.chain.protocol.consensus import (
+    test_engine_check as faulty,
     test_engines as engines,
     test_ordering as ordering,
     test_proposals as proposals,
@@ -24,6 +25,12 @@ _TORN = checkpoints.test_a_chain_continues_after_a_power_failure_has_torn_the_wr
 
 # fmt: off
 MUTANTS = mutants_of("validator", "bftkit.chain", {
+    "protocol.consensus.engine_check": [
+        ("a decision can be read back", "EngineCheck._output", "_read_back(_COMMITS, output)", "output",
+         faulty.test_an_invalid_output_stops_the_engine_and_leaves_the_directory_readable, "no proof"),
+        ("a record can be read back", "EngineCheck.step", "self._records.decode(record)", "pass",
+         faulty.test_an_invalid_output_stops_the_engine_and_leaves_the_directory_readable, "foreign record"),
+    ],
     "protocol.consensus.ordering": [
         ("the decision at a checkpoint is replayed", "Ordering._jump",
          "self._inbox.append(inputs.CaughtUp(self._context.now, entry.position, entry.proof))", "pass", _ANCHOR),

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from bftkit.chain.protocol.block import Header, block_hash_of
+from bftkit.chain.protocol.consensus.engine_check import EngineCheck
 from bftkit.chain.protocol.consensus.engines import set_up
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.events import Report, Write
@@ -32,6 +33,7 @@ from bftkit.chain.protocol.records import Decision, LiveRecords, Stable, Step
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
 from bftkit.core import inputs, outputs
+from bftkit.core.bounds import MAX_PAYLOAD_BYTES
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import INITIAL_CHECKPOINT, Checkpoint, checkpoint_problem
 from bftkit.core.codec import Codec
@@ -84,7 +86,8 @@ class Ordering:
     """An engine with its log, checkpoints, timers and signing guard.
 
     Raises:
-        EngineError: The engine is not installed, cannot run this epoch, or has raised an exception.
+        EngineError: The engine is not installed, cannot run this epoch, has raised an exception, or has returned a
+            value that breaks the contract's types.
     """
 
     def __init__(self, context: Context, state: ChainState, saved: LiveRecords) -> None:
@@ -106,6 +109,7 @@ class Ordering:
         self._has_collector = context.is_large(handoff.validators)
         self.domain: bytes = self._setup.domain
         self.codec: Codec[Any] = codec_of(spec.messages)
+        self._check = self._guarded(EngineCheck, spec, len(self._keys))
         self._inbox: deque[inputs.EngineInput] = deque()
         self._timers: dict[str, int] = {}
         self._serves_again_at: dict[bytes, int] = {}
@@ -200,7 +204,7 @@ class Ordering:
 
     def status(self) -> EngineStatus:
         """Return the engine's own report."""
-        return self._guarded(self._engine.status)
+        return self._guarded(self._check.status, self._guarded(self._engine.status))
 
     # --- What the validator reports --------------------------------------------------------------------------------
 
@@ -274,6 +278,7 @@ class Ordering:
     def _follow_view(self) -> None:
         """Note the engine's view and leader. Offers and requests end with their view, or stale blocks would return."""
         view, index = self._engine.view, self._engine.leader
+        self._check.view(view, index)
         leader = None if index is None else self._keys[index]
         if (view, leader) == (self.view, self.leader):
             return
@@ -347,11 +352,11 @@ class Ordering:
 
     # --- The engine's outputs --------------------------------------------------------------------------------------
 
-    def _perform(self, steps: list[outputs.EngineOutput]) -> None:
+    def _perform(self, returned: list[outputs.EngineOutput]) -> None:
         """Perform the outputs of the engine's last step, which belong to the view that it is in afterwards."""
         context = self._context
         self._follow_view()
-        if not steps:
+        if not (steps := self._check.outputs(returned)):
             return
         self._has_acted, refused = True, self._log_step(steps)
         for output in steps:
@@ -388,7 +393,8 @@ class Ordering:
     def _write_step(self, record: StepRecord) -> None:
         self._last_step += 1
         self._steps_since_compaction = 0 if record.replaces_earlier else self._steps_since_compaction + 1
-        self._context.outputs.append(Write(Step(self.epoch, self._last_step, record, self._spec.version)))
+        self._check.step(step := Step(self.epoch, self._last_step, record, self._spec.version))
+        self._context.outputs.append(Write(step))
 
     def _send(self, output: outputs.Send | outputs.Broadcast) -> bool:
         """Sign and send a message, or return False if it must wait for the key."""
@@ -397,12 +403,26 @@ class Ordering:
             if (signature := self._sign(message.statement())) is None:
                 return False
             message = msgspec.structs.replace(message, signature=signature)
+        if problem := self._message_problem(data := self.codec.encode(message)):
+            # The engine goes on: a faulty member may have led it to a number or a size beyond the bounds.
+            self._context.outputs.append(Report("unsent", f"dropped a message of {self._spec.name}: {problem}"))
+            return True
         receivers = (self._keys[output.to],) if isinstance(output, outputs.Send) else self._keys
-        self._context.send(receivers, EngineMessage(self.epoch, self.codec.encode(message)))
+        self._context.send(receivers, EngineMessage(self.epoch, data))
         # The engine may count its own vote at once, because no output leaves before the step's record is durable.
         if self._context.key in receivers:
             self._inbox.append(inputs.Received(self._context.now, self._setup.own, message))
         return True
+
+    def _message_problem(self, data: bytes) -> str | None:
+        """Return why the peers could not decode a message of this engine, and would blame this validator, or None."""
+        if len(data) > MAX_PAYLOAD_BYTES:
+            return f"it has {len(data):,} bytes, more than {MAX_PAYLOAD_BYTES:,}"
+        try:
+            self.codec.decode(data)
+        except MalformedMessage as error:
+            return str(error)
+        return None
 
     def _settle_offers(self) -> None:
         """Note the last ordered block. Forget the offers up to it, or withdraw all if it is a rival of theirs."""
