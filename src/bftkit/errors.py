@@ -4,7 +4,8 @@
 
     BftkitError
     ├── ConfigurationError        a setting, file or argument is invalid
-    │   └── KeyUnavailable        the validator's key cannot sign
+    │   ├── KeyUnavailable        the validator's key cannot sign
+    │   └── StartInFuture         a restarted chain would wait for its time
     ├── EngineError               an engine is not installed, cannot run, or has failed
     ├── StorageError              the disk failed, or its content is not valid (.path)
     │   ├── CorruptLog
@@ -57,6 +58,22 @@ class ConfigurationError(BftkitError):
 
 class KeyUnavailable(ConfigurationError):
     """A key cannot sign, for example because its HSM or the PIN is unavailable."""
+
+
+class StartInFuture(ConfigurationError):
+    """The genesis of a restart would have a time far ahead of the clock, so the chain would stay halted.
+
+    Args:
+        message: The error message.
+        ahead_ms: How far that time is ahead, in milliseconds.
+
+    Attributes:
+        ahead_ms: How far that time is ahead, in milliseconds.
+    """
+
+    def __init__(self, message: str, ahead_ms: int = 0) -> None:
+        super().__init__(message)
+        self.ahead_ms: int = ahead_ms
 
 
 class EngineError(BftkitError):

@@ -2,7 +2,7 @@
 
 import shutil
 import time
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from datetime import UTC, datetime
 
 import anyio
@@ -12,8 +12,12 @@ from msgspec.structs import replace
 from bftkit import ApplicationError, SigningKey
 from bftkit.apps.replicated import Node
 from bftkit.apps.replicated.batteries import Counter
-from bftkit.chain import Executed, Validator, read_genesis, stage_backup
+from bftkit.chain import Executed, FileStorage, Validator, read_genesis, restart_genesis, stage_backup
+from bftkit.chain.protocol.events import Write
+from bftkit.chain.protocol.records import Decision
+from bftkit.chain.storage.store import ChainStore
 from bftkit.cli.applications.replicated import call_key_of
+from bftkit.core.log import Commit
 from bftkit.errors import ConfigurationError
 from bftkit.ops import restarting
 from bftkit.plugins import load_engine
@@ -106,6 +110,35 @@ async def test_another_engine_replaces_a_dead_plugin(tmp_path, monkeypatch):
     assert "engine" not in (settings := chain.homes[0].settings()) and settings["state_sync"] == {"max_bytes": 9}
     chain.homes[0].edit(state_sync=None)
     assert (await chain.reach(3)).engine.name == "raft"
+
+
+def append_undecodable_decision(home):
+    """Log a decision without a proof, as a faulty engine could in 0.5.0."""
+    with closing(ChainStore(FileStorage(home.data_dir), home.config().genesis, home.public_key())) as store:
+        store.stage([Write(Decision(store.state.epoch, Commit(99, None, None)))])
+        store.flush()
+
+
+def remove_log(home):
+    [log] = home.data_dir.glob("*/log")
+    shutil.rmtree(log)
+
+
+def overwrite_log(home):
+    for file in list(home.data_dir.glob("*/log/*/*")):
+        file.write_bytes(b"damaged" * 100)
+
+
+@pytest.mark.parametrize("damage", [append_undecodable_decision, remove_log, overwrite_log])
+async def test_a_restart_needs_only_the_blocks(tmp_path, damage):
+    chain = Chain(tmp_path)
+    await chain.reach(2)
+    [home] = chain.homes
+    intact = restart_genesis(home.config(), home.public_key())
+    damage(home)
+    assert restart_genesis(home.config(), home.public_key()).hash == intact.hash
+    assert chain.restart()["hash"] == intact.hash.hex()
+    assert (await chain.reach(4)).height == 4
 
 
 async def test_a_block_that_crashes_the_application_is_dropped(tmp_path):

@@ -1,7 +1,8 @@
 """Check that a genesis can run, and continue a halted chain under a new one."""
 
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import closing
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from json import loads
 from typing import Any
@@ -13,11 +14,16 @@ from bftkit.chain.protocol.block import EngineChoice
 from bftkit.chain.protocol.consensus.engines import check_usable, schedule_problem
 from bftkit.chain.protocol.genesis import Genesis, ScheduledSwap
 from bftkit.chain.protocol.state import ChainState
-from bftkit.chain.storage.signers import restored_ms
-from bftkit.chain.storage.store import ChainStore, storage_at
+from bftkit.chain.storage.atomic_write import join
+from bftkit.chain.storage.interface import Storage
+from bftkit.chain.storage.signers import require_no_failed_restore, restored_ms
+from bftkit.chain.storage.store import BLOCKS_FILE, LOCK_FILE, directory_of, storage_at, stored_state
 from bftkit.core.ids import PUBLIC_KEY_BYTES
-from bftkit.errors import ConfigurationError, EngineError
+from bftkit.errors import ConfigurationError, EngineError, StartInFuture, StorageError
 from bftkit.plugins import load_engine
+
+FUTURE_MS = 60_000
+"""How far the time of a new genesis may be ahead of the clock. The chain waits that long."""
 
 
 def check_genesis(genesis: Genesis) -> None:
@@ -48,12 +54,14 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
     validators: Mapping[bytes, int] | None = None,
     time_ms: int | None = None,
     swaps: Sequence[ScheduledSwap] | None = None,
+    clock: Callable[[], float] = time.time,
 ) -> Genesis:
     """Make the genesis of a chain that continues after a stopped node's last certified block.
 
     The new chain starts at the next height, with the application's state and in the same data directory. Its signatures
     cover another genesis, so validators whose votes for that height were split can vote again. Nodes that have the same
-    last block get the same genesis from the same arguments.
+    last block get the same genesis from the same arguments. Only the blocks are read, so the node's log may be missing
+    or damaged.
 
     A key that was restored from a backup after the new genesis's time may already have voted under that genesis, so it
     waits for a quorum of the others. If too few of them have kept their data, give the present time as `time_ms`.
@@ -72,13 +80,15 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
             Give the true time if wrong clocks have moved the chain's time into the future. The application then sees
             the time go back. For a sole validator, the default is not before its restore.
         swaps: The scheduled swaps; by default, those that no block has reached.
+        clock: Returns the Unix time in seconds, like the `clock` of the `Validator` that will run the new chain.
 
     Returns:
         The new genesis.
 
     Raises:
         ConfigurationError: An argument is invalid, or the remaining validators cannot run the engine.
-        StorageError: The node is running, or its data is missing or damaged.
+        StartInFuture: The new genesis's time is more than a minute ahead of the clock.
+        StorageError: The node is running, or its blocks are missing or damaged.
     """
     old = config.genesis
     if type(public_key) is not bytes:
@@ -87,8 +97,8 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
         raise ConfigurationError("without must be a list of 32-byte public keys; convert text with bytes.fromhex")
     if engine is None and engine_options is not None:
         raise ConfigurationError("engine_options needs an engine")
-    with closing(ChainStore(storage_at(config.data_dir), old, public_key, create=False)) as store:
-        state = store.state
+    storage = storage_at(config.data_dir)
+    state = _last_state(storage, old)
     if strangers := [key for key in without if key not in state.validators and key not in old.excluded]:
         raise ConfigurationError(
             f"cannot leave out {strangers[0].hex()}, which is not a validator after block {state.height}; the key may "
@@ -98,7 +108,7 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
     powers = state.validators.powers if validators is None else validators
     powers = {key: power for key, power in powers.items() if key not in without}
     if time_ms is None and [*powers] == [public_key]:
-        time_ms = max(state.time_ms, restored_ms(storage_at(config.data_dir)) + 1)
+        time_ms = max(state.time_ms, restored_ms(storage) + 1)
     # If a restarted chain has halted before its first block, the application is still at the earlier chain's last one.
     parent_hash = old.parent_hash if state.height < old.initial_height else b""
     genesis = replace(
@@ -116,4 +126,27 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
         excluded=sorted({*old.excluded} - {*(validators or ())} | {*without}),
     )
     check_genesis(genesis)
+    _check_time(genesis, int(clock() * 1_000))
     return genesis
+
+
+def _last_state(storage: Storage, genesis: Genesis) -> ChainState:
+    """Read the state after a stopped node's last block, without opening its log."""
+    require_no_failed_restore(storage)
+    directory = directory_of(genesis)
+    if not storage.exists(path := join(directory, BLOCKS_FILE)):
+        raise StorageError(f"no blocks found in {directory!r}", directory)
+    with ExitStack() as opened:
+        opened.callback(storage.lock(join(directory, LOCK_FILE)).release)
+        database = opened.enter_context(closing(storage.open_database(path)))
+        database.sync()  # after a killed process, the last commit can be read although it may not be durable
+        return stored_state(database, genesis)
+
+
+def _check_time(genesis: Genesis, now_ms: int) -> None:
+    if (ahead_ms := genesis.time_ms - now_ms) > FUTURE_MS:
+        raise StartInFuture(
+            f"the time of the new genesis is {ahead_ms // 1_000:,} s ahead of this machine's clock, so the chain would "
+            f"stay halted; if the clock is right, agree on a time such as time_ms={now_ms}",
+            ahead_ms,
+        )

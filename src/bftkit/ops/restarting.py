@@ -13,14 +13,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from bftkit.chain import Genesis, read_genesis, restart_genesis, write_genesis
-from bftkit.errors import BftkitError, StorageError
+from bftkit.chain import Genesis, StoredBlocks, read_genesis, restart_genesis, write_genesis
+from bftkit.errors import BftkitError, StartInFuture, StorageError
 from bftkit.ops.audit.stopped import record_command
 from bftkit.ops.home import Home
 from bftkit.plain_file import replace_file
-
-FUTURE_MS = 60_000
-"""How far the time of the new genesis may be ahead of the clock. The chain waits that long."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +64,6 @@ def restart(
                     f"--time {datetime.fromtimestamp(time.time() + 1, UTC):%Y-%m-%dT%H:%M:%SZ}; nothing was written"
                 )
             genesis = _common(olds, changes | {"without": without, "time_ms": max(map(_restored_ms, homes)) + 1})
-        _check_time(genesis, has_time=changes.get("time_ms") is not None)
         if expected not in (None, genesis.hash.hex()):
             raise BftkitError(
                 f"the genesis after block {genesis.initial_height - 1} has the hash {genesis.hash.hex()}, not "
@@ -96,10 +92,9 @@ def undo(homes: Sequence[Home]) -> Restart:
         olds = {home: read_genesis(kept_file(home, latest - 1)) for home in homes}
         for home in homes:
             if _has_started(home, genesis := configs[home].genesis):
-                same: dict[str, Any] = {name: getattr(genesis, name) for name in ("engine", "validators")}
-                following = restart_genesis(configs[home], home.public_key(), swaps=(), **same)
-                if following.initial_height > genesis.initial_height:
-                    raise BftkitError(f"{home.name} has final blocks of the new chain, so it cannot go back")
+                with StoredBlocks(configs[home]) as blocks:
+                    if blocks.heights.stop > genesis.initial_height:
+                        raise BftkitError(f"{home.name} has final blocks of the new chain, so it cannot go back")
         for home in homes:
             _write(olds[home], home.genesis_file)
             _record(home, olds[home], f"restart {latest} is undone", is_undone=True)
@@ -162,10 +157,7 @@ def _can_start(genesis: Genesis, homes: Sequence[Home]) -> bool:
 
 def _common(olds: dict[Home, Genesis], changes: dict[str, Any]) -> Genesis:
     """Return the genesis that follows the last block of each home."""
-    made = {
-        home: restart_genesis(replace(home.config(), genesis=old), home.public_key(), **changes)
-        for home, old in olds.items()
-    }
+    made = {home: _following(home, old, changes) for home, old in olds.items()}
     if len({genesis.hash for genesis in made.values()}) > 1:
         stops = ", ".join(
             f"{home.name} at height {each.initial_height - 1} with {each.restarts - 1} restarts"
@@ -178,13 +170,16 @@ def _common(olds: dict[Home, Genesis], changes: dict[str, Any]) -> Genesis:
     return next(iter(made.values()))
 
 
-def _check_time(genesis: Genesis, *, has_time: bool) -> None:
-    if (ahead_ms := genesis.time_ms - int(time.time() * 1_000)) > FUTURE_MS:
-        subject = "--time" if has_time else "the last block"
+def _following(home: Home, old: Genesis, changes: dict[str, Any]) -> Genesis:
+    """Call `restart_genesis`, and name the command's option in a refusal of the time."""
+    try:
+        return restart_genesis(replace(home.config(), genesis=old), home.public_key(), **changes)
+    except StartInFuture as error:
+        subject = "the last block" if changes.get("time_ms") is None else "--time"
         raise BftkitError(
-            f"{subject} is {ahead_ms // 1_000:,} s ahead of this machine's clock, so the chain would stay halted; "
-            f"if the clock is right, agree on a time such as --time {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
-        )
+            f"{subject} is {error.ahead_ms // 1_000:,} s ahead of this machine's clock, so the chain would stay "
+            f"halted; if the clock is right, agree on a time such as --time {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
+        ) from error
 
 
 def _forget_old_chain(home: Home) -> None:

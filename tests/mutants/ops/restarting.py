@@ -39,7 +39,7 @@ MUTANTS = (
         "final blocks are undone",
         "A node that has a block of the new chain does not return to the old one.",
         "undo",
-        "following.initial_height > genesis.initial_height",
+        "blocks.heights.stop > genesis.initial_height",
         tests.test_a_node_that_is_behind_goes_back_and_catches_up,
     ),
 )

@@ -518,11 +518,17 @@ class ChainStore:
                 self._database.commit({_FIRST_BLOCK: _encoded(self.first_block)})
 
 
-def stored_heights(database: Database, genesis: Genesis) -> range:
-    """Return the heights of the blocks in a database that have not been pruned."""
+def stored_state(database: Database, genesis: Genesis) -> ChainState:
+    """Return the state after the last block in a database."""
     state = _decoded(_states, database.blob(_STATE) or b"", "the state")
     if state.certificate.result.genesis_hash != genesis.hash:
         raise StorageError(f"{BLOCKS_FILE} belongs to another genesis; never edit a genesis", BLOCKS_FILE)
+    return state
+
+
+def stored_heights(database: Database, genesis: Genesis) -> range:
+    """Return the heights of the blocks in a database that have not been pruned."""
+    state = stored_state(database, genesis)
     return range(_decoded(_heights, database.blob(_FIRST_BLOCK) or b"", "the first height"), state.height + 1)
 
 
