@@ -2,17 +2,13 @@
 
 import json
 import shutil
-import tarfile
 from contextlib import closing
 from dataclasses import replace
-from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest.mock import patch
 
 import anyio
 
-from bftkit import SigningKey
 from bftkit.chain import ScheduledSwap, write_genesis
 from bftkit.chain.protocol.messages import CODEC, Vote
 from bftkit.chain.signer.directory import create_signer
@@ -27,30 +23,24 @@ from tests.ops.in_process import node_in
 from tests.ops.networks import new_testnet
 from tests.releases import stored
 from tests.releases.applications import STOPS, validators_in
+from tests.releases.archives import insecure_keys, pack
 
 
 def record(directory: Path) -> None:
-    seeds = (f"insecure test key {number}".encode().ljust(32) for number in count())
-    with TemporaryDirectory() as name, patch.object(SigningKey, "generate", lambda: SigningKey(next(seeds))):
+    with TemporaryDirectory() as name, insecure_keys():
         root = Path(name)
         facts = _record_chain(root)
         _record_signer(root)
         _record_class(root)
         facts |= anyio.run(_record_abci, root)
         directory.mkdir(exist_ok=True)
-        with tarfile.open(directory / "files.tar.xz", "w:xz") as archive:
-            for path in sorted(root.iterdir()):
-                archive.add(path, path.name, filter=_anonymous)
+        pack(root, directory / "files.tar.xz")
     (directory / "facts.json").write_text(json.dumps(facts, indent=1) + "\n")
     lines = (
         {"union": union, "type": type(each).__name__, "bytes": canonical(each).hex(), "values": stored.values_of(each)}
         for union, each in stored.examples()
     )
     (directory / "messages.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-
-
-def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    return member.replace(mtime=0, uid=0, gid=0, uname="", gname="", deep=False)
 
 
 def epoch_of(home: Home) -> dict[str, object]:

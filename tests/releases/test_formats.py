@@ -7,9 +7,9 @@ that the log writes (`tests/chain/storage/wal/test_log.py`).
 
 import json
 import shutil
-import tarfile
+import sqlite3
 from base64 import b64decode
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from hashlib import sha256
 from pathlib import Path
 
@@ -25,7 +25,9 @@ from bftkit.chain.network.address_book import read_records
 from bftkit.chain.protocol.block import vote_bytes
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.store import directory_of
+from bftkit.cli.home.node import exit_code_of
 from bftkit.core.ids import canonical
+from bftkit.errors import UnsupportedFormat
 from bftkit.ops import Home, homes_at, identity, operate
 from bftkit.ops.blocks import ProofFile, read_trusted
 from bftkit.ops.peers import read_peers
@@ -35,9 +37,8 @@ from tests.ops.in_process import node_in
 from tests.ports import choose_ports
 from tests.releases import stored
 from tests.releases.applications import STOPS, Shop, validators_in, with_free_ports
+from tests.releases.archives import RELEASES, unpack
 from tests.releases.recording import epoch_of
-
-RELEASES = sorted(Path(__file__).parent.glob("[0-9]*.*"), key=lambda path: [*map(int, path.name.split("."))])
 
 
 @pytest.fixture
@@ -57,8 +58,7 @@ def facts(release):
 
 @pytest.fixture
 def files(release, tmp_path) -> Path:
-    with tarfile.open(release / "files.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(release / "files.tar.xz", tmp_path)
     return tmp_path
 
 
@@ -171,6 +171,26 @@ def test_a_class_continues(files, source):
         assert bftkit("call", "--home", home.path, "--timeout=120", "deliver", "rice", 1)["result"] == 2
         assert bftkit("call", "--home", home.path, "--timeout=120", "price", "tea", 2)["result"] == "3.00"
     assert bftkit("audit", "verify", home.path)["ok"]
+
+
+@pytest.mark.parametrize("database", ["*/blocks.db", "state.db"])
+def test_a_database_of_a_later_release_is_refused_by_the_node_and_the_commands(files, database):
+    home = with_free_ports(homes_at(files / "class")[0])
+    [file] = home.data_dir.glob(database)
+    with closing(sqlite3.connect(file)) as connection:
+        connection.execute("PRAGMA user_version = 99")
+    before = file.read_bytes()
+    commands = [["state", "check", home.path], ["state", "export", home.path, files / "again.jsonl"]]
+    if file.name == "blocks.db":
+        commands += [["blocks", home.path], ["prove", files / "again.proof", "--home", home.path]]
+        commands += [["genesis", "restart", home.path]]
+        commands += [["signer", "init", files / "new", "--address=192.0.2.3:26650", "--from", home.path]]
+    for words in commands:
+        assert f"{file.name} has format 99" in bftkit(*words, code=2)["error"]
+    with pytest.raises(UnsupportedFormat, match="has format 99") as refused, node_in(home):
+        pass
+    assert exit_code_of(refused.value) == 2
+    assert file.read_bytes() == before
 
 
 def test_a_token_stays_valid(files):
