@@ -34,9 +34,9 @@ class Signal:
 
 def is_trio() -> bool:
     """Return whether the caller is running under trio."""
-    # Do not import trio: it may not be installed.
-    trio = sys.modules.get("trio")
-    return trio is not None and bool(trio.lowlevel.in_trio_run())
+    # Do not import trio: it may not be installed. It lacks `lowlevel` while another thread is importing it.
+    lowlevel = getattr(sys.modules.get("trio"), "lowlevel", None)
+    return lowlevel is not None and bool(lowlevel.in_trio_run())
 
 
 def thread_safe_caller() -> Callable[..., object]:
