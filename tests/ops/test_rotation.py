@@ -74,6 +74,9 @@ def test_a_rotation_into_a_signer_waits_for_the_power_and_can_be_repeated(home, 
     shown = bftkit("keys", "show", home.path)["keys"]
     assert [(each["key"], each["signer"]) for each in shown] == [(new, address), (old.hex(), None)]
     assert Identity.verified(home.path).key == new
+    (home.path / "old.key").unlink()
+    assert "plain file" in bftkit("keys", "rotate", home.path, code=USAGE)["error"]
+    assert not (home.path / "next.key").exists(), "a rotation must not silently leave the signer"
 
 
 def interrupt_after(steps: int, patch) -> None:

@@ -41,7 +41,8 @@ def prepare(home: Home, key: PrivateKey | None = None) -> Identity:
     """Prepare the rotation to a key that has never voted, by default a new one, or return the prepared one.
 
     Raises:
-        ConfigurationError: Another key is prepared, the key cannot sign, or a file is invalid.
+        ConfigurationError: Another key is prepared, the key cannot sign, or a file is invalid. Or no key is given,
+            although the present one is in an HSM or a signer.
     """
     file, prepared = home.path / NEXT_KEY_FILE, next_identity(home)
     chosen = prepared.public_key if prepared else read_private_key(file).public_key if file.exists() else None
@@ -49,7 +50,7 @@ def prepare(home: Home, key: PrivateKey | None = None) -> Identity:
         raise ConfigurationError(f"{file} already holds another key; finish that rotation first")
     if prepared is not None:
         return prepared
-    key = read_private_key(file) if chosen else key or SigningKey.generate()
+    key = read_private_key(file) if chosen else key or _new_key(home)
     if key.public_key == home.public_key():
         raise ConfigurationError("that is the node's present key; `bftkit signer init --from` moves a key")
     call_key = read_private_key(home.call_key_file) if home.call_key_file.exists() else None
@@ -58,6 +59,16 @@ def prepare(home: Home, key: PrivateKey | None = None) -> Identity:
         write_private_key(file, key)
     create_file(home.path / NEXT_PUBLIC_FILE, identity.text().encode(), 0o644)
     return identity
+
+
+def _new_key(home: Home) -> PrivateKey:
+    """Generate a key for a file, unless the node would silently lose the protection of an HSM or a signer."""
+    if not isinstance(home.key(), SigningKey):
+        raise ConfigurationError(
+            "the node's key is in an HSM or a signer, but a new one would be in a plain file; create the next key with "
+            "`bftkit keys new FILE --hsm URI` or `bftkit signer init`, and pass its file as --to"
+        )
+    return SigningKey.generate()
 
 
 def _name_and_address(home: Home) -> tuple[str, str]:
