@@ -60,6 +60,18 @@ def test_a_backup_is_proved_from_the_genesis_and_becomes_a_data_directory(tmp_pa
         stage_backup(path, config, public_key(1))
 
 
+def test_a_snapshot_is_proved_by_a_function_that_hashes_it(tmp_path):
+    chain, parts = parts_of()
+    certified = chain.headers(3)[0][1].result.app_hash
+
+    def app_hash_of(pieces):
+        return certified if b"".join(pieces) == b"snapshot" else b"another hash"
+
+    assert verify_backup(write(tmp_path, parts), chain.genesis, app_hash_of=app_hash_of).snapshot_bytes == 8
+    with pytest.raises(InvalidBackup, match="certified app hash"):
+        verify_backup(write(tmp_path, [*parts[:-1], (CHUNK, b"forged")]), chain.genesis, app_hash_of=app_hash_of)
+
+
 def test_a_key_cannot_start_as_a_new_one_after_a_failed_restore(tmp_path):
     chain, parts = parts_of()
     config, key = ValidatorConfig(chain.genesis, tmp_path / "data"), public_key(1)

@@ -13,7 +13,9 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.apps.replicated.proofs.claims import decode_claim
+from bftkit.apps.replicated.state.stream import Trees, root_slots
 from bftkit.chain import restart_genesis, write_genesis
+from bftkit.chain.tools.backup_file import CHUNK, END, Frames
 from bftkit.cli.main import run
 from bftkit.ops import Home
 from bftkit.ops.blocks import ProofFile
@@ -137,3 +139,33 @@ def test_a_scan_finds_a_damaged_row(saved, tmp_path):
         for number, data in database.execute("SELECT * FROM blobs").fetchall():
             database.execute("UPDATE blobs SET data = ? WHERE number = ?", (data.replace(b"last", b"lost"), number))
     assert "digest mismatch" in bftkit("state", "check", home.path, code=1)["error"]
+
+
+def rewritten(backup: Path, file: Path, edit) -> Path:
+    """Write a backup with an edited snapshot and a right checksum."""
+    data, frames = backup.read_bytes(), Frames()
+    parts, offset = [frames.preamble], len(frames.preamble)
+    while (kind := data[offset : offset + 1]) != END:
+        content = data[offset + 5 : offset + 5 + int.from_bytes(data[offset + 1 : offset + 5])]
+        parts.append(frames.of(kind, edit(content) if kind == CHUNK else content))
+        offset += 5 + len(content)
+    file.write_bytes(b"".join([*parts, frames.end()]))
+    return file
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        lambda snapshot: snapshot.replace(b"hello", b"HELLO"),
+        lambda snapshot: snapshot[:-1],
+        lambda snapshot: snapshot + b"more",
+        lambda snapshot: root_slots(Trees()),
+    ],
+    ids=["another row", "truncated", "too long", "another state"],
+)
+def test_verify_proves_the_snapshot_of_a_class(saved, tmp_path, edit):
+    forged = rewritten(saved.backup, tmp_path / "forged", edit)
+    for genesis in saved.home.genesis_file, saved.home.path, saved.home.path.parent:
+        proved = bftkit("backup", "verify", saved.backup, "--genesis", genesis)["proved"]
+        assert "its snapshot is the certified state" in proved
+        assert "snapshot is damaged" in bftkit("backup", "verify", forged, "--genesis", genesis, code=1)["error"]

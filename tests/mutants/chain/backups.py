@@ -9,6 +9,7 @@ import anyio
 
 from tests.chain.protocol import test_state_sync as sync
 from tests.chain.protocol.consensus import test_abstention as abstention
+from tests.chain.storage import test_database_format as formats
 from tests.chain.tools import test_backup_file as files, test_restoring as restoring
 from tests.mutants.chain.fetching import _NAMED
 from tests.mutants.chain.rows import mutants_of
@@ -81,6 +82,12 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
          "True", _UNTRUSTED),
         ("a backup has the trusted block", "BackupReader.blocks", "block.hash == trusted_hash", "bool(trusted_hash)",
          _UNTRUSTED),
+        ("a hashed snapshot is the certified one", "_check_snapshot", "app_hash != certified", "False",
+         _in_a_directory(files.test_a_snapshot_is_proved_by_a_function_that_hashes_it)),
+    ],
+    "storage.database_format": [
+        ("a later format is refused", "DatabaseFormat.check", "found > self.number", "False",
+         _in_a_directory(formats.test_an_application_migrates_its_own_database_in_a_transaction)),
     ],
 })
 # fmt: on

@@ -11,9 +11,10 @@ SHA-256 digest of all earlier bytes. Only the application can compare the snapsh
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from hashlib import sha256
+from itertools import chain
 from pathlib import Path
 from typing import BinaryIO
 
@@ -25,7 +26,7 @@ from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
 from bftkit.core.bounds import Digest, Name, WireStruct
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.errors import InvalidBackup
+from bftkit.errors import InvalidBackup, StateDamaged
 from bftkit.signatures import verify
 
 MAGIC, VERSION = b"bftback\0", 1
@@ -51,7 +52,7 @@ class BackupSummary:
         header: The header of the last block. A node that is restored from the backup continues after it.
         first_block: The height of the first block.
         snapshot_height: The height of the application's snapshot, or None if the blocks begin at the genesis.
-        snapshot_bytes: The snapshot's size. Its content is not proved until an application has restored it.
+        snapshot_bytes: The snapshot's size. Only the application can prove its content.
         validator_changes: The number of changes of the validators that lead to the last block.
         is_from_genesis: Whether the blocks' validators follow from those of the genesis. Otherwise only a trusted hash
             proves them.
@@ -213,7 +214,8 @@ class BackupReader:
             raise InvalidBackup(
                 "the backup's validators do not follow from the genesis. It is forged, or comes from a node that has "
                 f"started from a snapshot; in that case, pass the hash of block {self._last.height} from a source that "
-                "you trust"
+                f"you trust. The file itself claims the hash {self._last.hash.hex()}, which is enough only if you know "
+                "that your own node has saved this file"
             )
         height = self.first_state.height
         snapshot = height if self.has_snapshot else None, self._size
@@ -221,12 +223,17 @@ class BackupReader:
 
 
 def verify_backup(
-    path: str | os.PathLike[str], genesis: Genesis, *, trusted_hash: bytes | None = None, needs_trust: bool = True
+    path: str | os.PathLike[str],
+    genesis: Genesis,
+    *,
+    trusted_hash: bytes | None = None,
+    needs_trust: bool = True,
+    app_hash_of: Callable[[Iterator[bytes]], bytes] | None = None,
 ) -> BackupSummary:
     """Verify a backup offline, with bounded memory.
 
-    This proves that the file is whole, and that its blocks are final. It does not prove the content of the snapshot,
-    whose app hash only the application can compute. `stage_backup` has that checked.
+    This proves that the file is whole, and that its blocks are final. Only the application can compute the
+    snapshot's app hash, so its content is proved only with `app_hash_of`, or by a restore.
 
     Args:
         path: The file, with the bytes of `Validator.backup`.
@@ -235,6 +242,9 @@ def verify_backup(
             former validators have signed, and replaces missing changes of the validators.
         needs_trust: Whether the validators must follow from the genesis or from `trusted_hash`. Pass False only for a
             file that you have just got from your own node.
+        app_hash_of: Reads all pieces of a snapshot, which may be hostile, and returns the app hash of that state. It
+            raises `StateDamaged` if the pieces are no state. It does not suit `DeferredExecution`, where only the next
+            block certifies that hash.
 
     Returns:
         What the backup contains.
@@ -246,7 +256,20 @@ def verify_backup(
     """
     with Path(path).open("rb") as file:
         reader = BackupReader(file, genesis)
-        for part in (reader.changes(), reader.blocks(trusted_hash), reader.chunks()):
-            for _ in part:
-                pass
+        for _ in chain(reader.changes(), reader.blocks(trusted_hash)):
+            pass
+        chunks = reader.chunks()
+        if reader.has_snapshot and app_hash_of is not None:
+            _check_snapshot(chunks, app_hash_of, reader.first_state.app_hash)
+        for _ in chunks:
+            pass
         return reader.finish(needs_trust=needs_trust)
+
+
+def _check_snapshot(chunks: Iterator[bytes], app_hash_of: Callable[[Iterator[bytes]], bytes], certified: bytes) -> None:
+    try:
+        app_hash = app_hash_of(chunks)
+    except StateDamaged as error:
+        raise InvalidBackup(f"the backup's snapshot is damaged or forged: {error}") from error
+    if app_hash != certified:
+        raise InvalidBackup("the backup's snapshot is damaged or forged: it does not have the certified app hash")

@@ -1,5 +1,6 @@
 """`bftkit backup`: save, verify and restore the one file from which a node or a whole chain can continue."""
 
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -67,14 +68,20 @@ def save(path: Path, file: Path, timeout: float, as_json: bool) -> None:
 @trusted_hash_option
 @json_option
 def verify(file: Path, genesis: Path, trusted_hash: bytes | None, as_json: bool) -> None:
-    """Verify a backup without a node, and say what is proved and what is not."""
+    """Verify a backup without a node, and say what is proved and what is not.
+
+    If --genesis names the home of a class, or the genesis.toml in that home, the snapshot is proved too.
+    """
     from bftkit.chain import verify_backup
 
-    summary = verify_backup(file, genesis_at(genesis), trusted_hash=trusted_hash)
+    app_hash_of = _snapshot_hasher(genesis)
+    summary = verify_backup(file, genesis_at(genesis), trusted_hash=trusted_hash, app_hash_of=app_hash_of)
     source = "the genesis" if summary.is_from_genesis else "the trusted hash"
     proved = ["the file is complete", f"its blocks are certified by validators that follow from {source}"]
     unproved = ["that the chain has no later blocks"]
-    if summary.snapshot_height is not None:
+    if summary.snapshot_height is not None and app_hash_of is not None:
+        proved.append("its snapshot is the certified state")
+    elif summary.snapshot_height is not None:
         unproved.append("the snapshot's content, whose hash only the application can compute; `restore` checks it")
     if trusted_hash is None and summary.validator_changes:
         unproved.append("that former validators have not signed another history; --trusted-hash rules that out")
@@ -82,6 +89,20 @@ def verify(file: Path, genesis: Path, trusted_hash: bytes | None, as_json: bool)
         unproved.append("finality if a validator lies, because a mere majority has certified blocks")
     notes = [*(f"Proved: {each}." for each in proved), *(f"Not proved: {each}." for each in unproved)]
     _report(f"{file} is a backup of this chain.", summary, notes, as_json=as_json, proved=proved, not_proved=unproved)
+
+
+def _snapshot_hasher(genesis: Path) -> Callable[[Iterator[bytes]], bytes] | None:
+    """Return the function that hashes a class's snapshot, if the path is a class's home or the genesis in it."""
+    from bftkit.ops import Home, homes_at
+
+    home = homes_at(genesis)[0] if genesis.is_dir() else Home(genesis.parent)
+    if not home.config_file.exists() or "class" not in home.application():
+        return None
+    if not genesis.is_dir() and genesis.resolve() != home.genesis_file.resolve():
+        return None  # another chain's genesis may merely lie in this directory
+    from bftkit.apps.replicated.node.offline import snapshot_app_hash
+
+    return snapshot_app_hash
 
 
 @backup.command()

@@ -1,6 +1,7 @@
 """Work on the state of a stopped node or of a backup, without a validator: scan it, or execute blocks in a copy."""
 
 import shutil
+from collections.abc import Iterable, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -9,8 +10,8 @@ from bftkit.apps.replicated.node.application import ClassApplication
 from bftkit.apps.replicated.node.state import DATABASE_FILE, State, stored_height
 from bftkit.apps.replicated.state.rows import Rows
 from bftkit.apps.replicated.state.store import StateStore
-from bftkit.apps.replicated.state.stream import whole_stream
-from bftkit.chain import FileStorage, Genesis, StoredBlocks
+from bftkit.apps.replicated.state.stream import load, whole_stream
+from bftkit.chain import FileStorage, Genesis, MemoryDatabase, StoredBlocks
 from bftkit.errors import ConfigurationError, InvalidBackup, StateDamaged, StateDiverged
 
 
@@ -41,6 +42,22 @@ def scan_state(data_dir: Path, stored: StoredBlocks) -> Scan:
     if height in stored.heights and stored.block(height)[1].result.app_hash != store.trees.app_hash:
         raise StateDiverged(f"the state at height {height} does not have the certified app hash")
     return Scan(height, size, height in stored.heights)
+
+
+class _Discarding(MemoryDatabase):
+    """A database that keeps nothing, so that a snapshot of any size can be hashed."""
+
+    def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
+        """Drop the blobs."""
+
+
+def snapshot_app_hash(pieces: Iterable[bytes]) -> bytes:
+    """Hash every tree node of a snapshot, and return its app hash. This needs no class, and decodes no row.
+
+    Raises:
+        StateDamaged: The snapshot does not match its roots.
+    """
+    return load(_Discarding(), pieces)[1].app_hash
 
 
 def replay(
