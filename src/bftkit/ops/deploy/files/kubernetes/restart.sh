@@ -3,6 +3,8 @@
 #
 # A ready pod is evicted only while the others are ready, so a bad image stops the rollout at its first validator.
 # A pod that is not ready is always evicted, so the next rollout can repair that validator, or a halted chain.
+#
+# Releases of bftkit may refuse each other's connections. For a new release, delete all pods at once instead.
 set -eu
 
 pods() {

@@ -49,7 +49,7 @@ spec:
   replicas: 1
   serviceName: bftkit-{{ $name }}
   podManagementPolicy: Parallel
-  # An upgrade must not restart all validators at once: restart.sh evicts one after the other.
+  # A change of the settings must not restart all validators at once: restart.sh evicts one after the other.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {bftkit/node: {{ quote $name }}}
