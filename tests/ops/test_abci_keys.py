@@ -85,7 +85,8 @@ async def test_an_adopted_key_moves_into_a_signer_and_is_rotated_and_the_blocks_
 
     async with run_signer(signer), running(home, application, ports[3]):
         await signs(home, application, old.hex())
-        new = (await beside("keys", "rotate", home.path))["next_key"]
+        await beside("keys", "new", tmp_path / "plain.key")
+        new = (await beside("keys", "rotate", home.path, "--to", tmp_path / "plain.key"))["next_key"]
         updates = [{"pub_key": {"ed25519": key}, "power": power} for key, power in ((old, 0), (bytes.fromhex(new), 7))]
         at = application.state["height"] + 2
         application.edits["finalize_block"] = lambda request, fields: (
