@@ -11,6 +11,7 @@ from .monitoring.event_log import ValidatorEvent as ValidatorEvent
 from .monitoring.traces import BlockTraces as BlockTraces
 from .network.host_guard import HostGuard as HostGuard
 from .network.memory import MemoryNetwork as MemoryNetwork
+from .network.protocol_number import PROTOCOL_NUMBER as PROTOCOL_NUMBER
 from .network.sockets import require_file_descriptors as require_file_descriptors
 from .network.transport import Transport as Transport
 from .protocol.application import (

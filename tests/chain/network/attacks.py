@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from bftkit import SigningKey
 from bftkit.chain.network.handshake import KNOCK_BYTES, Identity, proof_statement
+from bftkit.chain.network.protocol_number import ANNOUNCEMENT
 from bftkit.chain.network.tls_stream import HANDSHAKE, HEADER, MESSAGE, WANTED
 from bftkit.chain.protocol.messages import CODEC, FetchBlocks, FetchHeight, Status
 
@@ -53,8 +54,10 @@ def join(port: int, who: Identity, source: str = "127.0.0.1") -> ssl.SSLSocket:
         plain.sendall(who.knock())
         peer = stack.enter_context(who.client_context.wrap_socket(plain))
         nonce, certificate = peer.recv(2_048)[HEADER.size :], sha256(peer.getpeercert(True) or b"").digest()
-        peer.sendall(frame(who.node_key.sign(proof_statement(who.record, certificate, nonce)), HANDSHAKE))
-        peer.recv(2_048)
+        proof = who.node_key.sign(proof_statement(who.record, certificate, nonce))
+        peer.sendall(frame(proof + ANNOUNCEMENT, HANDSHAKE))
+        peer.recv(2_048)  # the server's record
+        peer.recv(2_048)  # its verdict
         peer.sendall(frame(b"", HANDSHAKE))
         stack.pop_all()
     return peer
@@ -210,7 +213,7 @@ def listed_key_updates(port: int, network: bytes, key: SigningKey) -> None:
 
 def listed_reconnects(port: int, network: bytes, key: SigningKey) -> None:
     """Repeat the handshake with an admitted key."""
-    who = Identity(key, network, "", 1)
+    who = admitted(key, network)
     while True:
         with suppress(OSError):
             join(port, who).close()
@@ -256,7 +259,7 @@ def light_certificates(port: int, network: bytes, key: SigningKey) -> None:
         keys, address = LIGHT_KEYS[:3], f"127.0.0.1:{server.getsockname()[1]}"
         while keys:  # the node may be restarting
             time.sleep(0.1)
-            with suppress(OSError), join(port, Identity(keys[-1], network, address, 1)):
+            with suppress(OSError), join(port, Identity(keys[-1], network, address, time.time_ns() // 1_000)):
                 keys.pop()
         for number in count():
             with suppress(OSError), server.accept()[0] as client:

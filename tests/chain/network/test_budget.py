@@ -14,7 +14,7 @@ import pytest
 from bftkit.addresses import split_address
 from bftkit.chain.network import budget, connection, listener, tls
 from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK_BYTES
-from bftkit.chain.network.tls_stream import MESSAGE, WANTED
+from bftkit.chain.network.tls_stream import MESSAGE, WANTED, WANTED_RECORD
 from tests.chain.network import attacks
 from tests.chain.network.peers import PUBLIC, Node, at, dial, equal, identity, join, rest_of, until
 from tests.chain.network.siege import besiege
@@ -114,7 +114,7 @@ async def test_requests_for_records_take_only_a_share():
         node._learn(identity(1).record)
         peer = await anyio.to_thread.run_sync(attacks.join, split_address(node.address)[1], identity())
         with peer:
-            data = attacks.frame(PUBLIC[1], WANTED) * 4_000 + attacks.frame(b"last")
+            data = attacks.frame(WANTED_RECORD.pack(PUBLIC[1], 0), WANTED) * 4_000 + attacks.frame(b"last")
             async with within_share():
                 await anyio.to_thread.run_sync(peer.sendall, data)
                 await node.receive()

@@ -206,20 +206,7 @@ async def test_a_node_keeps_only_the_newest_record_of_each_validator():
             stream.write(ADDRESS, *map(RECORD.encode, [*records, identity().record, identity(0, 1 << 52).record]))
             stream.write(MESSAGE, b"")
             await node.receive()
-            assert list(node._records.values()) == [records[1]]
-
-
-@pytest.mark.parametrize("is_live", [True, False])
-async def test_a_serial_from_a_fast_clock_does_not_outrank_a_later_run(is_live):
-    later = identity(1, serial=2)
-    with ExitStack() as stack:
-        async with Node(0) as node:
-            node._learn(identity(1, serial=3 if is_live else 1 << 52).record)
-            stream = await join(stack, node, later if is_live else identity(2))
-            stream.write(ADDRESS, RECORD.encode(identity(1, serial=3).record if is_live else later.record))
-            stream.write(MESSAGE, b"")
-            await node.receive()
-            assert node._records[PUBLIC[1]] == later.record
+            assert (node._records.keys(), node._records[PUBLIC[1]]) == ({PUBLIC[1], PUBLIC[7]}, records[1])
 
 
 async def test_simultaneous_dials_leave_one_connection():
@@ -232,16 +219,6 @@ async def test_simultaneous_dials_leave_one_connection():
         a._learn(b._identity.record)
         b._learn(a._identity.record)
         await until(is_settled)
-
-
-async def test_a_restarted_peer_replaces_its_connection_but_an_earlier_run_does_not():
-    with ExitStack() as stack:
-        async with Node(0) as node:
-            for serial in (1, 3):
-                (await join(stack, node, identity(1, serial))).write(MESSAGE, b"new")
-                assert await node.receive() == (PUBLIC[1], b"new")
-            await rest_of((await join(stack, node, identity(1, serial=2))).socket)
-            assert [each.session.record.serial for each in node._connections.values()] == [3]
 
 
 async def test_a_silent_peer_is_disconnected(stack):

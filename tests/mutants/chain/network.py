@@ -1,6 +1,12 @@
 """The security rules of the default transport, broken on purpose."""
 
-from tests.chain.network import test_budget as budget, test_closed_port as chain, test_tls as network
+from tests.chain.network import (
+    test_budget as budget,
+    test_closed_port as chain,
+    test_node_keys as keys,
+    test_protocol_number as protocol,
+    test_tls as network,
+)
 from tests.chain.protocol import test_barrier
 from tests.chain.protocol.health import test_health as health
 from tests.mutants.chain.rows import mutants_of
@@ -15,7 +21,6 @@ _SEED = network.test_a_shared_seed_that_first_answers_with_the_node_itself_and_t
 _FORWARDER = network.test_a_seed_that_forwards_to_a_validator_does_not_keep_or_disturb_its_link
 _CHARGED = chain.test_the_work_for_a_peers_message_is_charged_to_its_budget
 _LIGHT = budget.test_light_validators_share_a_bounded_time_and_a_correct_one_is_still_heard
-_SERIAL = network.test_a_serial_from_a_fast_clock_does_not_outrank_a_later_run
 _MOVING = network.test_stake_that_moves_through_many_keys_leaves_a_bounded_number_of_sockets
 _QUOTA = network.test_light_validators_leave_half_of_a_low_limit_on_open_files_and_give_way_to_a_heavy_one
 _NO_TIME = network.test_a_listed_key_gets_in_while_the_strangers_have_no_time_left
@@ -23,6 +28,10 @@ _NO_TIME = network.test_a_listed_key_gets_in_while_the_strangers_have_no_time_le
 # fmt: off
 MUTANTS = mutants_of("transport", "bftkit.chain", {
     "network.handshake": [
+        ("another protocol is refused", "_check_protocol", "number != PROTOCOL_NUMBER", "False",
+         protocol.test_a_client_and_a_server_each_name_the_peer_with_another_protocol, b"", "protocol 1"),
+        ("a replacement is verified", "Identity._check_verdict", "self._check_record(replacement.record)", "pass",
+         keys.test_only_a_newer_record_of_its_own_makes_a_node_sign_again, "forged"),
         ("a seed's connection gives way to a direct one", "Identity.connect", "address == record.address", "True",
          _FORWARDER),
         ("a peer's record is verified", "Identity._check_record", "not record.is_signed(self.network)", "False",
@@ -116,8 +125,6 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
         ("the newest record wins", "TlsTransport._learn", "record.serial >", "record.serial !=", _BOOK),
         ("gossip is verified", "TlsTransport._learn", "not record.is_signed(self._network)", "False",
          network.test_a_forged_record_closes_the_connection),
-        ("an earlier run displaces no connection", "TlsTransport._rank", "session.record.serial,", "0,",
-         network.test_a_restarted_peer_replaces_its_connection_but_an_earlier_run_does_not),
         ("a peer pays for its messages", "TlsTransport.charge", "self._budgets.get(peer, self._strangers)",
          "self._strangers", _CHARGED, 7, chain.Status(0)),
         ("shares follow power", "TlsTransport.set_validators", "power / total", "1 / len(powers)", _LIGHT),
@@ -125,8 +132,15 @@ MUTANTS = mutants_of("transport", "bftkit.chain", {
          "self._strangers", network.test_a_node_dials_while_the_strangers_have_no_time_left, True),
         ("a seed pays for its earlier dials", "TlsTransport._review", "old.get(seed) or ", "",
          budget.test_the_dials_of_a_seed_have_one_budget_and_the_seeds_divide_one_share),
-        ("a handshake beats a serial", "TlsTransport._learn", " and key not in self._connections", "", _SERIAL, True),
-        ("a serial in the future gives way", "TlsTransport._learn", "stored.serial > time", "0 > time", _SERIAL, False),
+        ("an old node key is refused", "TlsTransport._replacement_of", "not newest.replaces(record)", "True",
+         keys.test_an_old_node_key_is_disconnected_and_stays_refused_after_restarts, 1),
+        ("a newer record from a peer disconnects the old key", "TlsTransport._learn", "if key in self._connections",
+         "if False", keys.test_a_node_that_hears_of_the_newer_record_from_another_disconnects_the_old_key),
+        ("a record is checked again after its handshake", "TlsTransport._run",
+         "self._replacement_of(session.record) is not None", "False",
+         keys.test_a_handshake_that_began_before_the_replacement_gives_no_connection),
+        ("a displaced node gives way", "TlsTransport._on_replaced", "self._has_connected and", "False and",
+         keys.test_of_two_nodes_with_one_key_the_earlier_says_why_it_has_lost_and_returns_later),
         ("a relay prefers its seeds", "TlsTransport._review", "(key not in dialled, key not in known)", "0",
          network.test_a_relay_lists_its_seed_and_its_listed_keys_before_older_strangers),
     ],

@@ -1,4 +1,4 @@
-"""Signed node records, and the file that keeps those of the validators."""
+"""Signed node records, and the file that keeps those of the validators and the listed keys."""
 
 from typing import Annotated, Final
 
@@ -8,19 +8,21 @@ from bftkit.chain.protocol.encoding import encode
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.bounds import Digest, Number, PublicKey, Signature, WireStruct
 from bftkit.core.codec import Codec
-from bftkit.core.ids import MAX_MEMBERS
 from bftkit.errors import MalformedMessage
 from bftkit.signatures import verify
+
+MAX_RECORDS: Final = 1 << 16
+"""Maximum number of stored records, which is far more than a node has sockets for."""
 
 Address = Annotated[str, Meta(max_length=64, pattern=r"\A[!-~]*\Z")]
 
 
 class NodeRecord(WireStruct, frozen=True):
-    """What a node's long-term key signs once in each run: its temporary credentials, and its address."""
+    """What a node's long-term key signs in each run: its temporary credentials, and its address."""
 
     key: PublicKey
     serial: Number
-    """Increases with every run. It is the start time in Unix microseconds, unless the clock was set back."""
+    """Increases with every record. It is the time in Unix microseconds, unless an earlier record has a later one."""
     node_key: PublicKey
     """The key with which the node signs its handshakes in this run."""
     certificate: Digest
@@ -37,10 +39,23 @@ class NodeRecord(WireStruct, frozen=True):
         """Return whether the record's key has signed it for this network."""
         return verify(self.key, self.statement(network), self.signature)
 
+    def replaces(self, other: NodeRecord) -> bool:
+        """Return whether a node that has this record refuses another one. Of two equal serials, it keeps the first."""
+        return self.key == other.key and self.serial >= other.serial and self != other
+
+
+class Replacement(WireStruct, frozen=True):
+    """Tells a node that a peer refuses its record, because its long-term key has signed a newer one."""
+
+    record: NodeRecord
+    is_running: bool
+    """Whether the peer has lately had a sign of the node with the newer record."""
+
 
 RECORD: Final[Codec[NodeRecord]] = Codec(NodeRecord)
-BOOK: Final[Codec[list[NodeRecord]]] = Codec(Annotated[list[NodeRecord], Meta(max_length=2 * MAX_MEMBERS + 1)])
-"""The stored records: those of the validators of two epochs, and the node's own."""
+REPLACEMENT: Final[Codec[Replacement]] = Codec(Replacement)
+BOOK: Final[Codec[list[NodeRecord]]] = Codec(Annotated[list[NodeRecord], Meta(max_length=MAX_RECORDS)])
+"""The stored records: the node's own, and those of the keys that it admits."""
 
 
 def read_records(storage: Storage, path: str, network: bytes) -> list[NodeRecord]:

@@ -8,11 +8,16 @@ temporary key and no name.
 2. Inside the channel, the server sends a nonce. The client signs that nonce and the server's certificate. A relay must
    present a certificate of its own, for which the signature is useless at any other server.
 3. Only now does the server send its record. The record names the certificate, whose key TLS has proved.
-4. The client confirms that it wants the connection. It may find that it already has one to this server.
+4. Each side gives its verdict, the server first: an empty frame, or the newer record that has replaced the other's.
+   The client sends no empty frame if it finds that it already has a connection to this server.
+
+In steps 2 and 3, each side also announces the number of its protocol. Those steps and the knock must stay as they are
+in every protocol, so that nodes of different releases can tell their operators why they refuse each other.
 """
 
 import os
 import ssl
+from collections.abc import Callable
 from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
@@ -27,10 +32,12 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from msgspec.structs import replace
 
 from bftkit.chain.key_calls import checked_signature
-from bftkit.chain.network.address_book import RECORD, Address, NodeRecord
+from bftkit.chain.network.address_book import RECORD, REPLACEMENT, Address, NodeRecord, Replacement
 from bftkit.chain.network.budget import Budget
+from bftkit.chain.network.protocol_number import ANNOUNCEMENT, PROTOCOL_NUMBER, mismatch, split_announcement
 from bftkit.chain.network.tls_stream import HANDSHAKE, TlsStream
 from bftkit.chain.protocol.encoding import encode
+from bftkit.chain.protocol.validator_set import short
 from bftkit.core.bounds import Number, Signature, WireStruct
 from bftkit.core.codec import Codec
 from bftkit.core.ids import SIGNATURE_BYTES
@@ -75,10 +82,34 @@ class Session(NamedTuple):
     """Whether the client has dialled the address that the server has signed. Any other may be a forwarder."""
 
 
-class Identity:
-    """A node's credentials for one run. The constructor blocks, because it signs with the long-term key."""
+class Replaced(HandshakeRefused):
+    """A peer has shown a newer record of this node's own key."""
 
-    def __init__(self, key: PrivateKey, network: bytes, address: str, serial: int) -> None:
+    def __init__(self, replacement: Replacement) -> None:
+        super().__init__("it knows a newer record of this node's key")
+        self.replacement: Replacement = replacement
+
+
+class Identity:
+    """A node's credentials for one run. The constructor blocks, because it signs with the long-term key.
+
+    Args:
+        key: The long-term key.
+        network: The hash of the genesis.
+        address: The address for the record.
+        serial: The serial for the record.
+        replacement_of: Returns the newer record that has replaced a peer's record, or None.
+    """
+
+    def __init__(
+        self,
+        key: PrivateKey,
+        network: bytes,
+        address: str,
+        serial: int,
+        replacement_of: Callable[[NodeRecord], Replacement | None] = lambda _: None,
+    ) -> None:
+        self._replacement_of = replacement_of
         self.network: bytes = network
         self.node_key: SigningKey = SigningKey.generate()
         self.client_context: ssl.SSLContext = _context(ssl.PROTOCOL_TLS_CLIENT)
@@ -107,7 +138,7 @@ class Identity:
         """Perform the client's steps up to the confirmation, with the node that has the expected key, or with any.
 
         Raises:
-            WireError: The server is not authentic, or belongs to another network.
+            WireError: The server is not authentic, has another network or protocol, or either record is replaced.
         """
         with budget:
             stream = TlsStream(client, self.client_context, budget, self.knock(expected, address))
@@ -115,22 +146,27 @@ class Identity:
         with budget:
             certificate = sha256(stream.tls.getpeercert(True) or b"").digest()
             proof = self.node_key.sign(proof_statement(self.record, certificate, nonce))
-            stream.write(HANDSHAKE, proof + address.encode())
-        data = await stream.receive()
+            stream.write(HANDSHAKE, proof + ANNOUNCEMENT + address.encode())
+        protocol, data = split_announcement(await stream.receive())
         with budget:
             self._check_record(record := RECORD.decode(data))
         if record.certificate != certificate:
             raise HandshakeRefused("its key has not certified its TLS certificate")
         if expected not in (b"", record.key):
             raise HandshakeRefused(f"it has the key {record.key.hex()[:12]}, not the one of its record", "other-key")
+        _check_protocol(record, protocol)
         self._check_twin(record)
+        verdict = await stream.receive()
+        with budget:
+            self._check_verdict(verdict)
+            self._refuse_if_replaced(stream, record)
         return Session(stream, record, True, address == record.address)
 
     async def accept(self, client: socket, budget: Budget, record: NodeRecord) -> Session:
         """Perform the server's steps, with a client whose knock has contained this record.
 
         Raises:
-            WireError: The client is not authentic, or belongs to another network.
+            WireError: The client is not authentic, has another network or protocol, or either record is replaced.
         """
         await budget.wait()
         with budget:
@@ -140,12 +176,18 @@ class Identity:
         stream.write(HANDSHAKE, nonce)
         data = await stream.receive()
         with budget:
-            proof, address = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
+            proof = data[:SIGNATURE_BYTES]
+            protocol, address = split_announcement(data[SIGNATURE_BYTES:])
             if not verify(record.node_key, proof_statement(record, self.record.certificate, nonce), proof):
                 raise HandshakeRefused("it has not proved its key for this connection")
-            stream.write(HANDSHAKE, RECORD.encode(self.record))
-        self._check_twin(record)
-        await stream.receive()
+            stream.write(HANDSHAKE, ANNOUNCEMENT + RECORD.encode(self.record))
+            _check_protocol(record, protocol)
+            self._check_twin(record)
+            self._refuse_if_replaced(stream, record)
+            stream.write(HANDSHAKE, b"")
+        verdict = await stream.receive()
+        with budget:
+            self._check_verdict(verdict)
         return Session(stream, record, False, address == self.record.address.encode())
 
     def _check_record(self, record: NodeRecord) -> None:
@@ -156,6 +198,30 @@ class Identity:
     def _check_twin(self, record: NodeRecord) -> None:
         if record.key == self.record.key and record != self.record:
             raise HandshakeRefused("it has this node's key; never run two nodes with one key", "own-key")
+
+    def _refuse_if_replaced(self, stream: TlsStream, record: NodeRecord) -> None:
+        """Refuse a node key that is no longer valid. Its rightful holder needs the newer record to sign a valid one."""
+        if (replacement := self._replacement_of(record)) is not None:
+            stream.write(HANDSHAKE, REPLACEMENT.encode(replacement))
+            raise HandshakeRefused(
+                f"it has an old node key of {short(record.key)}; that node has lost its data and its time, runs "
+                "twice, or has had the node key stolen",
+                "old-node-key",
+            )
+
+    def _check_verdict(self, verdict: bytes) -> None:
+        """Raise `Replaced` if the peer proves that this node's record is no longer valid."""
+        if verdict:
+            replacement = REPLACEMENT.decode(verdict)
+            self._check_record(replacement.record)
+            if not replacement.record.replaces(self.record):
+                raise HandshakeRefused("it refuses this node's record, but shows no newer one")
+            raise Replaced(replacement)
+
+
+def _check_protocol(peer: NodeRecord, number: int) -> None:
+    if number != PROTOCOL_NUMBER:
+        raise HandshakeRefused(f"the node {short(peer.key)} {mismatch(number)}", "other-protocol")
 
 
 def proof_statement(client: NodeRecord, certificate: bytes, nonce: bytes) -> bytes:

@@ -3,6 +3,10 @@
 A node admits the validators and the keys that its operator lists, and talks to the nodes that answer at its seeds. Each
 of these *known* peers has a budget of its own. Any other peer is a *stranger*, as is every accepted socket until it has
 shown a key. All strangers share one budget, and only a public node completes a handshake with one.
+
+A node keeps the newest record of each admitted key, and refuses the node keys of older records. So a node key that was
+stolen becomes useless when its node restarts. A node whose own record is refused signs a newer one, which takes the
+long-term key. It does not do so while a second node runs with that key, or the two would displace each other forever.
 """
 
 import math
@@ -23,18 +27,26 @@ from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.event_loop import finish_in_thread
 from bftkit.chain.forks import close_in_children, forget
 from bftkit.chain.key_calls import wait_for_key
-from bftkit.chain.network.address_book import BOOK, RECORD, NodeRecord, read_records
+from bftkit.chain.network.address_book import BOOK, MAX_RECORDS, RECORD, NodeRecord, Replacement, read_records
 from bftkit.chain.network.budget import Budget, SocketQuota
 from bftkit.chain.network.connection import WINDOW_BYTES, Connection, Inbox
-from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK, Identity, Session
+from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK, Identity, Replaced, Session
 from bftkit.chain.network.listener import KNOCK_BACKLOG, accept_knocks
 from bftkit.chain.network.sockets import connect, join_address, open_listener, resolve
-from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, MAX_CONTROL_BYTES, MESSAGE, SHORT_READ_BYTES, WANTED
+from bftkit.chain.network.tls_stream import (
+    ADDRESS,
+    HANDSHAKE,
+    MAX_CONTROL_BYTES,
+    MESSAGE,
+    SHORT_READ_BYTES,
+    WANTED,
+    WANTED_RECORD,
+)
 from bftkit.chain.protocol.health.trouble import Trouble, TroubleCode
 from bftkit.chain.protocol.validator_set import short
 from bftkit.chain.storage.atomic_write import join, replace_file
 from bftkit.chain.storage.interface import Storage
-from bftkit.core.ids import MAX_MEMBERS, PUBLIC_KEY_BYTES
+from bftkit.core.ids import LARGEST_NUMBER, MAX_MEMBERS
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
     ConfigurationError,
@@ -49,7 +61,7 @@ from bftkit.platform import open_file_limits, raise_open_file_limit
 from bftkit.signatures import SigningKey
 
 BOOK_FILE: Final = "addresses"
-"""Name of the file with the records of the validators."""
+"""Name of the file with the records of the admitted keys."""
 
 SHARE: Final = 0.25
 """The fraction of the event loop's time for each of three groups: strangers, listed keys and seeds, and borrowers.
@@ -76,6 +88,9 @@ TICK_S: Final = 1.0
 
 FORMER_TICKS: Final = 20
 """Number of ticks for which a former validator stays admitted, so that it gets the block that has removed it."""
+
+RUNNING_TICKS: Final = 10
+"""Number of ticks after its last sign for which a peer counts as running. A peer that runs dials again much sooner."""
 
 ALONE_TICKS: Final = 5
 """Number of ticks after its start from which a node takes missing connections for a problem."""
@@ -116,10 +131,11 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     It raises the process's soft limit on open files to 8,192, as far as the hard limit allows.
 
     Args:
-        key: The node's long-term key. It signs once, in a worker thread. The transport starts without waiting for any
-            other key than a `SigningKey`, and connects when that key has signed.
+        key: The node's long-term key. It signs a record in a worker thread, at the start and if peers know a newer one.
+            The transport starts without waiting for any other key than a `SigningKey`, and connects when that key has
+            signed.
         config: The genesis, and the settings of the port. Peers with another genesis are refused.
-        storage: The storage for the records of the validators.
+        storage: The storage for the records of the admitted keys.
         directory: An existing directory in the storage.
         report: Is called with a code and a sentence for each problem. It must limit the rate of its log lines.
 
@@ -151,7 +167,12 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._former: dict[bytes, int] = {}
         """The tick until which each of the last `MAX_MEMBERS` former validators is admitted, oldest first."""
         self._records: dict[bytes, NodeRecord] = {}
-        """The newest record of each other validator."""
+        """The newest record of each other admitted key. No connection has an older one."""
+        self._seen_at: dict[bytes, int] = {}
+        """The tick at which each of those records was last connected, or else was learned."""
+        self._has_connected = False
+        """Whether a peer has admitted this run."""
+        self._is_renewing = False
         with suppress(OSError, ValueError):  # a sandbox may forbid it
             raise_open_file_limit(OPEN_FILES)
         self._strangers = Budget(SHARE, min(MAX_STRANGERS, open_file_limits()[0] // 8))
@@ -260,7 +281,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     async def __asynccontextmanager__(self) -> AsyncIterator[Self]:
         with ExitStack() as stack, single_error():
             listener, address = await self._open(self._listen, stack) if self._listen else (None, "")
-            identify = partial(Identity, self._key, self._network, address, await self._load())
+            identify = self._identify(address, await self._load())
             identity = await finish_in_thread(identify) if type(self._key) is SigningKey else None
             async with anyio.create_task_group() as self._tasks:
                 if identity is None:
@@ -270,11 +291,19 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 yield self
                 self._tasks.cancel_scope.cancel()
 
+    def _identify(self, address: str, least_serial: int) -> Callable[[], Identity]:
+        """Return the function that makes new credentials, and blocks until the key has signed them."""
+        serial = max(time.time_ns() // 1_000, least_serial)
+        return partial(Identity, self._key, self._network, address, serial, self._replacement_of)
+
     async def _start_when_signed(self, identify: Callable[[], Identity], listener: socket | None) -> None:
+        self._start(await self._signed(identify), listener)
+
+    async def _signed(self, identify: Callable[[], Identity]) -> Identity:
         delay_s = MIN_BACKOFF_S
         while True:
             try:
-                return self._start(await wait_for_key(identify), listener)
+                return await wait_for_key(identify)
             except KeyUnavailable as error:
                 text = f"{error}; this node needs one signature before it can connect to its peers"
                 self._key_trouble = Trouble(TroubleCode.CANNOT_SIGN, text)
@@ -307,7 +336,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         raise ConfigurationError(f"the advertised host {host} has not resolved for {RESOLVE_TIMEOUT_S:g} s")
 
     async def _load(self) -> int:
-        """Read the stored records, and return the serial for this run's record."""
+        """Read the stored records, and return the lowest serial for this run's record."""
         try:
             records = await finish_in_thread(read_records, self._storage, self._path, self._network)
         except (MalformedMessage, StorageError) as error:
@@ -316,7 +345,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._records = {record.key: record for record in records}
         previous = self._records.pop(self._own, None)
         self._review()
-        return max(time.time_ns() // 1_000, previous.serial + 1 if previous else 0)
+        return previous.serial + 1 if previous else 0
 
     async def _keep_saved(self) -> None:
         saved = b""
@@ -324,7 +353,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             try:
                 await anyio.sleep(TICK_S)
             finally:  # also when the transport stops
-                if (data := BOOK.encode([*self._records.values(), self._identity.record])) != saved:
+                if (data := BOOK.encode([self._identity.record, *self._records.values()][:MAX_RECORDS])) != saved:
                     try:
                         await finish_in_thread(replace_file, self._storage, self._path, [data])
                         saved = data
@@ -370,9 +399,10 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         for key, connection in self._connections.items():
             budget = connection.stream.budget = self._budgets.get(key, self._strangers)
             connection.window = max(SHORT_READ_BYTES, int(WINDOW_BYTES * min(1, budget.share / SHARE)) * (key in known))
-            self._records[key] = connection.session.record  # a handshake outranks any serial
-        self._records = {key: record for key, record in self._records.items() if key in self._validators}
-        targets = self._records.keys() | self._seeds.keys()
+            self._records[key], self._seen_at[key] = connection.session.record, self._ticks
+        self._records = {key: record for key, record in self._records.items() if key in self._admitted}
+        self._seen_at = {key: self._seen_at.get(key, self._ticks) for key in self._records}
+        targets = (self._records.keys() & self._validators.keys()) | self._seeds.keys()
         self._backoff = {key: each for key, each in self._backoff.items() if key in targets}
         self._failures = {key: self._failures[key] for key in self._backoff if key in self._failures}
         places = [place for key in old.keys() - known for place in old[key].handshakes]
@@ -393,7 +423,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 own = self._budgets[key]
                 is_direct = knock.is_addressed or knock.address == self._identity.record.address
                 # A copied knock cannot take the key's own places. It may also be a late one, so it is not refused.
-                if (number := (knock.record.serial, knock.attempt)) > own.knocks[is_direct]:
+                number = knock.record.serial, knock.attempt
+                if number > own.knocks[is_direct] and self._replacement_of(knock.record) is None:
                     own.knocks[is_direct], budgets = number, [(own, is_direct), *budgets]
             elif not self._is_public:
                 power = sum(self._validators.get(each, 0) for each in (self._own, *self._connections))
@@ -423,7 +454,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """List what is worth dialling. Both validators of a pair dial, because one of them may be unreachable."""
         own, connected = self._identity.record, self._connections
         for key, record in self._records.items():
-            if record.address and not (key in connected and connected[key].session.is_direct):
+            is_connected = key in connected and connected[key].session.is_direct
+            if key in self._validators and record.address and not is_connected:
                 yield key
         # Behind a name or a load balancer, another node may answer each time, and may know the missing validators.
         lacks_validators = own.key in self._validators and len(self._validators.keys() - connected) > 1
@@ -491,6 +523,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """End the block at a fault of the peer. Report a lost connection only if this node needs the peer."""
         try:
             yield
+        except Replaced as refusal:
+            self._on_replaced(host, refusal.replacement)
         except HandshakeRefused as refusal:
             self._report(refusal.key or "peer-refused", f"refused the peer at {host}: {refusal.reason}")
         except WireError as error:
@@ -506,6 +540,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     async def _run(self, session: Session, scope: CancelScope) -> None:
         """Run a connection to its end, unless the peer has a better one."""
+        if self._replacement_of(session.record) is not None:
+            return  # the newer record has arrived during the handshake
         connection, key = Connection(session, self.inbox, self._on_control), session.record.key
         if (rival := self._connections.get(key)) is not None:
             # Between equals, the client decides: it confirms a second connection only if it has lost the first.
@@ -514,7 +550,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             self._connections.pop(key).close()
         if session.is_outbound:
             connection.try_send(HANDSHAKE, b"")
-        self._connections[key] = connection
+        self._connections[key], self._has_connected = connection, True
         try:
             with session.stream.budget:
                 self._review()
@@ -533,25 +569,63 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     # --- Records -----------------------------------------------------------------------------------------------------
 
     def _ask_for_records(self, connection: Connection) -> None:
-        """Ask a peer where the validators listen to which this node is not connected."""
-        if keys := list(self._validators.keys() - self._connections.keys() - {self._own}):
-            wanted = b"".join(random.sample(keys, min(len(keys), MAX_CONTROL_BYTES // PUBLIC_KEY_BYTES)))
-            connection.try_send(WANTED, wanted)
+        """Ask a peer for newer records of the validators. A connected one may be a thief with an old node key."""
+        others = self._validators.keys() - {self._own}
+        for keys in (others - self._connections.keys(), others & self._connections.keys()):
+            if chosen := random.sample([*keys], min(len(keys), MAX_CONTROL_BYTES // WANTED_RECORD.size)):
+                serials = [self._records[key].serial + 1 if key in self._records else 0 for key in chosen]
+                connection.try_send(WANTED, b"".join(map(WANTED_RECORD.pack, chosen, serials, strict=True)))
 
     def _on_control(self, connection: Connection, kind: int, data: bytes) -> None:
-        if kind == WANTED:
-            keys = {data[start : start + PUBLIC_KEY_BYTES] for start in range(0, len(data), PUBLIC_KEY_BYTES)}
-            if records := [RECORD.encode(self._records[key]) for key in keys if key in self._records]:
-                connection.try_send(ADDRESS, *records)
-        else:
+        if kind != WANTED:
             self._learn(RECORD.decode(data))
+            return
+        if len(data) % WANTED_RECORD.size:
+            raise MalformedMessage("it has sent a malformed request for records")
+        wanted = dict(WANTED_RECORD.iter_unpack(data))
+        records = [self._records[key] for key in wanted if key in self._validators and key in self._records]
+        if newer := [RECORD.encode(record) for record in records if record.serial >= wanted[record.key]]:
+            connection.try_send(ADDRESS, *newer)
 
     def _learn(self, record: NodeRecord) -> None:
-        """Store a record if it is an absent validator's newest, or raise `MalformedMessage` if it is forged."""
+        """Store a validator's newest record and disconnect its older one, or raise `MalformedMessage` for a forgery."""
         key, stored = record.key, self._records.get(record.key)
-        # A serial in the future has come from a fast clock, and must not outrank the later runs.
-        is_newer = stored is None or record.serial > stored.serial or stored.serial > time.time_ns() // 1_000
-        if is_newer and key in self._validators and key not in self._connections and key != self._own:
+        if (stored is None or record.serial > stored.serial) and key in self._validators and key != self._own:
             if not record.is_signed(self._network):
                 raise MalformedMessage("it has sent a record with an invalid signature")
-            self._records[record.key] = record
+            self._records[key], self._seen_at[key] = record, self._ticks
+            if key in self._connections:
+                self._connections.pop(key).close()
+
+    def _replacement_of(self, record: NodeRecord) -> Replacement | None:
+        """Return the newer record because of which a peer's record is refused, or None."""
+        newest = self._records.get(record.key)
+        if newest is None or not newest.replaces(record):
+            return None
+        return Replacement(newest, self._ticks < self._seen_at[record.key] + RUNNING_TICKS)
+
+    def _on_replaced(self, host: str, replacement: Replacement) -> None:
+        """Sign a record that is newer than the one a peer has shown, unless a second node has displaced this one."""
+        newer = replacement.record
+        if self._is_renewing or not newer.replaces(self._identity.record):
+            return
+        if self._has_connected and replacement.is_running:
+            place = f" at {newer.address}" if newer.address else ""
+            text = f"the peer at {host} refuses this node, because another node{place} has started with the same key"
+            self._report("own-key", f"{text}; stop one of them. This node connects again when the other has stopped")
+        elif newer.serial + 1 >= LARGEST_NUMBER:
+            self._report("own-key", f"{host} knows a record of this key that none can replace; rotate the key")
+        else:
+            self._report(
+                "record-renewed",
+                f"the peer at {host} knows a newer record of this key, so this node signs a new one; that is normal "
+                "after a second node with the key has stopped, or if the data was lost and the clock set back",
+            )
+            self._is_renewing = True
+            self._tasks.start_soon(self._renew, newer.serial + 1)
+
+    async def _renew(self, least_serial: int) -> None:
+        self._identity = await self._signed(self._identify(self._identity.record.address, least_serial))
+        self._is_renewing = False
+        while self._connections:  # the peers will refuse their node key
+            self._connections.popitem()[1].close()

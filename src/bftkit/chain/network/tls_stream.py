@@ -14,7 +14,10 @@ from bftkit.errors import FrameTooLarge, MalformedMessage
 
 HEADER: Final = struct.Struct(">BI")
 MESSAGE, HANDSHAKE, ADDRESS, WANTED = range(4)
-"""The kinds of frames. `ADDRESS` has a node record, and `WANTED` the keys whose records the sender asks for."""
+"""The kinds of frames. `ADDRESS` has a node record, and `WANTED` has any number of `WANTED_RECORD`."""
+
+WANTED_RECORD: Final = struct.Struct(">32sQ")
+"""A key whose record the sender asks for, and the lowest serial that would be new to the sender."""
 
 MAX_CONTROL_BYTES: Final = 2_048
 """Maximum size of a payload that is not a message."""
