@@ -24,6 +24,7 @@ from bftkit.apps.abci.home import AbciHome
 from bftkit.apps.abci.node import open_node
 from bftkit.apps.abci.state import Parameters
 from bftkit.chain import ValidatorSet, read_private_key, write_private_key
+from tests.apps.abci.call_order import Call
 from tests.house.sources import ROOT
 from tests.ports import choose_ports
 
@@ -42,6 +43,8 @@ class Recorded(example.KeyValueStore):  # type: ignore[misc]
     def __init__(self, directory: Path, version: str = "0.38") -> None:
         super().__init__(directory)
         self.version, self.requests = version, []
+        self.log: list[Call | None] = []
+        """The calls that were answered with fields, and None for each start of the node."""
         self.edits: dict[str, Callable] = {}
         """By method: takes the request and the response's fields, and returns other fields, a `Response` or bytes."""
         self.counts_absences = False
@@ -81,6 +84,8 @@ class Recorded(example.KeyValueStore):  # type: ignore[misc]
                     body = getattr(request, method := request.WhichOneof("value"))
                     answer = self.edits.get(method, lambda _, fields: fields)(body, getattr(self, method)(body))
                     answer = await answer if asyncio.iscoroutine(answer) else answer
+                    if isinstance(answer, dict):
+                        self.log.append(Call(method, body, answer))
                     answer = Response(**{method: answer}) if isinstance(answer, dict) else answer
                     writer.write(answer if isinstance(answer, bytes) else frame(answer, self.version))
         writer.close()
@@ -156,6 +161,7 @@ class Member:
             anyio.CancelScope(),
             anyio.Event(),
         )
+        self.application.log.append(None)
         serve = self.application.serve
         server = await (
             asyncio.start_unix_server(serve, place) if isinstance(place, str) else asyncio.start_server(serve, *place)

@@ -19,6 +19,7 @@ from bftkit.apps.abci.state import address_of
 from bftkit.apps.abci.store import Database
 from bftkit.chain import Evidence, ValidatorSet
 from bftkit.chain.protocol.block import vote_bytes
+from tests.apps.abci.call_order import violations
 from tests.apps.abci.parts import RESERVED_BYTES, example, members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -302,6 +303,7 @@ async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch)
         assert (offer.snapshot.height, offer.snapshot.chunks) == (10, 4)
         assert offer.app_hash.hex().upper() == (await old.rpc("block", height=11))["block"]["header"]["app_hash"]
         assert not new.application.calls("init_chain")
+        assert version == "0.34" or violations(new.application.log) == []
         sender = (await old.rpc("status"))["node_info"]["id"].encode()
         assert {each.sender for each in new.application.calls("apply_snapshot_chunk")} == {sender}
         opening = "finalize_block" if version == "0.38" else "begin_block"

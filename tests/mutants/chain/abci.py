@@ -13,6 +13,7 @@ import pytest
 from bftkit import StorageError
 from bftkit.apps.abci.store import Database
 from tests.apps.abci import (
+    test_call_order as call_order,
     test_client as client,
     test_faults as faults,
     test_generated as generated,
@@ -63,6 +64,12 @@ def _run(test: Any) -> None:
         anyio.run(test, Path(directory), monkeypatch)
 
 
+def _keeps_the_writes() -> None:
+    test = call_order.test_no_sequence_of_rounds_and_restarts_loses_the_writes_of_the_decided_block
+    with TemporaryDirectory() as directory:
+        anyio.run(test, Path(directory), 3)
+
+
 def _counts_a_reset_connection() -> None:
     _run(http_protocol.test_a_reset_connection_counts_although_another_has_its_address)
 
@@ -101,10 +108,31 @@ MUTANTS = (
         fails(_commits_a_block_that_has_begun),
     ),
     Mutant(
+        "abci: the decided block gets no last round",
+        "After an interruption, the application judges the decided block again, or it would lose the block's writes.",
+        "bftkit.apps.abci.rounds:Rounds.conclude",
+        rewriting("self._interrupted_height == height", "False"),
+        fails(_keeps_the_writes),
+    ),
+    Mutant(
+        "abci: PrepareProposal interrupts nothing",
+        "PrepareProposal cancels an optimistic execution, so the decided block needs a last round.",
+        "bftkit.apps.abci.rounds:Rounds.prepare",
+        rewriting('await self._interrupt(request["height"])', "pass"),
+        fails(_keeps_the_writes),
+    ),
+    Mutant(
+        "abci: a restart forgets an interruption",
+        "An interruption is stored, because the application may outlive its node.",
+        "bftkit.apps.abci.store:Database.interrupted_height",
+        lambda original: lambda self: 0,
+        fails(_keeps_the_writes),
+    ),
+    Mutant(
         "abci: too many transactions stop the proposer",
         "A proposer shortens a proposal, because ABCI cannot tell the application about the limit on the number.",
         "bftkit.apps.abci.application:AbciApplication._prepare",
-        rewriting("response.txs[:MAX_BLOCK_TRANSACTIONS]", "response.txs"),
+        rewriting("prepared := returned[:MAX_BLOCK_TRANSACTIONS]", "prepared := returned"),
         _BLOCKS,
     ),
     Mutant(

@@ -3,6 +3,7 @@
 Start with `application.py`, which turns the validator's calls into ABCI requests.
 
 * `messages.py`, `client.py`: the protobuf messages, and the socket protocol.
+* `rounds.py`: the order of `PrepareProposal`, `ProcessProposal` and `FinalizeBlock`.
 * `state.py`, `store.py`: what the nodes agree on besides the application's state, and its database.
 * `header.py`, `hashes.py`: a block's header in CometBFT's form, and its hashes.
 * `evidence.py`: the time and the powers of an offence.

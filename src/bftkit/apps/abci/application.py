@@ -4,7 +4,6 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import accumulate, compress
 from operator import attrgetter
 
@@ -21,6 +20,7 @@ from bftkit.apps.abci.handshake import shake_hands
 from bftkit.apps.abci.hashes import validators_hash
 from bftkit.apps.abci.header import header_fields, time_ns
 from bftkit.apps.abci.messages import Message, Request, Transactions, text, time_of
+from bftkit.apps.abci.rounds import Rounds
 from bftkit.apps.abci.state import MAX_BLOCK_TRANSACTIONS, State, address_of, in_order
 from bftkit.apps.abci.store import Database, Execution
 from bftkit.chain import Block, Certificate, Executed, Genesis, Mempool, ProposalContext
@@ -98,6 +98,7 @@ class AbciApplication:
         self.submissions: dict[bytes, Submission] = {}
         """The transactions whose responses are wanted."""
         self._store, self._halt_height = store, halt_height
+        self._rounds = Rounds(connections.consensus, store)
         self.known: State | None = None
         """The state after the last committed block, or None before the handshake or the end of state sync."""
         self.decided_height: int = 0
@@ -253,21 +254,17 @@ class AbciApplication:
         return context.height == self.genesis.initial_height
 
     async def _prepare(self, context: ProposalContext, transactions: list[bytes]) -> list[bytes]:
-        ask = partial(
-            self.connections.consensus.call,
-            "prepare_proposal",
-            local_last_commit=self._commit_info(context.last_certificate),
-            **await self._describe(context),
-        )
+        request = await self._describe(context) | {"local_last_commit": self._commit_info(context.last_certificate)}
         limit = self._state.max_transaction_bytes
-        response = await ask(max_tx_bytes=limit, txs=transactions)
+        returned = await self._rounds.prepare(request | {"max_tx_bytes": limit, "txs": transactions})
         # ABCI cannot tell the application about the limit on the number, so exceeding it is not a fault. The
         # application may refuse a block that was cut off, so it first gets the chance to shorten the block itself.
-        if len(returned := response.txs) > MAX_BLOCK_TRANSACTIONS:
+        if len(returned) > MAX_BLOCK_TRANSACTIONS:
             room = min(limit, _size_of(returned[:MAX_BLOCK_TRANSACTIONS]))
             sizes = accumulate(_size_of([each]) for each in transactions)
-            response = await ask(max_tx_bytes=room, txs=list(compress(transactions, (size <= room for size in sizes))))
-        if not self._fits(prepared := list(response.txs[:MAX_BLOCK_TRANSACTIONS])):
+            fewer = list(compress(transactions, (size <= room for size in sizes)))
+            returned = await self._rounds.prepare(request | {"max_tx_bytes": room, "txs": fewer})
+        if not self._fits(prepared := returned[:MAX_BLOCK_TRANSACTIONS]):
             raise ApplicationError(
                 f"PrepareProposal has returned more than {limit:,} bytes with each transaction's tag and length"
             )
@@ -280,16 +277,8 @@ class AbciApplication:
             return False
         if self.version == "0.34":
             return True
-        response = await self.connections.consensus.call(
-            "process_proposal",
-            txs=transactions,
-            proposed_last_commit=self._commit_info(block.last_certificate),
-            hash=block.hash,
-            **await self._describe(block),
-        )
-        if response.status not in (messages.ACCEPT, messages.REJECT_PROPOSAL):
-            raise ApplicationError(f"ProcessProposal has returned the unknown status {response.status}")
-        return bool(response.status == messages.ACCEPT)
+        request = await self._describe_block(block, transactions)
+        return await self._rounds.process(request | {"proposed_last_commit": self._commit_info(block.last_certificate)})
 
     async def finalize(self, block: Block, _: Certificate) -> Executed:
         """Execute a block, store its results, and then let the application commit it."""
@@ -332,13 +321,10 @@ class AbciApplication:
         return state.executed(self._retain_height)
 
     async def _finalize_block(self, block: Block, transactions: list[bytes]) -> tuple[bytes | None, Execution]:
-        response = await self.connections.consensus.call(
-            "finalize_block",
-            txs=transactions,
-            decided_last_commit=self._commit_info(block.last_certificate),
-            hash=block.hash,
-            **await self._describe(block),
-        )
+        request = await self._describe_block(block, transactions)
+        votes = self._commit_info(block.last_certificate)
+        await self._rounds.conclude(request | {"proposed_last_commit": votes})
+        response = await self.connections.consensus.call("finalize_block", decided_last_commit=votes, **request)
         if len(results := list(response.tx_results)) != len(transactions):
             raise ApplicationError(
                 f"FinalizeBlock has returned {len(results)} results for the {len(transactions)} transactions of "
@@ -374,6 +360,9 @@ class AbciApplication:
             "next_validators_hash": validators_hash(in_order(self._state.next_validators)),
             "proposer_address": address_of(block.proposer),
         }
+
+    async def _describe_block(self, block: Block, transactions: list[bytes]) -> dict[str, object]:
+        return await self._describe(block) | {"txs": transactions, "hash": block.hash}
 
     def _commit_info(self, parent: Certificate) -> dict[str, object]:
         signers, votes = set(parent.signers), []

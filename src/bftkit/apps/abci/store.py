@@ -254,11 +254,8 @@ class Database:
                     del batch[:size]
 
     def _put_state(self, state: State) -> None:
-        self._rows(
-            "INSERT INTO blocks (height, state) VALUES (?1, ?2) ON CONFLICT DO UPDATE SET state = ?2",
-            state.height,
-            _stored_state(state),
-        )
+        self._rows("INSERT OR IGNORE INTO blocks (height) VALUES (?)", state.height)
+        self._rows("UPDATE blocks SET state = ? WHERE height = ?", _stored_state(state), state.height)
 
     def _delete(self, comparison: str, height: int) -> None:
         for table in ("blocks", "transactions", "attributes"):
@@ -360,12 +357,21 @@ class Database:
         with self._errors(), self._connection:
             self._set("height", height)
 
+    def set_interrupted_height(self, height: int) -> None:
+        """Durably note the height whose decided block needs a last round, or 0 for none; see `rounds.py`."""
+        with self._errors(), self._connection:
+            self._set("interrupted_height", height)
+
     # --- Reading -----------------------------------------------------------------------------------------------------
 
     def height(self) -> int | None:
         """Return the height of the last valid results, or None for a new node."""
         height: int | None = self._value("SELECT value FROM properties WHERE name = 'height'")
         return height
+
+    def interrupted_height(self) -> int:
+        """Return the height that `set_interrupted_height` has noted."""
+        return self._value("SELECT value FROM properties WHERE name = 'interrupted_height'") or 0
 
     def first_validators(self) -> ValidatorSet | None:
         """Return the validators of the first block, or None for a new node."""
