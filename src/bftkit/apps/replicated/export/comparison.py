@@ -19,7 +19,7 @@ class Difference(NamedTuple):
 
 
 _DIFFERENCES = """
-SELECT name, max(line) FILTER (WHERE side = 0) AS first, max(line) FILTER (WHERE side = 1) AS second
+SELECT name, max(CASE side WHEN 0 THEN line END) AS first, max(CASE side WHEN 1 THEN line END) AS second
 FROM lines GROUP BY name HAVING first IS NOT second ORDER BY name
 """
 
