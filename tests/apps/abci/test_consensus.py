@@ -378,7 +378,7 @@ async def test_a_certified_result_proves_every_part_of_a_manifest(tmp_path):
     lies = {"height": 2, "app_hash": b"x", "results_hash": b"x", "parameters": state.Parameters(max_gas=1)}
     lies |= {"results_height": 2, "app_version": 1, "named": ((OTHER, 1),), "lacks_validators": True}
     lies |= dict.fromkeys(("last_validators", "validators", "next_validators"), others)
-    assert set(lies) == set(true.state.__struct_fields__)
+    assert set(lies) == set(true.state.__struct_fields__) - {"other_parameters"}  # which a restore leaves out
     forged = [replace(true, state=replace(true.state, **{name: value})) for name, value in lies.items()]
     for first in ([], [(history[0][0], others)], [(replace(history[0][0], time_ms=1), history[0][1])]):
         forged.append(replace(true, history=first + history[1:]))

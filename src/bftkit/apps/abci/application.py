@@ -378,6 +378,7 @@ class AbciApplication:
 
 def _check_repetition(earlier: State, state: State) -> None:
     """Stop if a block that is executed again has another outcome."""
+    earlier, state = earlier.certified(), state.certified()
     names = [name for name in state.__struct_fields__ if getattr(earlier, name) != getattr(state, name)]
     if names := [name for name in names if None not in (getattr(earlier, name), getattr(state, name))]:
         raise StateDiverged(

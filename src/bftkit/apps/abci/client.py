@@ -16,7 +16,7 @@ import anyio
 from google.protobuf.message import DecodeError
 
 from bftkit import ApplicationError
-from bftkit.apps.abci.messages import Message, Request, Response, text
+from bftkit.apps.abci.messages import Message, Request, Response, text, unknown_fields
 
 Version = Literal["0.34", "0.38"]
 
@@ -102,6 +102,8 @@ class Connection(asyncio.Protocol):
         self._buffer = bytearray()
         self._exchange: _Exchange | None = None
         self._has_answered = False
+        self._reported: set[str] = set()
+        """The methods whose responses have had unknown fields."""
         self._scope = anyio.CancelScope(shield=True)
         self._error: ApplicationError | None = None
         self._has_failed = anyio.Event()
@@ -188,6 +190,11 @@ class Connection(asyncio.Protocol):
         if exchange is None or kind not in (exchange.awaited, "exception"):
             raise self._failure(f"has sent an unexpected response ({method_name(kind or 'unknown')})")
         self._has_answered = True
+        if kind != "flush" and kind not in self._reported and (unknown := unknown_fields(getattr(response, kind))):
+            self._reported.add(kind)
+            _logger.warning(
+                "the response to %s has fields that this node does not know: %s", method_name(kind), ", ".join(unknown)
+            )
         exchange.responses.append(response)
         if len(exchange.responses) == len(exchange.kinds):
             self._exchange = None

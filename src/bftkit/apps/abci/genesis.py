@@ -2,8 +2,8 @@
 
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Annotated, Any
@@ -29,6 +29,18 @@ FIXED: Mapping[str, Any] = {
 _DIGEST, _IS_FOUNDED = "genesis_json", "founded"
 """The keys of the chain's `app_state`: the document's digest, and whether `InitChain` gets the chain's validators."""
 
+_PARAMETERS = {
+    "block": ("max_bytes", "max_gas", "time_iota_ms"),  # no application gets the last, which 0.34 has retired
+    "evidence": ("max_age_num_blocks", "max_age_duration", "max_bytes"),
+    "validator": ("pub_key_types",),
+    "version": ("app", "app_version"),
+    "abci": ("vote_extensions_enable_height",),
+    "feature": ("vote_extensions_enable_height",),
+    "authority": ("authority",),
+}
+"""The groups of consensus parameters up to CometBFT 0.40, and their fields."""
+
+_Groups = dict[str, dict[str, Any] | None]
 _ANY_VALIDATORS = ValidatorSet.of({SigningKey(bytes(32)).public_key: 1})
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d:\d\d)")
@@ -64,7 +76,7 @@ class _Validator(msgspec.Struct, frozen=True):
 class _Consensus(msgspec.Struct, frozen=True):
     """Where the Cosmos SDK keeps two of CometBFT's fields, since its version 0.50."""
 
-    params: dict[str, dict[str, Any] | None] | None = None
+    params: _Groups | None = None
     validators: list[_Validator] | None = None
 
 
@@ -72,12 +84,15 @@ class _Document(msgspec.Struct, frozen=True):
     chain_id: str
     genesis_time: str
     initial_height: Annotated[int, msgspec.Meta(ge=0)] = 1
-    consensus_params: dict[str, dict[str, Any] | None] | None = None
+    consensus_params: _Groups | None = None
     validators: list[_Validator] | None = None
     app_hash: str | None = None
     app_state: msgspec.Raw = msgspec.Raw()
     consensus: _Consensus | None = None
     bftkit: Rules = Rules()
+    app_name: Any = None
+    app_version: Any = None
+    """With `app_name`, the program that has written the file, according to the Cosmos SDK."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +109,12 @@ class GenesisDocument:
     app_state: bytes
     """The JSON text as it is written, or nothing."""
     rules: Rules
+    authority: str = ""
+    """The consensus parameter that names the application's governing account."""
+    dropped: tuple[str, ...] = field(default=(), compare=False)
+    """The paths of the parameters and validators in the file that `InitChain` does not get."""
+    unread: tuple[str, ...] = field(default=(), compare=False)
+    """The file's other unknown keys, which the application may read itself."""
 
     def __post_init__(self) -> None:
         self.for_chain(_ANY_VALIDATORS)  # checks the ranges before `InitChain` has named the validators
@@ -107,7 +128,7 @@ class GenesisDocument:
         """
         document = msgspec.json.decode(data, type=_Document, strict=False)
         sdk, app_hash = document.consensus or _Consensus(), document.app_hash or ""
-        powers = {}
+        groups, powers = document.consensus_params or sdk.params or {}, {}
         for each in document.validators or sdk.validators or ():
             key = each.pub_key.decode(PUBLIC_KEY_TYPE)
             if key in powers or each.power < 1 or each.address.lower() not in ("", address_of(key).hex()):
@@ -117,11 +138,14 @@ class GenesisDocument:
             document.chain_id,
             _parse_time(document.genesis_time),
             document.initial_height or 1,
-            _parse_parameters(document.consensus_params or sdk.params or {}),
+            _parse_parameters(groups),
             ValidatorSet.of(powers) if powers else None,
             b64decode(app_hash, validate=True) if document.consensus else bytes.fromhex(app_hash),
             bytes(document.app_state),
             document.bftkit,
+            _parse_authority(groups),
+            tuple(_dropped(document)),
+            tuple(_unread(data)),
         )
 
     def as_json(self, version: Version) -> dict[str, Any]:
@@ -130,7 +154,7 @@ class GenesisDocument:
             "genesis_time": format_time(self.time_ns),
             "chain_id": self.chain_id,
             "initial_height": str(self.initial_height),
-            "consensus_params": parameters_json(self.parameters, version),
+            "consensus_params": parameters_json(self.parameters, self.authority, version),
             "validators": [
                 {"address": address.hex().upper(), "pub_key": key_json(key), "power": str(power), "name": ""}
                 for key, address, power in (in_order(self.validators) if self.validators else ())
@@ -144,7 +168,32 @@ class GenesisDocument:
         """Return a hash of all that `InitChain` gets, and of the app hash. It ignores white space in `app_state`."""
         app_state = msgspec.json.format(self.app_state or b"null", indent=-1)
         start = self.chain_id, self.initial_height, self.time_ns, self.validators
-        return sha256(msgspec.msgpack.encode((*start, self.parameters, self.app_hash, app_state))).digest()
+        covered = *start, self.parameters, self.app_hash, app_state
+        return sha256(msgspec.msgpack.encode((*covered, self.authority) if self.authority else covered)).digest()
+
+    def covered_by(self, chain: Genesis) -> GenesisDocument | None:
+        """Return the part of this document from which a chain has started, or None if it has started from another.
+
+        A chain that has started without the authority must replay without it. Release 0.5.0 started all chains so.
+        """
+        without_authority = replace(self, authority="", dropped=(*self.dropped, "the parameter authority"))
+        for candidate in (self, without_authority):
+            if chain.app_state.get(_DIGEST) == candidate.digest().hex():
+                return candidate
+        return None
+
+    def check_new_chain(self) -> None:
+        """Raise ConfigurationError if a new chain would start without some of the file's parameters or validators."""
+        if self.dropped:
+            raise ConfigurationError(
+                f"InitChain cannot get {', '.join(self.dropped)} of genesis.json; remove that or, to join a chain that "
+                "has started from this file, copy its genesis.toml"
+            )
+
+    def warnings(self) -> list[str]:
+        """Describe the parts of the file that have no effect on the chain."""
+        dropped = [f"the chain has started without {each} of genesis.json" for each in self.dropped]
+        return dropped + [f"this node does not know the key {each} of genesis.json" for each in self.unread]
 
     def values(self, *, is_founded: bool = False) -> dict[str, Any]:
         """Return the arguments of the chain's genesis, except for the validators."""
@@ -190,18 +239,18 @@ def document_for(chain: Genesis, document: GenesisDocument | None) -> GenesisDoc
         height, time_ns = 1 if chain.restarts else chain.initial_height, chain.time_ms * 10**6
         rules = Rules(chain.engine, chain.empty_block_interval_ms is not None, chain.block_interval_ms)
         return GenesisDocument(chain.chain_id, time_ns, height, Parameters(), chain.validator_set, b"", b"", rules)
-    if chain.app_state.get(_DIGEST) != document.digest().hex():
+    if (covered := document.covered_by(chain)) is None:
         raise ConfigurationError(
             "genesis.toml belongs to another genesis.json; restore that file or, to start a new chain from this one, "
             "run `bftkit abci unsafe-reset-all`"
         )
-    return replace(document, validators=chain.validator_set) if _IS_FOUNDED in chain.app_state else document
+    return replace(covered, validators=chain.validator_set) if _IS_FOUNDED in chain.app_state else covered
 
 
 def is_outdated(chain: Genesis, document: GenesisDocument) -> bool:
     """Return whether a chain's genesis was derived from another `genesis.json`, and from nothing else."""
     is_derived = chain.app_state.keys() == {_DIGEST} and not chain.restarts
-    return is_derived and chain.app_state[_DIGEST] != document.digest().hex()
+    return is_derived and document.covered_by(chain) is None
 
 
 def _parse_time(written: str) -> int:
@@ -220,7 +269,40 @@ def format_time(nanoseconds: int) -> str:
     return f"{whole}{f'.{nanos:09}'.rstrip('0') if nanos else ''}Z"
 
 
-def _parse_parameters(groups: dict[str, dict[str, Any] | None]) -> Parameters:
+def _dropped(document: _Document) -> Iterator[str]:
+    """Yield the unknown parameters, and whatever another place in the file overrides."""
+    sdk = document.consensus or _Consensus()
+    groups = document.consensus_params or sdk.params or {}
+    for group, values in groups.items():
+        if group in _PARAMETERS:
+            unknown = [name for name in values or () if name not in _PARAMETERS[group]]
+            yield from (f"the unknown parameter {group}.{name}" for name in unknown)
+        elif values:
+            yield f"the unknown group of parameters {group}"
+    if groups.get("abci") and groups.get("feature"):
+        yield "one of the groups abci and feature"
+    if sdk.params and sdk.params != groups:
+        yield "consensus.params beside consensus_params"
+    if document.validators and sdk.validators and sdk.validators != document.validators:
+        yield "consensus.validators beside validators"
+
+
+def _unread(data: bytes) -> Iterator[str]:
+    """Yield the unknown keys at the top of the file, and in its object "consensus"."""
+    top = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    yield from (key for key in top if key not in _Document.__struct_fields__)
+    consensus = msgspec.json.decode(top.get("consensus", b"null"), type=dict[str, msgspec.Raw] | None)
+    yield from (f"consensus.{key}" for key in consensus or () if key not in _Consensus.__struct_fields__)
+
+
+def _parse_authority(groups: _Groups) -> str:
+    authority = (groups.get("authority") or {}).get("authority")
+    if not isinstance(authority, str | None):
+        raise ValueError(f"consensus_params.authority.authority must be a string, not {authority!r:.80}")
+    return authority or ""
+
+
+def _parse_parameters(groups: _Groups) -> Parameters:
     def number(group: str, *names: str) -> int:
         value = next((found for name in names if (found := (groups[group] or {}).get(name)) is not None), 0)
         try:
@@ -244,7 +326,7 @@ def _parse_parameters(groups: dict[str, dict[str, Any] | None]) -> Parameters:
     return Parameters().updated(Request(init_chain={"consensus_params": fields}).init_chain.consensus_params)
 
 
-def parameters_json(parameters: Parameters, version: Version) -> dict[str, Any]:
+def parameters_json(parameters: Parameters, authority: str, version: Version) -> dict[str, Any]:
     """Return the consensus parameters in a version's JSON form."""
     block = {"max_bytes": str(parameters.max_bytes), "max_gas": str(parameters.max_gas)}
     extensions = str(parameters.vote_extensions_enable_height)
@@ -258,6 +340,7 @@ def parameters_json(parameters: Parameters, version: Version) -> dict[str, Any]:
         "validator": {"pub_key_types": parameters.pub_key_types},
         "version": {"app_version" if version == "0.34" else "app": str(parameters.app_version)},
         **({"abci": {"vote_extensions_enable_height": extensions}} if version == "0.38" else {}),
+        **({"authority": {"authority": authority}} if authority else {}),
     }
 
 

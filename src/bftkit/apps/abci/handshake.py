@@ -9,7 +9,7 @@ from bftkit.apps.abci.client import Connections, Version
 from bftkit.apps.abci.genesis import GenesisDocument
 from bftkit.apps.abci.hashes import EMPTY_HASH
 from bftkit.apps.abci.messages import BLOCK_VERSION, P2P_VERSION, Message, Response, time_of
-from bftkit.apps.abci.state import State, in_order, updated_validators
+from bftkit.apps.abci.state import OtherParameters, State, in_order, updated_validators
 from bftkit.apps.abci.store import Database
 from bftkit.chain import Genesis
 
@@ -91,11 +91,13 @@ async def _init_chain(connections: Connections, version: Version, genesis: Genes
     listed = in_order(genesis.validators) if genesis.validators else ()
     # Tendermint 0.34 leaves out the version. CometBFT sends every group, even if it is empty.
     groups = {"version": None, "abci": None} if version == "0.34" else {}
+    # An application stores the groups, so an empty authority would change the app hashes of existing chains.
+    authority = {"authority": {"authority": genesis.authority.encode()}} if genesis.authority else {}
     return await connections.consensus.call(
         "init_chain",
         time=time_of(genesis.time_ns),
         chain_id=genesis.chain_id,
-        consensus_params=genesis.parameters.fields() | groups,
+        consensus_params=genesis.parameters.fields() | groups | authority,
         validators=[{"pub_key": {"ed25519": key}, "power": power} for key, _, power in listed],
         app_state_bytes=genesis.app_state,
         initial_height=genesis.initial_height,
@@ -133,10 +135,11 @@ async def _initialize(
         app_version = earlier.app_version
     height, app_hash = genesis.initial_height - 1, response.app_hash or genesis.app_hash
     sets = validators, validators, validators
-    state = State(height, app_hash, EMPTY_HASH, parameters, *sets, 0, app_version, named, bool(named))
+    others = OtherParameters(genesis.authority).updated(response.consensus_params)
+    state = State(height, app_hash, EMPTY_HASH, parameters, *sets, 0, app_version, named, bool(named), others)
     if earlier is None:
         await store.run(Database.install, state, validators)
-    elif earlier != state:
+    elif earlier.certified() != state.certified():
         raise StateDiverged(
             "InitChain has returned another app hash, other validators or other parameters than before; "
             f"if this is a new chain, {RESET_HINT}"

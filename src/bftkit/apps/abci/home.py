@@ -146,6 +146,7 @@ class AbciHome:
                 return chain, document_for(chain, document)
         if document is None:
             raise ConfigurationError(f"{self.genesis_file} is missing; run `bftkit genesis new` or `genesis join`")
+        document.check_new_chain()
         return None, document
 
     def config(self) -> ValidatorConfig:

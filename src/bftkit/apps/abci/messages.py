@@ -1,8 +1,8 @@
 """The protobuf messages of ABCI, with the field numbers of the specification.
 
-One schema serves both versions, because no number has changed its meaning. It leaves out the fields that a node never
-sets or reads. Text from the application is declared as bytes, which has the same encoding: applications in Go may
-return invalid UTF-8, such as a hostile transaction quoted in a log.
+One schema serves both versions, because no number has changed its meaning. It leaves out the fields of requests
+that a node never sets. Text from the application is declared as bytes, which has the same encoding: applications in
+Go may return invalid UTF-8, such as a hostile transaction quoted in a log.
 
 The schema has its own descriptor pool, so it does not conflict with the generated classes of an application.
 """
@@ -10,6 +10,8 @@ The schema has its own descriptor pool, so it does not conflict with the generat
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf.message import Message as _MessageClass
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 Message = Any
 """An instance of a class that the protobuf library creates at run time."""
@@ -20,7 +22,7 @@ SCHEMA = {
     "Empty": "",
     "Time": "1 seconds int64, 2 nanos int32",
     # Validators and votes
-    "PublicKey": "1 ed25519 bytes, 2 secp256k1 bytes",
+    "PublicKey": "1 ed25519 bytes, 2 secp256k1 bytes, 3 bls12381 bytes, 4 mldsa65 bytes, 5 secp256k1eth bytes",
     "ValidatorUpdate": "1 pub_key PublicKey, 2 power int64",
     "Validator": "1 address bytes, 3 power int64",
     "VoteInfo": "1 validator Validator, 2 signed_last_block bool, 3 block_id_flag int32",
@@ -34,8 +36,9 @@ SCHEMA = {
     "ValidatorParams": "1 pub_key_types string[]",
     "VersionParams": "1 app uint64",
     "AbciParams": "1 vote_extensions_enable_height int64",
+    "AuthorityParams": "1 authority bytes",
     "ConsensusParams": "1 block BlockParams, 2 evidence EvidenceParams, 3 validator ValidatorParams, "
-    "4 version VersionParams, 5 abci AbciParams",
+    "4 version VersionParams, 5 abci AbciParams, 6 authority AuthorityParams",
     # The header, which only 0.34 sends
     "Version": "1 block uint64, 2 app uint64",
     "PartSetHeader": "1 total uint32, 2 hash bytes",
@@ -162,6 +165,21 @@ ValidatorUpdate: Any = _message("ValidatorUpdate")
 def text(data: bytes) -> str:
     """Decode text from the application."""
     return data.decode(errors="replace")
+
+
+def unknown_fields(message: Message) -> list[str]:
+    """List the fields at any depth that have a value and are not in the schema, as paths such as "block.3"."""
+    known = type(message)()
+    known.CopyFrom(message)
+    known.DiscardUnknownFields()
+    if known.ByteSize() == message.ByteSize():  # much faster than the walk
+        return []
+    paths = [str(each.field_number) for each in UnknownFieldSet(message) if each.data]
+    for field, value in message.ListFields():
+        if field.message_type is not None:
+            for part in [value] if isinstance(value, _MessageClass) else value:
+                paths += [f"{field.name}.{path}" for path in unknown_fields(part)]
+    return list(dict.fromkeys(paths))
 
 
 def time_of(nanoseconds: int) -> dict[str, int]:

@@ -77,6 +77,8 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
     settings, config, (chain, document) = home.settings(), home.config(), home.geneses()
     for engine in filter(None, (config.engine, None if chain else document.rules.engine)):
         load_engine(engine)  # fail before waiting for the application
+    for warning in document.warnings():
+        _logger.warning("%s", warning)
     if chain is None and config.state_sync and config.state_sync.trusted_height:
         raise ConfigurationError(f"state_sync needs {home.genesis_file}; copy it from another node")
     if (home.data_dir / "restoring").exists():  # refuse before any file is created, which would block the next restore

@@ -3,7 +3,7 @@
 An application with optimistic execution, such as the Cosmos SDK, begins to execute a block when it accepts it. Any
 further call *interrupts* that execution: `ProcessProposal` discards its writes, and `PrepareProposal` cancels it. The
 application still remembers the block's hash, so `FinalizeBlock` for that block returns the old results without the
-writes. In CometBFT, a block is decided in a round that proposes it, so the decided block is normally the last one judged.
+writes. In CometBFT, a block is decided in a round that proposes it, so that block is normally the last one judged.
 A validator here judges a block once, and may judge rivals or prepare a block of its own before the first is decided:
 
     ProcessProposal(A) accepts, ProcessProposal(B) refuses, A is decided

@@ -156,7 +156,7 @@ class Importer:
         data = await anyio.to_thread.run_sync(_read_frame, file)
         try:
             manifest = msgspec.msgpack.decode(data, type=Manifest)
-            state, snapshot = manifest.state, messages.Snapshot.FromString(manifest.snapshot)
+            state, snapshot = manifest.state.certified(), messages.Snapshot.FromString(manifest.snapshot)
         except (msgspec.MsgspecError, DecodeError, RecursionError, ValueError) as error:
             raise ApplicationError(f"the snapshot's manifest is malformed: {error}") from None
         # An application in Go closes the connection if a field has the wrong wire type, which counts as unknown here.

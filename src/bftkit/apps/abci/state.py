@@ -3,14 +3,15 @@
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
-from hashlib import sha256
+from hashlib import sha256, sha512
 
 import msgspec
+from google.protobuf.unknown_fields import UnknownFieldSet
 from msgspec.structs import replace
 
 from bftkit import ApplicationError
 from bftkit.apps.abci.hashes import results_hash
-from bftkit.apps.abci.messages import Message, time_of
+from bftkit.apps.abci.messages import Message, text, time_of, unknown_fields
 from bftkit.chain import Executed, Genesis, ValidatorSet
 from bftkit.core.bounds import MAX_POWER
 from bftkit.core.ids import MAX_MEMBERS
@@ -33,7 +34,10 @@ _logger = logging.getLogger("bftkit.abci")
 
 
 class Parameters(msgspec.Struct, frozen=True, array_like=True):
-    """The consensus parameters, with the defaults of CometBFT."""
+    """The consensus parameters that a node acts on, with the defaults of CometBFT 0.38.
+
+    The genesis and each app hash cover this encoding, so no field can be added.
+    """
 
     max_bytes: int = 22_020_096
     max_gas: int = -1
@@ -90,6 +94,23 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
         }
 
 
+class OtherParameters(msgspec.Struct, frozen=True, array_like=True):
+    """The consensus parameters that a node only reports. No hash covers them, so a snapshot cannot prove them."""
+
+    authority: str = ""
+    """The account that governs the application, since CometBFT 0.39."""
+    unknown: tuple[str, ...] = ()
+    """The fields that the application has set and this node does not know, such as "7" or "block.3"."""
+
+    def updated(self, updates: Message) -> OtherParameters:
+        """Replace each group of parameters that a `ConsensusParams` message has."""
+        groups = {field.name for field, _ in updates.ListFields()}
+        groups |= {str(each.field_number) for each in UnknownFieldSet(updates)}
+        kept = [path for path in self.unknown if path.partition(".")[0] not in groups]
+        authority = text(updates.authority.authority) if "authority" in groups else self.authority
+        return OtherParameters(authority, tuple(sorted(kept + unknown_fields(updates))))
+
+
 class State(msgspec.Struct, frozen=True, array_like=True):
     """The state after a block, or after `InitChain`."""
 
@@ -113,6 +134,11 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     """All validators that the application has named for that block, if `next_validators` cannot hold them."""
     lacks_validators: bool = False
     """Whether `validators` cannot hold those that the application has named for the next block."""
+    other_parameters: OtherParameters = OtherParameters()
+
+    def certified(self) -> State:
+        """Return this state without what no certificate proves."""
+        return replace(self, other_parameters=OtherParameters())
 
     def unsupported(self) -> list[tuple[int, str]]:
         """List what the application has set and a node cannot do, each with the first block that needs it."""
@@ -120,16 +146,18 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         if (height := self.parameters.vote_extensions_enable_height) > 0:
             found.append((height, "vote extensions"))
         if self.lacks_validators or self.named:
-            text = f"more than {MAX_MEMBERS} validators, or validators without an ed25519 key,"
-            found.append((self.height + (1 if self.lacks_validators else 2), text))
+            feature = f"more than {MAX_MEMBERS} validators, or validators without an ed25519 key,"
+            found.append((self.height + (1 if self.lacks_validators else 2), feature))
+        if unknown := self.other_parameters.unknown:
+            found.append((self.height + 1, f"unknown consensus parameters (field {', '.join(unknown)})"))
         return found
 
     def warnings(self) -> list[str]:
         """Describe what stops the chain at a later block, or may do so."""
         found = [
-            f"{text} are not supported, but the application needs them "
+            f"{feature} are not supported, but the application needs them "
             + (f"from block {height}" if height > self.height + 1 else "now")
-            for height, text in self.unsupported()
+            for height, feature in self.unsupported()
         ]
         if set(self.parameters.pub_key_types) - {"ed25519"}:
             found.append("validators without an ed25519 key are not supported, but pub_key_types allows them")
@@ -198,6 +226,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
             parameters.app_version if updates.HasField("consensus_param_updates") else self.app_version,
             named,
             bool(self.named),
+            self.other_parameters.updated(updates.consensus_param_updates),
         )
 
 
@@ -215,9 +244,7 @@ def updated_validators(
     """
     changes: dict[bytes, int] = {}
     for update in updates:
-        key = update.pub_key.ed25519 or update.pub_key.secp256k1
-        if len(key) != (_KEY_BYTES if update.pub_key.ed25519 else _SECP256K1_BYTES):
-            raise ValueError("a key must be an ed25519 key of 32 bytes, or a secp256k1 key of 33")
+        key = _name_of(update.pub_key)
         if len(key) == _KEY_BYTES and not _is_usable(key):
             # CometBFT takes any 32 bytes, so an application may pass on whatever a user has sent.
             _logger.warning("ignoring the validator %s, because anyone can forge its signatures", key.hex())
@@ -237,6 +264,21 @@ def updated_validators(
     if validators is None:
         raise ValueError("no validator has an ed25519 key, and other types are not supported")
     return validators, () if validators.stakes == named else named
+
+
+def _name_of(key: Message) -> bytes:
+    """Return what identifies a `PublicKey` of any type, even an unknown one. Only an ed25519 key's name has 32 bytes.
+
+    Raises:
+        ValueError: The key is empty, or is a malformed ed25519 key.
+    """
+    if len(key.ed25519) == _KEY_BYTES:
+        return bytes(key.ed25519)
+    if key.ed25519 or not key.ByteSize():
+        raise ValueError("a key must be an ed25519 key of 32 bytes, or have another type")
+    if len(key.secp256k1) == _SECP256K1_BYTES:  # stored app hashes cover this form
+        return bytes(key.secp256k1)
+    return sha512(key.SerializeToString()).digest()
 
 
 def _is_usable(key: bytes) -> bool:

@@ -19,7 +19,7 @@ import msgspec
 from bftkit import StorageError
 from bftkit.apps.abci.hashes import MerkleTree
 from bftkit.apps.abci.messages import Message, ResponseBeginBlock, ResponseEndBlock, TxResult
-from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, Parameters, State
+from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, OtherParameters, Parameters, State
 from bftkit.chain import Header, ValidatorSet
 
 RESULTS_FILE = "results.db"
@@ -139,10 +139,21 @@ def _attributes(header: Header, execution: Execution) -> Iterator[tuple[bytes, b
                     )
 
 
+class _StoredState(msgspec.Struct, frozen=True, array_like=True):
+    """A `State` without its height, and without its validators, which have their own table."""
+
+    app_hash: bytes | None
+    results_hash: bytes
+    parameters: Parameters
+    results_height: int
+    app_version: int
+    named: tuple[tuple[bytes, int], ...]
+    lacks_validators: bool
+    other_parameters: OtherParameters = OtherParameters()
+
+
 def _stored_state(state: State) -> bytes:
-    """Encode a state without its validators, which have their own table."""
-    rest = state.results_height, state.app_version, state.named, state.lacks_validators
-    return _encode((state.app_hash, state.results_hash, state.parameters, *rest))
+    return _encode(_StoredState(*(getattr(state, name) for name in _StoredState.__struct_fields__)))
 
 
 def _stored(response: Message) -> bytes | None:
@@ -389,12 +400,9 @@ class Database:
         """Return the state after a block, if it is stored."""
         if (data := self._value("SELECT state FROM blocks WHERE height = ?", height)) is None:
             return None
-        app_hash, results_hash, parameters, results_height, app_version, named, lacks_validators = self._decoded(
-            data, tuple[bytes | None, bytes, Parameters, int, int, tuple[tuple[bytes, int], ...], bool]
-        )
+        stored = msgspec.structs.asdict(self._decoded(data, _StoredState))
         last, current, following = map(self.validators, range(height, height + 3))
-        rest = results_height, app_version, named, lacks_validators
-        return State(height, app_hash, results_hash, parameters, last, current, following, *rest)
+        return State(height, last_validators=last, validators=current, next_validators=following, **stored)
 
     def history(self, first: int, last: int) -> list[tuple[Header, ValidatorSet]]:
         """Return the stored headers in an inclusive range of heights, each with its validators."""

@@ -66,6 +66,7 @@ class AbciKind(Kind):
             files.document_file.parent.mkdir(exist_ok=True)
             create_file(files.document_file, Path(str(source)).read_bytes(), 0o644)
         elif (document := files.document()) and document.validators and not home.genesis_file.exists():
+            document.check_new_chain()
             write_genesis(document.for_chain(document.validators), home.genesis_file)
         if (home.path / COMETBFT_KEY_FILE).exists() and not home.key_file.exists():
             create_private_file(home.key_file, f"cometbft:{COMETBFT_KEY_FILE}\n".encode())
@@ -82,6 +83,8 @@ class AbciKind(Kind):
         document = abci_home(home).document()
         from bftkit.apps.abci.genesis import FIXED, Rules, chain_values
 
+        if document is not None:
+            document.check_new_chain()
         own = chain_values(Rules()) if document is None else document.values(is_founded=True)
         if "app_state" in values:
             raise ConfigurationError("an ABCI application gets its app_state from config/genesis.json")

@@ -196,15 +196,16 @@ def block_meta(block: Block, before: State, genesis: GenesisDocument) -> Documen
 
 
 def _typed(key: Message) -> Document:
-    kind = "ed25519" if key.ed25519 else "secp256k1"
-    return {"Sum": {"type": f"tendermint.crypto.PublicKey_{kind.title()}", "value": {kind: getattr(key, kind)}}}
+    for field, value in key.ListFields():
+        return {"Sum": {"type": f"tendermint.crypto.PublicKey_{field.name.title()}", "value": {field.name: value}}}
+    return {"Sum": None}
 
 
 def updates(closing: Message, version: Version) -> Document:
     """Describe a block's updates of the validators and the parameters."""
     validators = [{"pub_key": _typed(each.pub_key), "power": str(each.power)} for each in closing.validator_updates]
     changed = closing.consensus_param_updates
-    groups = parameters_json(Parameters().updated(changed), version)
+    groups = parameters_json(Parameters().updated(changed), text(changed.authority.authority), version)
     parameters = {name: group for name, group in groups.items() if changed.HasField(name)}
     return {"validator_updates": validators or None, "consensus_param_updates": parameters or None}
 

@@ -326,7 +326,7 @@ class Methods:
         before = await self.state_after(self._checked(height, 1) - 1)
         return {
             "block_height": str(before.height + 1),
-            "consensus_params": parameters_json(before.parameters, self.version),
+            "consensus_params": parameters_json(before.parameters, before.other_parameters.authority, self.version),
         }
 
     # --- The application ---------------------------------------------------------------------------------------------
