@@ -1,10 +1,13 @@
 """A node returns the space of pruned results, and starts from a copy of another node's data."""
 
 import shutil
+import sqlite3
+from contextlib import closing
 
 import pytest
 
-from bftkit.apps.abci.store import Database
+from bftkit.apps.abci.store import RESULTS_FILE, Database
+from bftkit.errors import UnsupportedFormat
 from tests.apps.abci.parts import members, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -66,3 +69,21 @@ async def test_a_node_with_another_key_continues_from_a_copy(tmp_path):
             assert await node.rpc("block", height=height) == block
             await node.stop()
             shutil.rmtree(next(node.home.data_dir.glob("*/log")))
+
+
+def test_the_database_gets_a_format_number_and_a_later_one_is_refused(tmp_path):
+    def execute(statement: str) -> list:
+        with closing(sqlite3.connect(tmp_path / RESULTS_FILE)) as connection:
+            return connection.execute(statement).fetchall()
+
+    with closing(Database(tmp_path)) as store:
+        store.set_height(7)
+    execute("PRAGMA user_version = 0")  # as release 0.5.0 has left it
+    with closing(Database(tmp_path)) as store:
+        assert store.height() == 7
+    assert execute("PRAGMA user_version") == [(1,)]
+    execute("PRAGMA user_version = 2")
+    written = (tmp_path / RESULTS_FILE).read_bytes()
+    with pytest.raises(UnsupportedFormat, match="has format 2"):
+        Database(tmp_path)
+    assert (tmp_path / RESULTS_FILE).read_bytes() == written

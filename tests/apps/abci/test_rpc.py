@@ -414,7 +414,7 @@ async def test_only_listed_origins_may_read_replies(tmp_path, origins, allowed):
             for method, headers in (("GET", {}), ("OPTIONS", preflight)):
                 response = await node._http.request(method, node.url, headers={"origin": origin, **headers})
                 assert response.headers.get("access-control-allow-origin") == expected
-                assert response.is_success or expected is None
+                assert response.is_success == (expected is not None)
 
 
 @pytest.mark.parametrize("origins", ["*", ["example.com"], ["https://example.com/"], ["https://*.*.com"]])

@@ -18,6 +18,7 @@ from tests.apps.abci import (
     test_faults as faults,
     test_generated as generated,
     test_http_protocol as http_protocol,
+    test_pages as pages,
     test_stopping as stopping,
 )
 from tests.mutants.runner import Mutant, fails, rewriting
@@ -68,6 +69,11 @@ def _keeps_the_writes() -> None:
     test = call_order.test_no_sequence_of_rounds_and_restarts_loses_the_writes_of_the_decided_block
     with TemporaryDirectory() as directory:
         anyio.run(test, Path(directory), 3)
+
+
+def _refuses_foreign_pages() -> None:
+    with TemporaryDirectory() as directory:
+        anyio.run(pages.test_no_foreign_page_reads_the_rpc_or_sends_a_transaction, Path(directory))
 
 
 def _counts_a_reset_connection() -> None:
@@ -176,6 +182,13 @@ MUTANTS = (
         "bftkit.apps.abci.store:_stored",
         rewriting("len(data) <= MAX_RESULT_BYTES", "True"),
         fails(_commits_long_results),
+    ),
+    Mutant(
+        "abci: the RPC answers to any name",
+        "No web page reads the RPC through DNS rebinding.",
+        "bftkit.apps.abci.rpc.pages:Pages._judge",
+        rewriting("not self._hosts.admits(host)", "False"),
+        fails(_refuses_foreign_pages),
     ),
     Mutant(
         "abci: a request's identifier has any length",

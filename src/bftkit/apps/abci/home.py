@@ -29,7 +29,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rpc: str = ""
     """The address of the RPC server, or an empty string for none."""
     cors_origins: tuple[str, ...] = ()
-    """The sites whose pages may read the RPC's replies. Each may have one "*", which stands for any text."""
+    """The sites whose pages may use the RPC. Each may have one "*", which stands for any text."""
     command: str | list[str] = ""
     """The program that `bftkit up` starts. "{address}" and "{port}" in it stand for the application's."""
     halt_height: Annotated[int, msgspec.Meta(ge=0)] = 0

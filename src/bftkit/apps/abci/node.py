@@ -15,10 +15,20 @@ from bftkit.apps.abci.handshake import RESET_HINT, ask_info, shake_hands
 from bftkit.apps.abci.home import AbciHome, host_and_port
 from bftkit.apps.abci.rpc.connections import listen
 from bftkit.apps.abci.rpc.methods import Methods
+from bftkit.apps.abci.rpc.pages import Pages
 from bftkit.apps.abci.rpc.server import serve
 from bftkit.apps.abci.snapshots import Exporter, Importer
 from bftkit.apps.abci.store import Database, Reader, locked
-from bftkit.chain import DeferredExecution, Executed, StateSync, StoredBlocks, Validator, ValidatorConfig, write_genesis
+from bftkit.chain import (
+    DeferredExecution,
+    Executed,
+    HostGuard,
+    StateSync,
+    StoredBlocks,
+    Validator,
+    ValidatorConfig,
+    write_genesis,
+)
 from bftkit.core.statement import PrivateKey
 
 LINGER_TIMEOUTS = 2
@@ -124,7 +134,9 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                         tasks.start_soon(failures.run, _stop_at_unsupported, application, validator)
                         if settings.rpc:
                             listener = stack.enter_context(listen(*host_and_port(settings.rpc)))
-                            tasks.start_soon(failures.run, serve, methods, listener, settings.cors_origins)
+                            hosts = HostGuard.for_node(config, settings.rpc.removeprefix("tcp://"))
+                            pages = Pages(hosts, settings.cors_origins)
+                            tasks.start_soon(failures.run, serve, methods, listener, pages)
                             _logger.info("the RPC listens on %s", settings.rpc)
                         yield validator
                         tasks.cancel_scope.cancel()

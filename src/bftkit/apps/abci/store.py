@@ -20,9 +20,12 @@ from bftkit import StorageError
 from bftkit.apps.abci.hashes import MerkleTree
 from bftkit.apps.abci.messages import Message, ResponseBeginBlock, ResponseEndBlock, TxResult
 from bftkit.apps.abci.state import EVIDENCE_MAX_AGE, OtherParameters, Parameters, State
-from bftkit.chain import Header, ValidatorSet
+from bftkit.chain import DatabaseFormat, Header, ValidatorSet
 
 RESULTS_FILE = "results.db"
+
+FORMAT = DatabaseFormat(1)
+"""A database of release 0.5.0 has no number. It needs no migration, although its states lack `other_parameters`."""
 
 PRUNED_PAGES = 256
 """Number of pages, of 4 KiB each, after which a step of pruning deletes no further height."""
@@ -194,20 +197,21 @@ class Database:
 
     Raises:
         StorageError: The file is damaged, or the disk has failed. Every method may raise this.
+        UnsupportedFormat: A later release has written the database.
     """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / RESULTS_FILE
         self._limiter: anyio.CapacityLimiter | None = None
-        with self._errors():
+        with self._errors(), ExitStack() as opened:
             self._connection = sqlite3.connect(self._path, check_same_thread=False)
+            opened.callback(self.close)
+            FORMAT.check(self._connection, self._path)
             settings = ["auto_vacuum = FULL", "journal_mode = WAL", "synchronous = FULL", "fullfsync = ON"]
             settings.append(f"journal_size_limit = {MAX_LOG_BYTES}")
-            try:
-                self._connection.executescript("".join(f"PRAGMA {each};" for each in settings) + _TABLES)
-            except sqlite3.Error:
-                self.close()
-                raise
+            self._connection.executescript("".join(f"PRAGMA {each};" for each in settings) + _TABLES)
+            FORMAT.record(self._connection)
+            opened.pop_all()
 
     def close(self) -> None:
         """Close the connection."""

@@ -1,8 +1,7 @@
 """The three ways to call the RPC: GET with arguments in the URL, JSON-RPC over POST, and JSON-RPC over a WebSocket."""
 
-import re
 import socket
-from collections.abc import Awaitable, Callable, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
@@ -14,8 +13,7 @@ import msgspec
 import uvicorn
 from anyio.abc import TaskGroup
 from anyio.lowlevel import checkpoint
-from starlette.middleware.cors import CORSMiddleware
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from bftkit import BftkitError
@@ -32,6 +30,7 @@ from bftkit.apps.abci.rpc.methods import (
     Methods,
     waiting_for_application,
 )
+from bftkit.apps.abci.rpc.pages import Pages, Refusal
 from bftkit.apps.abci.rpc.query import Query
 from bftkit.apps.abci.rpc.subscriptions import Events, check_events
 
@@ -115,8 +114,9 @@ async def _body(receive: Receive) -> bytes | None:
 class Rpc:
     """The ASGI application."""
 
-    def __init__(self, methods: Methods) -> None:
+    def __init__(self, methods: Methods, pages: Pages) -> None:
         self.methods: Methods = methods
+        self._pages = pages
         self.clients: Clients = Clients()
         self._events = Events(methods)
         self._reading, self._matching = anyio.Lock(), anyio.Lock()
@@ -132,7 +132,9 @@ class Rpc:
         kind = scope["type"]
         self._in_progress[kind] += 1
         try:
-            if kind == "http" and self._in_progress[kind] > MAX_CONNECTIONS:
+            if refusal := self._pages.refusal(scope):
+                await self._refuse(scope, receive, send, refusal)
+            elif kind == "http" and self._in_progress[kind] > MAX_CONNECTIONS:
                 self.clients.on_complete(scope)
                 await self._send(send, b"", 503)
             elif kind == "http":
@@ -144,6 +146,13 @@ class Rpc:
                 await _Session(self, WebSocket(scope, receive, send)).run()
         finally:
             self._in_progress[kind] -= 1
+
+    async def _refuse(self, scope: Scope, receive: Receive, send: Send, refusal: Refusal) -> None:
+        if scope["type"] == "websocket":
+            await WebSocket(scope, receive, send).close()
+        else:
+            self.clients.on_complete(scope)
+            await self._send(send, _reply(None, RpcError(refusal.reason, arguments.INVALID_REQUEST)), refusal.status)
 
     async def take(
         self,
@@ -289,22 +298,13 @@ class _Session:
                 await self._send(_reply(name, RpcError(f"subscription was canceled: {error}")))
 
 
-def _with_cors(rpc: Rpc, origins: Sequence[str]) -> ASGIApp:
-    """Let the pages of some origins read the replies. As in CometBFT, every page may open a WebSocket."""
-    if not origins:
-        return rpc
-    pattern = "(?i)" + "|".join(re.escape(origin).replace(r"\*", ".*") for origin in origins)
-    methods, headers = ("HEAD", "GET", "POST"), ("Origin", "X-Requested-With", "X-Server-Time")
-    return CORSMiddleware(rpc, ["*"] if "*" in origins else [], methods, headers, allow_origin_regex=pattern)
-
-
-async def serve(methods: Methods, listener: socket.socket, cors_origins: Sequence[str]) -> None:
+async def serve(methods: Methods, listener: socket.socket, pages: Pages) -> None:
     """Serve the RPC on a listening socket until cancelled."""
-    rpc = Rpc(methods)
+    rpc = Rpc(methods, pages)
     plain = uvicorn.Config(rpc, http="httptools", ws="websockets-sansio", log_config=None)
     plain.load()
     config = uvicorn.Config(
-        _with_cors(rpc, cors_origins),
+        pages.with_cors(rpc),
         interface="asgi3",
         http=rpc.clients.bounded(adapted(plain.http_protocol_class), is_http=True),
         ws=rpc.clients.bounded(rpc.clients.with_few_frames(plain.ws_protocol_class)),
