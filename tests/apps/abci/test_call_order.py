@@ -7,7 +7,6 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit import ApplicationError
 from bftkit.apps.abci import Request
 from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.messages import Transactions
@@ -131,15 +130,53 @@ async def test_a_block_is_judged_again_only_after_an_interruption(tmp_path, step
         assert not node.application.calls("process_proposal")
 
 
-async def test_a_block_whose_writes_are_lost_for_good_waits_for_a_restart(tmp_path, caplog):
+async def test_a_block_that_was_accepted_is_not_finalized_until_it_is_accepted_again(tmp_path, monkeypatch):
+    monkeypatch.setattr("bftkit.apps.abci.rounds.RETRY_S", 0)
     async with hosting(tmp_path) as (node, host):
         await host.accept()
         await host.refuse_rival()
-        node.application.edits["process_proposal"] = lambda *_: REFUSAL
-        with pytest.raises(ApplicationError, match="has accepted block 4 and now refuses it"):
-            await host.decide()
-        assert not node.application.calls("finalize_block")
         await host.restart()
+        refusals = iter([REFUSAL, {}, REFUSAL])
+        node.application.edits["process_proposal"] = lambda _, own: next(refusals, own)
+        await host.decide()
+        assert violations(node.application.log) == []
+
+
+async def test_a_block_that_is_refused_for_good_is_finalized_once_the_application_has_ended(tmp_path, caplog):
+    async with members(tmp_path) as [node]:
+        node.edit_config("leader_timeout_ms = 400", "leader_timeout_ms = 60000")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("bftkit.chain.runtime.driver.STOP_TIMEOUT_S", 0.01)
+            validate = AbciApplication.validate
+
+            async def with_rival(adapter, block, pending) -> bool:
+                is_valid = await validate(adapter, block, pending)
+                node.application.edits["process_proposal"] = lambda *_: REFUSAL
+                await validate(adapter, with_transaction(block, b"rival=1"), pending)
+                return is_valid
+
+            patch.setattr(AbciApplication, "validate", with_rival)
+            await node.start()
+            await node.rpc("broadcast_tx_sync", tx=b"a=1")
+            await until(lambda: "has accepted block 1 and now refuses it" in caplog.text)
+            await node.stop()
+            caplog.clear()
+            await node.start()
+            await until(lambda: "has accepted block 1 and now refuses it" in caplog.text)
+            assert not node.application.calls("finalize_block")
+            node.application.crash()
+            assert "closed the connection" in await node.failure()
+        node.restart_application()
+        node.application.edits["process_proposal"] = lambda request, own: REFUSAL if request.height == 1 else own
+        await node.start()
+        await node.validator.wait_for_height(2)
+
+
+async def test_a_final_block_that_was_never_accepted_is_finalized(tmp_path, caplog):
+    async with hosting(tmp_path) as (node, host):
+        await host.accept_rival()
+        await host.refuse_rival()
+        node.application.edits["process_proposal"] = lambda *_: REFUSAL
         await host.decide()
         assert node.application.state["height"] == 4
         assert "refuses block 4, which is final" in caplog.text

@@ -71,6 +71,10 @@ def _keeps_the_writes() -> None:
         anyio.run(test, Path(directory), 3)
 
 
+def _insists_on_an_acceptance() -> None:
+    _run(call_order.test_a_block_that_was_accepted_is_not_finalized_until_it_is_accepted_again)
+
+
 def _refuses_foreign_pages() -> None:
     with TemporaryDirectory() as directory:
         anyio.run(pages.test_no_foreign_page_reads_the_rpc_or_sends_a_transaction, Path(directory))
@@ -117,7 +121,7 @@ MUTANTS = (
         "abci: the decided block gets no last round",
         "After an interruption, the application judges the decided block again, or it would lose the block's writes.",
         "bftkit.apps.abci.rounds:Rounds.conclude",
-        rewriting("self._interrupted_height == height", "False"),
+        rewriting('self._interrupted_height == request["height"]', "False"),
         fails(_keeps_the_writes),
     ),
     Mutant(
@@ -128,10 +132,17 @@ MUTANTS = (
         fails(_keeps_the_writes),
     ),
     Mutant(
+        "abci: a refusal in the last round is ignored",
+        "A block whose optimistic execution was discarded is not finalized until the application accepts it again.",
+        "bftkit.apps.abci.rounds:Rounds.conclude",
+        rewriting('self._accepted == request["hash"]', "False"),
+        fails(_insists_on_an_acceptance),
+    ),
+    Mutant(
         "abci: a restart forgets an interruption",
         "An interruption is stored, because the application may outlive its node.",
-        "bftkit.apps.abci.store:Database.interrupted_height",
-        lambda original: lambda self: 0,
+        "bftkit.apps.abci.store:Database.interruption",
+        lambda original: lambda self: (0, None),
         fails(_keeps_the_writes),
     ),
     Mutant(

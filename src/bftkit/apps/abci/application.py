@@ -277,21 +277,23 @@ class AbciApplication:
             return False
         if self.version == "0.34":
             return True
-        request = await self._describe_block(block, transactions)
-        return await self._rounds.process(request | {"proposed_last_commit": self._commit_info(block.last_certificate)})
+        return await self._rounds.process(await self._describe_block(block, transactions, "proposed_last_commit"))
 
     async def finalize(self, block: Block, _: Certificate) -> Executed:
         """Execute a block, store its results, and then let the application commit it."""
         await self._stop_at_halt_height()
+        transactions = _split(block.payload)
+        if self.version == "0.38":
+            await self._rounds.conclude(await self._describe_block(block, transactions, "proposed_last_commit"))
         async with self._executing:
             await self.connections.mempool.wait_until_idle()  # a slow `CheckTx` may have been cancelled
             # The application may have changed its state, and outlive this node. So a stop waits without a limit.
             with anyio.CancelScope(shield=True):
-                executed = await self._execute(block)
+                executed = await self._execute(block, transactions)
         return executed
 
-    async def _execute(self, block: Block) -> Executed:
-        before, transactions = self._state, _split(block.payload)
+    async def _execute(self, block: Block, transactions: list[bytes]) -> Executed:
+        before = self._state
         self.decided_height = block.height
         execute = self._finalize_block if self.version == "0.38" else self._deliver_block
         app_hash, execution = await execute(block, transactions)
@@ -321,10 +323,8 @@ class AbciApplication:
         return state.executed(self._retain_height)
 
     async def _finalize_block(self, block: Block, transactions: list[bytes]) -> tuple[bytes | None, Execution]:
-        request = await self._describe_block(block, transactions)
-        votes = self._commit_info(block.last_certificate)
-        await self._rounds.conclude(request | {"proposed_last_commit": votes})
-        response = await self.connections.consensus.call("finalize_block", decided_last_commit=votes, **request)
+        request = await self._describe_block(block, transactions, "decided_last_commit")
+        response = await self.connections.consensus.call("finalize_block", **request)
         if len(results := list(response.tx_results)) != len(transactions):
             raise ApplicationError(
                 f"FinalizeBlock has returned {len(results)} results for the {len(transactions)} transactions of "
@@ -361,8 +361,9 @@ class AbciApplication:
             "proposer_address": address_of(block.proposer),
         }
 
-    async def _describe_block(self, block: Block, transactions: list[bytes]) -> dict[str, object]:
-        return await self._describe(block) | {"txs": transactions, "hash": block.hash}
+    async def _describe_block(self, block: Block, transactions: list[bytes], votes_field: str) -> dict[str, object]:
+        votes = self._commit_info(block.last_certificate)
+        return await self._describe(block) | {"txs": transactions, "hash": block.hash, votes_field: votes}
 
     def _commit_info(self, parent: Certificate) -> dict[str, object]:
         signers, votes = set(parent.signers), []

@@ -108,6 +108,11 @@ class Connection(asyncio.Protocol):
         self._error: ApplicationError | None = None
         self._has_failed = anyio.Event()
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the application has closed the connection, or has broken the protocol."""
+        return self._error is not None
+
     async def watch(self) -> None:
         """Report an application that is silent, and raise the error of a lost connection or a malformed response.
 

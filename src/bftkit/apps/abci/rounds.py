@@ -18,11 +18,16 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+import anyio
+
 from bftkit import ApplicationError
 from bftkit.apps.abci import messages
 from bftkit.apps.abci.client import Connection
 from bftkit.apps.abci.messages import Message, Request
 from bftkit.apps.abci.store import Database
+
+RETRY_S = 5.0
+"""Time between two calls for a decided block that the application has accepted and now refuses."""
 
 _logger = logging.getLogger("bftkit.abci")
 
@@ -35,9 +40,10 @@ class Rounds:
         self._store = store
         self._may_be_executing = True
         """Whether the application may have accepted a block for the next height, perhaps before this node started."""
-        self._accepted: bytes | None = None
-        """The hash of the block that the application has accepted last, if this node has seen that."""
-        self._interrupted_height = store.interrupted_height()
+        interrupted_height, accepted = store.interruption()
+        self._accepted = accepted
+        """The hash of the block that the application has accepted last, if this node knows it."""
+        self._interrupted_height = interrupted_height
         """The height at which a call may have followed the last acceptance, or 0."""
 
     async def prepare(self, request: Mapping[str, Any]) -> list[bytes]:
@@ -64,32 +70,45 @@ class Rounds:
         return True
 
     async def conclude(self, request: Mapping[str, Any]) -> None:
-        """Make the application ready for `FinalizeBlock`, given the fields of `ProcessProposal` for the decided block.
-
-        Raises:
-            ApplicationError: The application refuses the block that it has accepted last, and may have lost its writes.
-        """
-        height = request["height"]
-        if self._interrupted_height == height:
-            [response] = await self._connection.exchange([Request(process_proposal=request)])
-            if response.process_proposal.status != messages.ACCEPT:
-                if self._accepted == request["hash"]:
-                    raise ApplicationError(
-                        f"ProcessProposal has accepted block {height} and now refuses it, so an optimistic execution "
-                        "would lose the block's writes; restart the application together with the node, and make "
-                        "ProcessProposal deterministic"
-                    )
-                _logger.warning("ProcessProposal refuses block %d, which is final and is executed anyway", height)
+        """Make the application ready for `FinalizeBlock`, given `ProcessProposal`'s fields for the decided block."""
+        if self._interrupted_height == request["height"]:
+            if self._accepted == request["hash"]:
+                await self._insist(request)
+            elif not await self._accepts(request):
+                _logger.warning("ProcessProposal refuses block %d, which is final and is executed", request["height"])
             await self._end_interruption()
         self._may_be_executing = False
         self._accepted = None
 
+    async def _accepts(self, request: Mapping[str, Any]) -> bool:
+        """Call `ProcessProposal`. An exception counts as a refusal, because a final block must be executed."""
+        [response] = await self._connection.exchange([Request(process_proposal=request)])
+        return bool(response.process_proposal.status == messages.ACCEPT)
+
+    async def _insist(self, request: Mapping[str, Any]) -> None:
+        """Ask until the application accepts a block again, or ends. Nothing else makes it forget the old results.
+
+        Exiting would not be enough, because a supervisor may restart the node alone.
+        """
+        try:
+            while not await self._accepts(request):
+                _logger.error(
+                    "ProcessProposal has accepted block %d and now refuses it, so an optimistic execution would lose "
+                    "its writes; stop the application while this node is running, and then start both again",
+                    request["height"],
+                )
+                await anyio.sleep(RETRY_S)
+        finally:
+            if self._connection.has_failed:
+                with anyio.CancelScope(shield=True):
+                    await self._end_interruption()
+
     async def _interrupt(self, height: int) -> None:
         if self._may_be_executing and self._interrupted_height != height:
-            await self._store.run(Database.set_interrupted_height, height)
+            await self._store.run(Database.set_interruption, height, self._accepted)
             self._interrupted_height = height
 
     async def _end_interruption(self) -> None:
         if self._interrupted_height:
             self._interrupted_height = 0
-            await self._store.run(Database.set_interrupted_height, 0)
+            await self._store.run(Database.set_interruption, 0, None)

@@ -372,10 +372,10 @@ class Database:
         with self._errors(), self._connection:
             self._set("height", height)
 
-    def set_interrupted_height(self, height: int) -> None:
-        """Durably note the height whose decided block needs a last round, or 0 for none; see `rounds.py`."""
+    def set_interruption(self, height: int, accepted: bytes | None) -> None:
+        """Durably note the height that needs a last round, or 0, and the last accepted hash; see `rounds.py`."""
         with self._errors(), self._connection:
-            self._set("interrupted_height", height)
+            self._set("interruption", _encode((height, accepted)))
 
     # --- Reading -----------------------------------------------------------------------------------------------------
 
@@ -384,9 +384,10 @@ class Database:
         height: int | None = self._value("SELECT value FROM properties WHERE name = 'height'")
         return height
 
-    def interrupted_height(self) -> int:
-        """Return the height that `set_interrupted_height` has noted."""
-        return self._value("SELECT value FROM properties WHERE name = 'interrupted_height'") or 0
+    def interruption(self) -> tuple[int, bytes | None]:
+        """Return what `set_interruption` has noted."""
+        data = self._value("SELECT value FROM properties WHERE name = 'interruption'")
+        return (0, None) if data is None else self._decoded(data, tuple[int, bytes | None])
 
     def first_validators(self) -> ValidatorSet | None:
         """Return the validators of the first block, or None for a new node."""
