@@ -167,6 +167,12 @@ def text(data: bytes) -> str:
     return data.decode(errors="replace")
 
 
+def unknown_values(message: Message) -> list[tuple[int, object]]:
+    """List the number and the value of each of a message's own fields that is not in the schema."""
+    fields: Any = UnknownFieldSet(message)  # the library's stubs do not declare it iterable
+    return [(each.field_number, each.data) for each in fields]
+
+
 def unknown_fields(message: Message) -> list[str]:
     """List the fields at any depth that have a value and are not in the schema, as paths such as "block.3"."""
     known = type(message)()
@@ -174,7 +180,7 @@ def unknown_fields(message: Message) -> list[str]:
     known.DiscardUnknownFields()
     if known.ByteSize() == message.ByteSize():  # much faster than the walk
         return []
-    paths = [str(each.field_number) for each in UnknownFieldSet(message) if each.data]
+    paths = [str(number) for number, value in unknown_values(message) if value]
     for field, value in message.ListFields():
         if field.message_type is not None:
             for part in [value] if isinstance(value, _MessageClass) else value:

@@ -6,12 +6,11 @@ from functools import lru_cache
 from hashlib import sha256, sha512
 
 import msgspec
-from google.protobuf.unknown_fields import UnknownFieldSet
 from msgspec.structs import replace
 
 from bftkit import ApplicationError
 from bftkit.apps.abci.hashes import results_hash
-from bftkit.apps.abci.messages import Message, text, time_of, unknown_fields
+from bftkit.apps.abci.messages import Message, text, time_of, unknown_fields, unknown_values
 from bftkit.chain import Executed, Genesis, ValidatorSet
 from bftkit.core.bounds import MAX_POWER
 from bftkit.core.ids import MAX_MEMBERS
@@ -105,7 +104,7 @@ class OtherParameters(msgspec.Struct, frozen=True, array_like=True):
     def updated(self, updates: Message) -> OtherParameters:
         """Replace each group of parameters that a `ConsensusParams` message has."""
         groups = {field.name for field, _ in updates.ListFields()}
-        groups |= {str(each.field_number) for each in UnknownFieldSet(updates)}
+        groups |= {str(number) for number, _ in unknown_values(updates)}
         kept = [path for path in self.unknown if path.partition(".")[0] not in groups]
         authority = text(updates.authority.authority) if "authority" in groups else self.authority
         return OtherParameters(authority, tuple(sorted(kept + unknown_fields(updates))))
