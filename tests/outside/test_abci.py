@@ -27,6 +27,16 @@ ONLY_IN = {
     "0.34": {"begin_block", "deliver_tx", "end_block", "commit.data", "signed_last_block"},
     "0.38": {"prepare_proposal", "process_proposal", "finalize_block", "abci_version", "abci", "block_id_flag"},
 }
+_KEY_TYPES = {"bls12381", "mldsa65", "secp256k1eth"}
+ADDED_LATER = {
+    "0.34": {*_KEY_TYPES, "authority"},
+    "0.38": {
+        *_KEY_TYPES,
+        "init_chain.consensus_params.authority differs",
+        "finalize_block.consensus_param_updates.authority differs",
+    },
+}
+"""The fields of CometBFT 0.39 and 0.40. The second package has those of 1.0, which gave field 6 another meaning."""
 DESCRIBE = """
 import importlib, sys
 def show(file):
@@ -74,7 +84,7 @@ def test_our_messages_match_generated_classes(tmp_path, version):
         for ours in (Request.DESCRIPTOR, Response.DESCRIPTOR)
         for name in differences(ours, files[-1].message_types_by_name[ours.name])
     }
-    assert found == ONLY_IN["0.38" if version == "0.34" else "0.34"]
+    assert found == ONLY_IN["0.38" if version == "0.34" else "0.34"] | ADDED_LATER[version]
 
 
 @pytest.mark.timeout(900)
