@@ -127,6 +127,7 @@ class LocalNetwork:
         # With -P, a module is found only where node.toml says, whatever the working directory.
         command = [sys.executable, "-P", "-m", "bftkit", "node", "run", "--with-application", str(home.path)]
         command += [] if self._detach else [f"--parent={os.getpid()}"]
+        home.log_file.touch(0o600)  # a traceback may show the arguments of a call
         with home.log_file.open("ab") as log:
             self._offsets[str(home.path)] = log.tell()
             # In its own session, a node gets no Ctrl-C from the terminal, and `kill` reaches its workers too.

@@ -2,6 +2,7 @@
 
 import json
 from base64 import b64encode
+from contextlib import closing
 
 import pytest
 
@@ -9,6 +10,7 @@ from bftkit import ConfigurationError, SigningKey
 from bftkit.apps.abci.genesis import GenesisDocument, Rules, key_json
 from bftkit.apps.abci.home import AbciHome
 from bftkit.apps.abci.state import Parameters
+from bftkit.apps.abci.store import Database, locked
 from bftkit.chain import ValidatorSet, read_genesis
 from bftkit.cli.main import run
 from bftkit.ops import Home, homes_at
@@ -164,3 +166,9 @@ def test_a_setting_of_the_application_is_suggested_with_its_table(home, capsys):
     assert run(["config", "set", str(home.path), "ignore_unsupported=true"]) == 2
     assert "application.ignore_unsupported" in capsys.readouterr().err
     assert run(["config", "set", str(home.path), "application.ignore_unsupported=true"]) == 0
+
+
+def test_only_the_owner_can_read_the_results(tmp_path):
+    with locked(data := tmp_path / "data"), closing(Database(data)):
+        files = [data, *data.glob("results.db*")]
+        assert len(files) > 1 and not any(each.stat().st_mode & 0o077 for each in files)

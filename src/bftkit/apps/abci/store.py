@@ -181,7 +181,7 @@ def locked(directory: Path) -> Iterator[None]:
     Raises:
         StorageError: Another process uses the directory.
     """
-    directory.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with ExitStack() as stack:
         try:
             lock = stack.enter_context(closing(sqlite3.connect(directory / "lock", timeout=0, isolation_level=None)))
@@ -204,6 +204,8 @@ class Database:
         self._path = directory / RESULTS_FILE
         self._limiter: anyio.CapacityLimiter | None = None
         with self._errors(), ExitStack() as opened:
+            if not self._path.exists():
+                self._path.touch(0o600)  # SQLite gives its other files the same permissions
             self._connection = sqlite3.connect(self._path, check_same_thread=False)
             opened.callback(self.close)
             FORMAT.check(self._connection, self._path)

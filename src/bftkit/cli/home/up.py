@@ -54,6 +54,8 @@ def up(path: Path, detach: bool, web: bool, timeout: float, as_json: bool) -> in
     nodes, lines = described(homes)
     network = LocalNetwork(homes, detach=detach)
     with ends_on_signals() if detach else until_signal(), ExitStack() as stack:
+        for home in homes:
+            home.log_file.touch(0o600)
         logs = {} if detach else {home: stack.enter_context(home.log_file.open("a+b")) for home in homes}
         stack.enter_context(network)
         started = network.start(timeout=timeout)
