@@ -14,7 +14,7 @@ STRANGER = 4
 def test_a_validator_whose_engine_has_failed_says_so_and_follows_the_chain():
     lone = Lone()
     lone.perform(outputs.Send(9, Claim(bytes(32))))
-    assert "this validator cannot vote: engine puppet failed: IndexError" in lone.reports[-1]
+    assert "this validator cannot vote: engine puppet failed: ValueError: invalid output Send(to=9" in lone.reports[-1]
     assert status_of(lone.machine).waiting_for.startswith("an engine that works")
     lone.changes[1] = None, ("pbft", {})
     lone.grow()

@@ -145,7 +145,7 @@ async def test_each_swap_among_blocks_that_are_stored_together_is_logged_with_it
         for name in (names := ["raft", validator.status().engine.name]):
             validator.config = replace(validator.config, engine=name)
             await until(lambda: validator.status().engine.name == name)
-        await validator.wait_for_height(last := validator.status().height)
+        await validator.wait_for_height(last := validator._machine.state.height)
         blocks = [FinalBlock(*await validator.block(height)) for height in range(1, last + 1)]
         late = reporter.Reporter(validator.config, KEY.public_key, lambda: 0, list)
         late.on_stored(Store(tuple(blocks), validator._machine.state))

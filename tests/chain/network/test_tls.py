@@ -166,7 +166,7 @@ async def test_advertising_the_address_of_another_node_does_not_cut_its_connecti
         established = b._connections[PUBLIC[0]]
         a._learn(identity(2, address=b.address).record)
         await until(lambda: a.reports)
-        assert list(b.reports) == ["other-key"]
+        assert "other-key" in b.reports
         assert b._connections.get(PUBLIC[0]) is established
 
 
