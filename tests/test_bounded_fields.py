@@ -50,6 +50,7 @@ EXEMPT = {
     ("apps.abci.rpc.arguments", "Any"): "the same requests; each argument is then converted to its type",
     ("chain.protocol.consensus.ordering", "spec.records"): "the validator's own log",
     ("chain.protocol.consensus.engine_check", "Step"): "a record for that log, which it has just encoded",
+    ("chain.protocol.protocol_number", "list[msgspec.Raw]"): "a status of another protocol, of a bounded length",
     ("core.codec", "union_type"): "`Codec` checks its type itself",
     ("apps.replicated.node.transaction", "list[bytes] | Positive"): "it splits a payload, which the genesis bounds",
     ("apps.replicated.http.documents", "self.arguments"): "the class's own types, within a bounded body",

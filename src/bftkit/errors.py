@@ -9,6 +9,7 @@
     ├── EngineError               an engine is not installed, cannot run, or has failed
     ├── StorageError              the disk failed, or its content is not valid (.path)
     │   ├── CorruptLog
+    │   ├── LogLost               a validator could sign twice, and the chain needs it
     │   ├── StateDamaged          a database is damaged
     │   ├── StorageFull
     │   ├── StorageLocked
@@ -37,7 +38,7 @@ Misbehaviour of a peer is not an exception: engines report it as a value (`Rejec
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, ClassVar, Self
 
 LIBRARY_CODES = "bftkit."
 """The prefix of the library's own error codes."""
@@ -98,6 +99,29 @@ class StorageError(BftkitError):
 
 class CorruptLog(StorageError):
     """A durable record is damaged or missing."""
+
+
+class LogLost(StorageError):
+    """A validator's log lacks something that its key has signed, and the other validators cannot go on without it."""
+
+    WAYS_OUT: ClassVar[str] = (
+        "put the right data directory back; or run `bftkit backup restore` and then `bftkit genesis restart`; "
+        "or, at the risk of a fork, run `bftkit node accept-risk`, which is `accept_signing_risk` in a program"
+    )
+    """What the operator can do."""
+
+    @classmethod
+    def because(cls, reason: str) -> Self:
+        """Make the error with its ways out.
+
+        Args:
+            reason: How the node knows, as a clause about the key.
+
+        Returns:
+            The error.
+        """
+        problem = f"this key could sign twice, because {reason}, and the other validators cannot go on without it"
+        return cls(f"{problem}: {cls.WAYS_OUT}")
 
 
 class StateDamaged(StorageError):

@@ -12,6 +12,8 @@ from bftkit.chain import Block, BlockParameters, Certificate, EngineChoice, Evid
 from bftkit.chain.protocol import block as formats, events
 from bftkit.chain.protocol.block import BlockResult, FinalBlock, SwapRequest, body_hashes
 from bftkit.chain.protocol.consensus.ordering import reference
+from bftkit.chain.protocol.consensus.seat import Seat
+from bftkit.chain.protocol.consensus.signing import Signing
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import (
@@ -19,6 +21,7 @@ from bftkit.chain.protocol.messages import (
     Blocks,
     EngineMessage,
     FetchHeight,
+    LastVote,
     Proposal,
     SignedHeight,
     Status,
@@ -130,6 +133,9 @@ class Lone:
         self.disk = SimulatedDisk(Random(0))
         self.now = 0
         self.outputs: list[Any] = []
+        self.home: SimulatedDisk | None = None
+        """The disk with the watermark, from the next start on."""
+        self.has_signer = False
         self.slow: type | None = None
         """A kind of call that does not return until `release`."""
         self.start()
@@ -151,15 +157,28 @@ class Lone:
         context.mempool = self.mempool
         self.error: Exception | None = None
         self.open_store()
+        context.watermark = self.store.watermark
+        if self.has_signer:
+            context.signing = Signing(TIMEOUT, Seat(self.disk.random_bytes(16), self.store.live.session))
         self.machine = Machine(context, self.store.state, self.store.live, self.ledger.tip(), self.store.first_block)
         self.step(events.Configured(engine))
+        self.answer_inquiry()
+
+    def answer_inquiry(self) -> None:
+        """Tell a validator that has started that the others are as far as it is, and have no later vote of it."""
+        nonce = self.machine.abstention.inquiry.question.nonce
+        for peer in range(1, len(self.keys) - 1):
+            if not self.machine.abstention.inquiry.is_over:
+                self.hear(peer, LastVote(nonce, self.state.height, None))
 
     def open_store(self) -> None:
-        self.store = ChainStore(self.disk, self.genesis, self.keys[0], 4_096, LARGE_PAYLOAD_BYTES)
+        self.store = ChainStore(self.disk, self.genesis, self.keys[0], 4_096, LARGE_PAYLOAD_BYTES, watermarks=self.home)
 
     def restart(self, engine=None) -> None:
         """Lose power, and with it everything that was not synced."""
         self.disk.crash()
+        if self.home is not None:
+            self.home.crash()
         self.start(engine)
 
     def step(self, event) -> None:

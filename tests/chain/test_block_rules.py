@@ -144,7 +144,10 @@ def test_a_validator_that_has_left_can_be_reported_until_the_evidence_expires():
         lone = Lone(evidence_max_age=AGE)
         lone.changes[1] = dict.fromkeys(lone.keys[:3], 1), None
         lone.grow()
-        lone.grow(blocks, signers=(0, 1, 2))
+        for _ in range(blocks):
+            block = lone.block(b"")
+            assert lone.accepts(block)
+            lone.cast(block, 1, 2)
         assert lone.accepts(lone.block(evidence=[lone.evidence(3, 1)])) is is_valid
 
 

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.chain import EngineChoice
-from bftkit.chain.protocol.messages import Proposal, Vote
+from bftkit.chain.protocol.messages import FetchLastVote, LastVote, Proposal, Vote
 from bftkit.chain.protocol.status import status_of
 from bftkit.core import EngineSpec
 from bftkit.testing.faults.disk_files import CrashMode
@@ -194,7 +194,7 @@ def forked(sides) -> tuple[ChainWorld, list[bytes]]:
     def partition(sender, receiver, message) -> bool:
         if isinstance(message, Vote) and message.height == 1:
             votes[sender] = message.result.block_hash
-        return sides[sender] != sides[receiver]
+        return sides[sender] != sides[receiver] and not isinstance(message, FetchLastVote | LastVote)
 
     world.drops = partition
     world.submit(b"only the twin has this", 4)

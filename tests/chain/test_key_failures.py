@@ -157,10 +157,10 @@ def test_old_votes_do_not_delay_a_slow_key_once_the_quorum_needs_it(engine):
 
 
 def test_only_the_newest_signatures_are_kept():
-    signing, statements = Signing(1_000, is_guarded=False), [b"%d" % number for number in range(MAX_KEPT + 1)]
+    signing, statements = Signing(1_000), [b"%d" % number for number in range(MAX_KEPT + 1)]
     for data in statements:
         signing.get(data)
-        signing.request(0)
+        signing.request(0, None)
         signing.on_signed(Signed((data,)), 0)
     assert [signing.get(data) for data in statements] == [None, *statements[1:]]
 

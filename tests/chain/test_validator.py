@@ -248,7 +248,9 @@ class Flood:
         self.started, self.ended = anyio.Event(), anyio.Event()
 
     def peers(self):
-        return [number.to_bytes(32) for number in range(self.messages + 1)]
+        # A lone validator that starts would wait for the answer of a peer.
+        has_come = self.started.is_set() or not self.messages
+        return [number.to_bytes(32) for number in range(self.messages + 1)] if has_come else []
 
     async def send(self, peer, data):
         await anyio.sleep_forever()

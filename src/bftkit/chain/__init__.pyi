@@ -4,14 +4,13 @@ from .deferred import DeferredExecution as DeferredExecution, FinalizingApplicat
 from .files import read_config as read_config, read_genesis as read_genesis, write_genesis as write_genesis
 from .keys.files import read_private_key as read_private_key, write_private_key as write_private_key
 from .keys.hsm import create_token_key as create_token_key
-from .keys.stopped_node import admit_next_key as admit_next_key
+from .keys.stopped_node import accept_signing_risk as accept_signing_risk, admit_next_key as admit_next_key
 from .mempool import Mempool as Mempool, Receipt as Receipt
 from .monitoring.document import StatusDocument as StatusDocument
 from .monitoring.event_log import ValidatorEvent as ValidatorEvent
 from .monitoring.traces import BlockTraces as BlockTraces
 from .network.host_guard import HostGuard as HostGuard
 from .network.memory import MemoryNetwork as MemoryNetwork
-from .network.protocol_number import PROTOCOL_NUMBER as PROTOCOL_NUMBER
 from .network.sockets import require_file_descriptors as require_file_descriptors
 from .network.transport import Transport as Transport
 from .protocol.application import (
@@ -40,6 +39,7 @@ from .protocol.health.trouble import (
 )
 from .protocol.light_client import TrustedHeader as TrustedHeader
 from .protocol.mempool.pool import Admission as Admission
+from .protocol.protocol_number import PROTOCOL_NUMBER as PROTOCOL_NUMBER
 from .protocol.status import ValidatorStatus as ValidatorStatus
 from .protocol.validator_set import ValidatorSet as ValidatorSet
 from .restart import check_genesis as check_genesis, restart_genesis as restart_genesis

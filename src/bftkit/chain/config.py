@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from pathlib import Path
+from types import NoneType
 from typing import Any, Literal
 
 from bftkit.chain.protocol.block import EngineChoice
@@ -28,6 +29,11 @@ class ValidatorConfig:
     Attributes:
         genesis: The chain's genesis.
         data_dir: The directory for votes and blocks, which is created if it is missing. Tests may pass a `Storage`.
+        watermark_dir: A directory outside `data_dir`, in which the node notes how far its key has signed.
+
+            With it, the node notices that `data_dir` was emptied or set back, and does not sign twice. In a home, which
+            has a `node.key` beside its `node.toml`, it defaults to "watermarks". With None, the node relies on its
+            peers.
         engine: The engine that this validator wants, or None if it has no preference.
 
             A new value asks for a hot swap, which happens when more than two thirds of the power ask for the same
@@ -72,6 +78,7 @@ class ValidatorConfig:
     genesis: Genesis
     data_dir: str | os.PathLike[str] | Storage
     _: KW_ONLY
+    watermark_dir: str | os.PathLike[str] | None = None
     engine: str | None = None
     engine_options: Mapping[str, Any] | None = None
     leader_timeout_ms: int = 1_000
@@ -95,6 +102,8 @@ class ValidatorConfig:
             raise ConfigurationError(f"genesis must be a Genesis, not {type(self.genesis).__name__}")
         if not isinstance(given["data_dir"], (str, os.PathLike)) and not hasattr(self.data_dir, "open_database"):
             raise ConfigurationError(f"data_dir must be a path, not {self.data_dir!r}")
+        if not isinstance(given["watermark_dir"], (str, os.PathLike, NoneType)):
+            raise ConfigurationError(f"watermark_dir must be a path, not {self.watermark_dir!r}")
         if isinstance(self.seeds, str):
             raise ConfigurationError(f"seeds must be a list of addresses, such as [{self.seeds!r}]")
         if not isinstance(seeds := given["seeds"], Collection) or not all(isinstance(seed, str) for seed in seeds):

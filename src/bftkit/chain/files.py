@@ -17,15 +17,16 @@ from bftkit.chain.protocol.genesis import Genesis, ScheduledSwap
 from bftkit.errors import ConfigurationError
 from bftkit.plain_file import create_file
 
-_TEXTS = ("genesis", "data_dir", "listen", "advertise", "monitor")
+_TEXTS = ("genesis", "data_dir", "watermark_dir", "listen", "advertise", "monitor")
 _OMITTED_IF_EMPTY = ("swaps", "parent_hash", "restarts", "excluded")
 
 
 def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None) -> ValidatorConfig:
     """Read a node's configuration, and the genesis that it names.
 
-    Relative paths start at the file's directory. `genesis` defaults to "genesis.toml", and `data_dir` to "data". The
-    table `[application]` is ignored, so that the node software can keep its own settings in the same file.
+    Relative paths start at the file's directory. `genesis` defaults to "genesis.toml", and `data_dir` to "data". If
+    the directory is a home, which has a `node.key`, `watermark_dir` defaults to "watermarks". The table `[application]`
+    is ignored, so that the node software can keep its own settings in the same file.
 
     Args:
         path: The TOML file.
@@ -59,6 +60,8 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
             values["state_sync"] = StateSync(**table)
         genesis = genesis or read_genesis(path.parent / values.get("genesis", "genesis.toml"))
         data_dir = path.parent / values.get("data_dir", "data")
+        if "watermark_dir" in values or (path.parent / "node.key").exists(follow_symlinks=False):
+            values["watermark_dir"] = path.parent / values.get("watermark_dir", "watermarks")
         values |= {"genesis": genesis, "data_dir": data_dir, "seeds": tuple(seeds)}
         return ValidatorConfig(**values, **origin)
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import anyio
 
-from bftkit.chain.protocol.events import Signed
+from bftkit.chain.protocol.events import Sign, Signed
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import KeyUnavailable
 from bftkit.signatures import verify
@@ -37,12 +37,13 @@ def _checked(key: PrivateKey, data: bytes, signature: bytes) -> bytes:
     return signature
 
 
-def answer(key: PrivateKey, genesis_hash: bytes, statements: tuple[bytes, ...]) -> Signed:
+def answer(key: PrivateKey, genesis_hash: bytes, request: Sign) -> Signed:
     """Perform a `Sign`. This function blocks."""
+    statements = request.statements
     try:
         if (ask := getattr(key, "ask_signer", None)) is None:
             return Signed(tuple([checked_signature(key, data) for data in statements]))
-        signed: Signed = ask(genesis_hash, statements)
+        signed: Signed = ask(genesis_hash, statements, request.claim)
         for data, signature in zip(statements, signed.signatures, strict=False):
             if signature:
                 _checked(key, data, signature)

@@ -2,6 +2,7 @@
 
 import inspect
 import logging
+import os
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
@@ -27,7 +28,9 @@ from bftkit.chain.network.transport import Transport
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Application
 from bftkit.chain.protocol.block import Block, Certificate, EngineChoice, FinalBlock, Header
+from bftkit.chain.protocol.consensus.abstention import announcement
 from bftkit.chain.protocol.consensus.engines import check_usable, options_of
+from bftkit.chain.protocol.consensus.seat import SESSION_BYTES, Seat
 from bftkit.chain.protocol.consensus.signing import Signing
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.events import Sign, Work
@@ -44,6 +47,7 @@ from bftkit.chain.runtime.work import work
 from bftkit.chain.runtime.workers import Workers, workers_for
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.store import ChainStore, storage_at
+from bftkit.chain.storage.watermarks import watermarks_at
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.core.statement import PrivateKey
@@ -590,7 +594,8 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._caller = caller = Caller(self._application, partial(self._log, logging.WARNING))
 
         def open_store() -> None:
-            self._store = opened.enter_context(closing(ChainStore(storage, config.genesis, self.public_key)))
+            store = ChainStore(storage, config.genesis, self.public_key, watermarks=watermarks_at(config.watermark_dir))
+            self._store = opened.enter_context(closing(store))
             opened.callback(caller.close)
 
         try:
@@ -625,6 +630,8 @@ class Validator(anyio.AsyncContextManagerMixin):
 
     async def _recover(self, caller: Caller) -> tuple[Machine, SignatureVerifier]:
         store, config = self._store, self._config
+        if store.loss is not None:
+            self._report("lost-log", announcement(store.loss))
         if store.cut_bytes:
             text = f"removed {store.cut_bytes:,} bytes from the end of the log, as is normal after a power failure"
             self._log(logging.WARNING, "torn-log", text)
@@ -706,7 +713,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             self._link.on_outcome(output)
 
     async def _sign(self, request: Sign) -> None:
-        self._driver.submit(await wait_for_key(answer, self._key, self._config.genesis.hash, request.statements))
+        self._driver.submit(await wait_for_key(answer, self._key, self._config.genesis.hash, request))
 
     def _on_worked(self, job: Work, results: list[tuple[Any, float]]) -> None:
         self._driver.submit(events.Worked(job.shard, [each[0] for each in results], [each[1] for each in results]))
@@ -747,7 +754,13 @@ class Validator(anyio.AsyncContextManagerMixin):
         timing = config.leader_timeout_ms, config.clock_drift_ms, *self._clocks()
         context = Context(config.genesis, self.public_key, sign, verifier.verify, self._find_engine, *timing)
         if type(key) is not SigningKey:
-            context.signing = Signing(config.leader_timeout_ms, is_guarded=is_guarded(key))
+            seat = Seat(os.urandom(SESSION_BYTES), self._store.live.session) if is_guarded(key) else None
+            context.signing = Signing(config.leader_timeout_ms, seat)
+        context.watermark, context.is_restored = self._store.watermark, self._store.is_restored
+        if self._own_transport is None:
+            context.expects_peers = bool(config.seeds or config.allowed_peers or config.public)
+        else:
+            context.expects_peers = bool(self._own_transport.peers())
         if self._mempool is not None:
             context.mempool = MempoolLink.rules_of(self._mempool)
         context.state_sync, context.can_export = config.state_sync, hasattr(self._application, "export")

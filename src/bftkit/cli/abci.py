@@ -36,8 +36,8 @@ def rollback(path: Path, as_json: bool) -> None:
 def reset(path: Path, as_json: bool) -> None:
     """Delete a stopped node's blocks, results and votes.
 
-    The key and the configuration stay, and so does genesis.toml unless config/genesis.json has changed. A validator of
-    a running chain forgets what it has signed, and may sign again for that height.
+    The key and the configuration stay, and so does genesis.toml unless config/genesis.json has changed. So does the
+    watermark: under the same genesis, a validator votes again only where it cannot sign twice.
     """
     from bftkit.cli.applications.abci import abci_home
 

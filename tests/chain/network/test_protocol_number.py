@@ -10,12 +10,14 @@ from msgspec import inspect
 from bftkit.chain import PROTOCOL_NUMBER
 from bftkit.chain.network import handshake, tls_stream
 from bftkit.chain.network.address_book import NodeRecord, Replacement
-from bftkit.chain.protocol.messages import Message
+from bftkit.chain.protocol.events import Connected, Received
+from bftkit.chain.protocol.messages import FetchHeight, Message, SignedHeight, Status
 from bftkit.plugins import load_engine
+from tests.chain.lone import OTHER, Lone
 from tests.chain.network.peers import PUBLIC, Node, until
 from tests.chain.network.test_tls import hurry, patched
 
-SCHEMAS = {2: "bda4df12a7cc1128"}
+SCHEMAS = {2: "537097edcd6a8ca5"}
 """The digest of all messages under each protocol number."""
 
 
@@ -66,3 +68,21 @@ async def test_a_client_and_a_server_each_name_the_peer_with_another_protocol(an
                 assert advice in node.reports["other-protocol"]
                 assert peer.hex()[:8] in node.reports["other-protocol"]
             assert advice in client.troubles()[0].text
+
+
+@pytest.mark.parametrize(
+    ("last_fields", "advice"),
+    [([], "protocol 1 (bftkit 0.5 or earlier)"), ([999], "on this node"), (["more", 999], "on this node")],
+    ids=["older", "newer", "newer and longer"],
+)
+def test_over_any_transport_a_peer_with_another_protocol_is_ignored_until_it_is_upgraded(last_fields, advice):
+    lone = Lone()
+    lone.step(Connected(tuple(lone.keys[1:4])))
+    fields = msgspec.msgpack.decode(msgspec.msgpack.encode(Status(0)))[:-1]
+    lone.step(Received(lone.keys[1], msgspec.msgpack.encode(fields + last_fields)))
+    lone.hear(1, FetchHeight(OTHER))
+    assert lone.codes == ["other-protocol"] and advice in lone.reports[0]
+    assert not lone.sent(SignedHeight)
+    lone.hear(1, Status(0))
+    lone.hear(1, FetchHeight(OTHER))
+    assert lone.sent(SignedHeight)

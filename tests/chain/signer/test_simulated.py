@@ -5,22 +5,27 @@ from random import Random
 import pytest
 
 from bftkit.chain.keys import stopped_node
-from bftkit.chain.protocol.consensus.signing import QUESTIONS_PER_TIMEOUT, Signing
-from bftkit.chain.protocol.events import Barrier, Fresh, Sign, Signed, Tick
+from bftkit.chain.protocol.consensus.signing import QUESTIONS_PER_TIMEOUT
+from bftkit.chain.protocol.events import Barrier, Fresh, Occupant, Sign, Signed
 from bftkit.chain.protocol.messages import FetchHeight, SignedHeight, Vote
 from bftkit.chain.protocol.records import LostLog
-from bftkit.errors import StorageError
+from bftkit.errors import LogLost, StorageError
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import MAJORITY, OTHER, TIMEOUT, Lone
 from tests.chain.worlds import EXACT, engines
 
 
 def guarded(powers=(1, 1, 1, 1), **rules) -> Lone:
-    """Return a validator whose first request to its signer is in flight."""
+    """Return a validator that has its signer's seat, and whose next request is in flight."""
     lone = Lone(powers, **rules)
-    lone.machine.context.signing = Signing(TIMEOUT, is_guarded=True)
-    lone.step(Tick())
-    assert lone.of_kind(Sign) == [Sign(())]
+    lone.has_signer = True
+    lone.restart()
+    for _ in range(2):
+        lone.step(Signed((), height=0, occupant=Occupant()))
+    assert lone.machine.ordering is not None
+    lone.outputs.clear()
+    lone.wait(TIMEOUT)
+    assert [each.statements for each in lone.of_kind(Sign)] == [()]
     return lone
 
 
@@ -54,10 +59,10 @@ def test_a_restored_validator_does_not_count_its_own_log_for_a_barrier(signed):
 
 def test_a_peer_without_power_cannot_keep_the_signer_busy():
     lone = guarded()
-    for lone.now in range(TIMEOUT):
+    for lone.now in range(TIMEOUT, 2 * TIMEOUT):
         asked = len(lone.of_kind(Sign))
         lone.hear(4, FetchHeight(lone.now.to_bytes(32)))
-        if len(lone.of_kind(Sign)) > asked or not lone.now:
+        if len(lone.of_kind(Sign)) > asked or lone.now == TIMEOUT:
             lone.step(Signed((), height=0))
     assert 1 < len(lone.sent(SignedHeight)) <= len(lone.of_kind(Sign)) <= 2 * QUESTIONS_PER_TIMEOUT
 
@@ -93,11 +98,12 @@ def test_a_lone_validator_that_is_restored_from_a_backup_does_not_fork_its_chain
     world.expect_blocks(5)
     node.crash()
     node.disk, node.ledger.results[:] = disk, results
+    node.may_halt = True
     node.start()
     number = node.barrier()
     world.run(5 * world.timeout_ms)  # the checks fail at a second signature, and at a stale barrier
     assert node.fresh.number < number
-    assert "this node is behind" in str(node.machine.context.key_problem)
+    assert isinstance(node.error, LogLost)
 
 
 def test_an_import_covers_the_open_vote_and_a_late_one_that_the_log_lacks():

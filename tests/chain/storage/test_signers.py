@@ -1,9 +1,10 @@
-"""Any key may run on a directory's blocks, but a validator never runs without the record of its signatures."""
+"""Any key may run on a directory's blocks, but a validator never votes without the record of its signatures."""
 
 import shutil
-from contextlib import asynccontextmanager, closing, nullcontext, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from copy import deepcopy
 from dataclasses import replace
+from itertools import count
 from random import Random
 
 import pytest
@@ -13,8 +14,9 @@ from bftkit.chain import Genesis, Validator, ValidatorConfig
 from bftkit.chain.network.memory import MemoryNetwork
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.block import FinalBlock
+from bftkit.chain.protocol.records import LostLog
 from bftkit.chain.storage.store import ChainStore
-from bftkit.errors import StorageLocked
+from bftkit.errors import LogLost, StorageLocked
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from tests.chain.lone import LARGE_PAYLOAD_BYTES, Lone
@@ -49,25 +51,49 @@ def follow(lone: Lone, store: ChainStore, signers: tuple[int, ...]) -> None:
 
 
 @pytest.mark.parametrize("height", [0, 2])
-def test_a_validator_does_not_start_without_its_log(height):
+def test_a_validator_without_its_log_abstains(height):
     lone = Lone()
     lone.grow(height)
     assert lone.accepts(lone.block())
     remove_logs(lone)
     opened(lone, STRANGER).close()
-    with pytest.raises(StorageError, match="no log found"):
-        opened(lone, 0)
+    assert opened(lone, 0).loss == "its log is missing"
+    assert opened(lone, 0).live.lost == LostLog(None)
 
 
-def test_a_validator_does_not_start_on_a_log_that_is_older_than_the_blocks():
+def test_an_indispensable_validator_does_not_start_without_its_log():
+    lone = Lone((1, 1, 1))
+    assert lone.accepts(lone.block())
+    remove_logs(lone)
+    for _ in range(2):
+        with pytest.raises(LogLost, match="its log is missing"):
+            opened(lone, 0)
+
+
+@pytest.mark.parametrize("mode", list(CrashMode))
+def test_no_crash_during_the_start_hides_that_the_log_was_missing(mode):
+    for operations in count(1):
+        lone = Lone()
+        assert lone.accepts(lone.block())
+        remove_logs(lone)
+        lone.disk.crash_after(operations)
+        with suppress(SimulatedCrash):
+            ChainStore(lone.disk, lone.genesis, lone.keys[0])
+            break
+        lone.disk.crash(mode)
+        assert opened(lone, 0).live.lost == LostLog(None)
+    assert operations > 10
+
+
+def test_a_validator_abstains_on_a_log_that_is_older_than_the_blocks():
     lone = Lone()
     backup = deepcopy(lone.disk._tree)
     block = lone.block()
     assert lone.accepts(block)
     lone.serve(block)
     lone.disk._tree = backup
-    with pytest.raises(StorageError, match="is older than the blocks"):
-        opened(lone, 0)
+    assert opened(lone, 0).loss == "its log is older than its blocks"
+    assert opened(lone, 0).live.lost == LostLog(None)
 
 
 def test_a_validator_finds_its_record_after_another_key_has_run():
@@ -115,24 +141,15 @@ def taken_over(blocks: int) -> Lone:
     return lone
 
 
-def starts(lone: Lone) -> bool:
-    with suppress(StorageError), closing(opened(lone, 0)):
-        return True
-    return False
-
-
-@pytest.mark.parametrize("blocks", [0, 1])
-def test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the_chain_has_passed_its_votes(blocks):
-    lone = taken_over(blocks)
+def test_a_validator_abstains_on_a_copy_of_its_former_blocks():
+    lone = taken_over(1)
     databases, lone.disk = lone.disk.databases, SimulatedDisk(Random(0))
     lone.disk.databases = databases
-    assert [starts(lone), starts(lone)] == [blocks == 1] * 2
-    remove_logs(lone)
-    assert not starts(lone)
+    assert opened(lone, 0).live.lost == LostLog(None)
 
 
-def test_a_note_does_not_lapse_while_its_log_is_there():
-    assert starts(taken_over(2))
+def test_a_validator_goes_on_with_its_log_after_another_node_has_added_blocks():
+    assert opened(taken_over(2), 0).live.lost is None
 
 
 @pytest.mark.parametrize("mode", list(CrashMode))
@@ -148,8 +165,7 @@ def test_a_key_needs_its_log_from_the_block_that_gives_it_power(mode):
         lone.disk.crash(mode)
         heights.add(height := opened(lone, 0).state.height)
         remove_logs(lone)
-        with pytest.raises(StorageError, match="no log found") if height else nullcontext():
-            opened(lone, STRANGER)
+        assert (opened(lone, STRANGER).loss is not None) == bool(height)
     assert heights == {0, 1}
 
 

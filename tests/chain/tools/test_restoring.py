@@ -160,7 +160,7 @@ async def test_a_restored_validator_that_repeats_a_restart_does_not_vote_again(t
         assert nodes.genesis == restarted
         for _ in range(2):
             async with nodes.opened(4, application, "new") as validator:
-                assert "was restored" in validator.status().waiting_for, "it would sign a second block 3"
+                assert "has lost its own" in validator.status().waiting_for, "it would sign a second block 3"
         for number in (1, 2, 3):
             await nodes.start(number, nodes.applications[number])
         await nodes.start(4, application, "new")

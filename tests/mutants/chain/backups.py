@@ -41,12 +41,11 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
     "protocol.machine": [
         ("a void state is marked", "Machine._ask", "events.MarkVoid(), ", "",
          sync.test_a_void_state_is_never_used_after_a_restart),
-        ("a lost log keeps a key from the engine", "Machine._enter_epoch", "self.abstention.holds(state)", "False",
-         _LOST),
+        ("a lost log keeps a key from the engine", "Machine._follow_abstention",
+         "self.abstention.holds(self.state)", "False", _LOST),
         ("a lost log keeps a key from voting", "Machine._on_executed", "block.height > self.abstention.height", "True",
          _LOST),
-        ("a lost log is no answer to the own barrier", "Machine._pass_barriers", "self.abstention.height", "0", _LOST),
-        ("a lost log is no answer to a peer's barrier", "Machine._dispatch", "self.abstention.height", "0", _LOST),
+        ("a lost log is no answer to a barrier", "Machine._signed_height", "self.abstention.height", "0", _LOST),
     ],
     "protocol.consensus.proposer": [
         ("a claim to abstain yields one block for each term", "Proposer.next_call", "proposals.is_term_over() and ", "",
@@ -65,7 +64,7 @@ MUTANTS = mutants_of("backups", "bftkit.chain", {
     "storage.store": [
         ("a lost log holds for the next key", "ChainStore._replay", "live.lost or self", "live.lost and self",
          _NEXT_KEY, True),
-        ("a lost log holds for an earlier restart", "ChainStore.__init__", "restored_ms(storage)", "-1",
+        ("a lost log holds for an earlier restart", "ChainStore.__init__", "<= restored_ms(storage)", "< 0",
          _in_a_directory(restoring.test_a_restored_validator_that_repeats_a_restart_does_not_vote_again)),
     ],
     "tools.staging": [

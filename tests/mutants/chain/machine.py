@@ -52,7 +52,6 @@ _HANGS = recheck.test_a_cancelled_recheck_of_a_whole_batch_finds_the_transaction
 _SORTING = ingress.test_the_source_of_a_batch_pays_for_its_sorting_out_unless_a_correct_validator_might_send_it
 _GO_ROUND = offers.test_transactions_that_are_good_only_alone_go_round
 _EXECUTED = intake.test_a_transaction_in_an_executed_block_is_neither_proposed_nor_reported_until_the_commit
-_LAPSE = signers.test_a_validator_starts_on_a_copy_of_its_former_blocks_once_the_chain_has_passed_its_votes
 
 # fmt: off
 MUTANTS = mutants_of("validator", "bftkit.chain", {
@@ -106,9 +105,9 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
         ("early messages are few", "Machine._keep_early", "len(kept) > MAX_EARLY_MESSAGES", "False", _EARLY),
         ("early messages are small", "Machine._keep_early", "> 2 * MAX_MESSAGE_BYTES", "< 0", _EARLY),
         ("strangers have no early messages", "Machine._keep_early", "self.has_power(peer)", "True", _EARLY),
-        ("a barrier is answered with the signed height", "Machine._dispatch", "self.votes.signed_height",
+        ("a barrier is answered with the signed height", "Machine._signed_height", "self.votes.signed_height",
          "state.height", barrier.test_a_validator_answers_with_the_height_that_it_has_signed_even_after_a_crash),
-        ("a barrier counts the own signed height", "Machine._pass_barriers", "self.votes.signed_height", "state.height",
+        ("a barrier counts the own signed height", "Machine._signed_height", "self.votes.signed_height", "state.height",
          barrier.test_the_own_vote_counts_as_an_answer),
         ("a barrier keeps no stranger's answer", "Machine._dispatch", "SignedHeight) and is_validator", "SignedHeight)",
          barrier.test_strangers_cannot_fill_a_question_with_answers),
@@ -355,7 +354,7 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
     ],
     "storage.store": [
         ("a validator is noted before it signs", "ChainStore.__init__", "stored is None or (", "False and (",
-         signers.test_a_validator_does_not_start_without_its_log, 0),
+         signers.test_a_validator_without_its_log_abstains, 0),
         ("blocks belong to one genesis", "ChainStore.__init__", "!= genesis.hash", "is None",
          signers.test_another_genesis_is_refused_with_any_key),
         ("a block is not stored ahead of the votes for it", "ChainStore._queue", "if self._has_barrier:",
@@ -385,18 +384,11 @@ MUTANTS = mutants_of("validator", "bftkit.chain", {
          store.test_a_large_payload_is_written_once_and_survives_a_crash),
     ],
     "storage.signers": [
-        ("a validator does not start without its log", "open_log", "create and key not in signers", "create",
-         signers.test_a_validator_does_not_start_without_its_log, 2),
-        ("a validator does not start on an old log", "open_log", "< signers[key][0]", "< 0",
-         signers.test_a_validator_does_not_start_on_a_log_that_is_older_than_the_blocks),
-        ("a validator does not start in another node's directory", "open_log", "key in state.validators", "False",
+        ("a validator does not start in another node's directory", "require_own_directory",
+         "key in state.validators", "False",
          signers.test_a_validator_starts_on_the_blocks_of_another_node_but_not_in_its_directory),
         ("a copied log ends when its key signs elsewhere", "signers_after", "<= mark[1] + 1", ">= 0",
          signers.test_a_validator_does_not_start_on_a_copy_of_its_log_that_it_has_outrun),
-        ("a note without its log lapses", "has_lapsed", "key in signers", "False", _LAPSE, 1),
-        ("a note does not lapse early", "has_lapsed", "settled_height >", "settled_height >=", _LAPSE, 0),
-        ("a note with its log does not lapse", "has_lapsed", "storage.list(path)", "False",
-         signers.test_a_note_does_not_lapse_while_its_log_is_there),
         ("a key that gets power is noted", "signers_after", "key in state.validators", "state.height == 0",
          signers.test_a_key_needs_its_log_from_the_block_that_gives_it_power, CrashMode.NOTHING),
     ],

@@ -19,7 +19,7 @@ from msgspec import Meta
 from bftkit.addresses import split_address
 from bftkit.chain.network.handshake import KNOCK_BYTES, mutual_context
 from bftkit.chain.protocol.consensus.signing import MAX_BATCH
-from bftkit.chain.protocol.events import Signed
+from bftkit.chain.protocol.events import Claim, Occupant, Signed
 from bftkit.core.bounds import Digest, Number, Text, WireStruct
 from bftkit.core.codec import Codec
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES
@@ -37,10 +37,11 @@ UNIX: Final = "unix:"
 
 
 class Request(WireStruct, frozen=True):
-    """The bytes to sign, and the genesis whose last height the node wants to know."""
+    """The bytes to sign, and the genesis whose last height the node wants to know and whose seat it claims."""
 
     genesis_hash: Digest
     statements: Annotated[tuple[Annotated[bytes, Meta(max_length=4_096)], ...], Meta(max_length=MAX_BATCH)]
+    claim: Claim | None
 
 
 class Reply(WireStruct, frozen=True):
@@ -49,6 +50,7 @@ class Reply(WireStruct, frozen=True):
     signatures: Annotated[tuple[Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)], ...], Meta(max_length=MAX_BATCH)]
     problem: Text
     height: Number | None
+    occupant: Occupant | None
 
 
 REQUEST: Final[Codec[Request]] = Codec(Request)
@@ -109,13 +111,13 @@ class SignerKey:
             raise KeyUnavailable(signed.problem)
         return signed.signatures[0]
 
-    def ask_signer(self, genesis_hash: bytes, statements: tuple[bytes, ...]) -> Signed:
+    def ask_signer(self, genesis_hash: bytes, statements: tuple[bytes, ...], claim: Claim | None = None) -> Signed:
         """Return the signer's answer, whose signatures are not verified yet.
 
         Raises:
             KeyUnavailable: The signer does not answer.
         """
-        request = framed(REQUEST.encode(Request(genesis_hash, statements)))
+        request = framed(REQUEST.encode(Request(genesis_hash, statements, claim)))
         with self._mutex:
             try:
                 if self._connections:
@@ -124,7 +126,8 @@ class SignerKey:
                 self._connections.append(self._connect())
                 return self._exchange(request)
             except (OSError, UnicodeError, WireError) as error:
-                hint = "; it may have another secret" if isinstance(error, ConnectionResetError | ssl.SSLError) else ""
+                is_refusal = isinstance(error, ConnectionResetError | ConnectionAbortedError | ssl.SSLError | WireError)
+                hint = "; it may have another secret, or run another release of bftkit" if is_refusal else ""
                 raise KeyUnavailable(f"the signer at {self.address} does not answer: {error}{hint}") from error
 
     @cached_property
@@ -155,7 +158,7 @@ class SignerKey:
         except BaseException:
             _close(self._connections)
             raise
-        return Signed(reply.signatures, reply.problem, reply.height)
+        return Signed(reply.signatures, reply.problem, reply.height, reply.occupant)
 
     def _read(self, size: int) -> bytes:
         data = b""

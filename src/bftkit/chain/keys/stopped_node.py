@@ -1,4 +1,4 @@
-"""What a change of its key needs from the data directory of a stopped node."""
+"""What an operator can do about the key of a stopped node, which concerns its data directory."""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -7,6 +7,7 @@ from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.storage.atomic_write import join
 from bftkit.chain.storage.signers import require_no_failed_restore
 from bftkit.chain.storage.store import BLOCKS_FILE, ChainStore, directory_of, storage_at
+from bftkit.chain.storage.watermarks import watermarks_at
 from bftkit.core.ids import ZERO_DIGEST
 from bftkit.errors import StorageError
 
@@ -22,7 +23,7 @@ def stopped_store(config: ValidatorConfig, key: bytes) -> Iterator[ChainStore | 
     if not storage.exists(join(directory_of(config.genesis), BLOCKS_FILE)):
         yield None
         return
-    with closing(ChainStore(storage, config.genesis, key)) as store:
+    with closing(ChainStore(storage, config.genesis, key, watermarks=watermarks_at(config.watermark_dir))) as store:
         yield store
 
 
@@ -33,13 +34,13 @@ def last_vote(store: ChainStore) -> tuple[int, bytes]:
     have had a later vote, the hash is `ZERO_DIGEST`, and the signer signs nothing at that height.
 
     Raises:
-        StorageError: The node was restored from a backup, and has not yet learned how far its key may have voted.
+        StorageError: The node has lost its log, and has not yet learned how far its key may have voted.
     """
     vote, final = store.live.vote, store.state.certificate.result
     result = vote.result if vote is not None and vote.height >= final.height else final
     if (lost := store.live.lost) is not None:
         if lost.height is None:
-            text = "the node was restored from a backup, so its key's last vote is unknown"
+            text = "the node was restored from a backup or has lost its log, so its key's last vote is unknown"
             raise StorageError(f"{text}; first run the node until it has caught up with a quorum", store.directory)
         if lost.height >= result.height:
             return lost.height, ZERO_DIGEST
@@ -69,3 +70,21 @@ def admit_next_key(config: ValidatorConfig, key: bytes, next_key: bytes) -> bool
             return False
         store.add_signer(storage_at(config.data_dir), next_key)
         return True
+
+
+def accept_signing_risk(config: ValidatorConfig, public_key: bytes) -> None:
+    """Let a stopped validator sign again, although its log lacks something that its key has signed.
+
+    **The key may then sign two results for one height**, which counts as Byzantine, and forks a chain whose other
+    validators are too few to outvote it. At its next start, the node catches up with a quorum, and then votes. A signer
+    still refuses a second result. A later loss is noticed as before.
+
+    Args:
+        config: The node's configuration.
+        public_key: The node's key.
+
+    Raises:
+        StorageError: The node is running, or its data is damaged.
+    """
+    storage, watermarks = storage_at(config.data_dir), watermarks_at(config.watermark_dir)
+    ChainStore(storage, config.genesis, public_key, watermarks=watermarks, accepts_risk=True).close()

@@ -109,8 +109,11 @@ class Barriers:
             if signing is not None and signing.is_guarded and own in validators and own not in question.answers:
                 signing.add_question(own, nonce, has_power=True)
 
-    def advance(self, height: int, validators: ValidatorSet, signed_height: int) -> bool:
-        """Ask for new requests, and return whether any has passed at the last final block's height."""
+    def advance(self, height: int, validators: ValidatorSet, signed_height: int | None) -> bool:
+        """Ask for new requests, and return whether any has passed at the last final block's height.
+
+        `signed_height` is this node's own answer, or None while it does not know how far its key has signed.
+        """
         context = self._context
         if self.asked < self._requested and len(self.rounds) < MAX_ROUNDS:
             self.asked = self._requested
@@ -118,7 +121,7 @@ class Barriers:
             self.repeat(validators)
         before = self.passed
         for question in self.rounds.values():
-            if context.signing is None or not context.signing.is_guarded:
+            if signed_height is not None and (context.signing is None or not context.signing.is_guarded):
                 question.answers.setdefault(context.key, signed_height)
             if validators.is_quorum(key for key, signed in question.answers.items() if signed <= height):
                 self.passed = question.ticket

@@ -9,6 +9,7 @@ from bftkit.chain.protocol.events import Output, Report, Send
 from bftkit.chain.protocol.genesis import Genesis, check_ranges
 from bftkit.chain.protocol.messages import CODEC, INLINE_BYTES, Message
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
+from bftkit.chain.protocol.watermark import Watermark
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DIGEST_BYTES, PUBLIC_KEY_BYTES
 from bftkit.core.statement import VerifySignature
@@ -124,6 +125,12 @@ class Context:
     dropped_messages: int = 0
     signing: Signing | None = None
     """The requests to a key outside this process, which take the place of `sign`."""
+    watermark: Watermark | None = None
+    """How far the key has signed according to its home."""
+    is_restored: bool = False
+    """Whether the data directory comes from a backup."""
+    expects_peers: bool = False
+    """Whether the node may have peers even while it is the only validator."""
 
     @property
     def tick_ms(self) -> int:
@@ -156,11 +163,6 @@ class Context:
     def try_sign(self, data: bytes) -> bytes | None:
         """Return a signature, or None if it must come from outside. The caller tries again after each `Signed`."""
         return self.sign(data) if self.signing is None else self.signing.get(data)
-
-    def ask_key(self) -> None:
-        """Request the signatures that `try_sign` has not returned, if it is time."""
-        if self.signing is not None and (due_at := self.signing.due_at(self.now)) is not None and self.has_come(due_at):
-            self.outputs.append(self.signing.request(self.now))
 
     def send(self, peers: Iterable[bytes], message: Message) -> None:
         """Send a message to peers, except to this node."""

@@ -5,7 +5,7 @@ then does it perform the other outputs, except for an early `Send`. The applicat
 """
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -15,6 +15,8 @@ from bftkit.chain.protocol.messages import Fetch, Piece
 from bftkit.chain.protocol.records import Record
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.validator_set import ValidatorSet
+from bftkit.chain.protocol.watermark import Watermark
+from bftkit.core.bounds import WireStruct
 from bftkit.errors import ApplicationError, BftkitError
 
 
@@ -83,6 +85,27 @@ class Removed(msgspec.Struct, frozen=True):
     """Why, or nothing for those of the block that is being committed that may be submitted again."""
 
 
+SessionName = Annotated[bytes, msgspec.Meta(max_length=32)]
+"""The random name of one start of a node that has a signer."""
+
+
+class Claim(WireStruct, frozen=True):
+    """A session's claim to be the one node that its signer serves."""
+
+    session: SessionName
+    predecessor: SessionName
+    """The session from which it takes the seat. The claim fails if a third one has taken it first."""
+    watermark: Watermark | None
+    """The progress of the node's log, or None to keep the one that the signer has."""
+
+
+class Occupant(WireStruct, frozen=True):
+    """The session that a signer serves, if any, with the last watermark that it has received."""
+
+    session: SessionName = b""
+    watermark: Watermark = Watermark()
+
+
 class Signed(msgspec.Struct, frozen=True):
     """The answer to `Sign`: valid signatures in the order of the request. One that is empty or missing has failed."""
 
@@ -91,6 +114,8 @@ class Signed(msgspec.Struct, frozen=True):
     """Why a signature is missing."""
     height: int | None = None
     """If a signer has answered, a height above which it has signed no vote."""
+    occupant: Occupant | None = None
+    """If a signer has answered, who had its seat when the request arrived."""
 
 
 class Tick(msgspec.Struct, frozen=True):
@@ -152,6 +177,7 @@ class Sign(msgspec.Struct, frozen=True):
     """Ask a key outside this process for signatures. The driver must answer with `Signed`, unless the key hangs."""
 
     statements: tuple[bytes, ...]
+    claim: Claim | None = None
 
 
 class Outcome(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ once. Safety rests on the votes alone, even if the engine returns wrong outputs.
 Invariants, each with its check in `bftkit.testing.simulator.checks`:
 
 * `one_signature`: a key signs at most one result for each height, also across restarts. Unless that result is already
-  certified, the vote is durable before it is sent.
+  certified, the vote is durable before it is sent. A key whose log is lost abstains (`consensus/abstention.py`).
 * `signs_accepted`: a key votes only for its own application's result, and only for a block that a correct application
   has accepted.
 * `one_certificate`: at most one result has a certificate at each height. This follows from `one_signature`.
@@ -26,13 +26,15 @@ from collections import deque
 from collections.abc import Iterable
 from typing import cast
 
+from msgspec.structs import replace
+
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import DeferredResult, Executed
 from bftkit.chain.protocol.barrier import Barriers
 from bftkit.chain.protocol.block import Block, BlockResult, Certificate, FinalBlock, is_detached, split_hashes
 from bftkit.chain.protocol.catch_up import CatchUp
 from bftkit.chain.protocol.consensus.abstention import UNKNOWN, Abstention
-from bftkit.chain.protocol.consensus.engines import check_changes, schedule_problem
+from bftkit.chain.protocol.consensus.engines import check_changes, check_usable, schedule_problem
 from bftkit.chain.protocol.consensus.ordering import Ordering
 from bftkit.chain.protocol.consensus.proposals import UNKNOWN_LEADER, Proposals
 from bftkit.chain.protocol.consensus.proposer import Proposer
@@ -61,11 +63,13 @@ from bftkit.chain.protocol.messages import (
     EpochMessage,
     Fetch,
     FetchHeight,
+    FetchLastVote,
     FetchPiece,
     FetchProposal,
     FetchSnapshot,
     FetchVoucher,
     Granted,
+    LastVote,
     Message,
     Missing,
     Piece,
@@ -111,7 +115,7 @@ class Machine:
     Raises:
         ApplicationError: The tip is invalid, or is outside the block store.
         EngineError: This node is a validator, the chain is new, and an engine in the genesis cannot run.
-        StorageError: The write-ahead log is ahead of the block store.
+        StorageError: The write-ahead log is ahead of the block store, or is lost although the chain needs this key.
     """
 
     def __init__(
@@ -142,11 +146,11 @@ class Machine:
         self.intake: Intake | None = mempool[0] if mempool else None
         self._gossip = mempool[1] if mempool else None
         self.barriers: Barriers = Barriers(context)
-        self.abstention: Abstention = Abstention(context, self.barriers, saved.lost)
         self._readers: deque[tuple[int, int]] = deque()
         """The ticket and the number of the waiting requests for `Fresh`."""
         self.evidence: EvidencePool = EvidencePool(context, state)
         self.votes: Votes = Votes(context, state, self.evidence, saved.vote)
+        self.abstention: Abstention = Abstention(context, state, saved, self.barriers, self.votes)
         self.swaps: SwapRequests = SwapRequests(context, self.barriers, saved.preference)
         self.proposer: Proposer = Proposer(context, state, self.peers, self.votes, self.evidence, self.swaps, mempool)
         self.watchdog: Watchdog = Watchdog(context)
@@ -168,11 +172,14 @@ class Machine:
         """Why this validator has no engine. It goes on as a full node, so that the last blocks reach all nodes."""
         self.proposals: Proposals | None = None
         """The open blocks with the engine, or None on a full node."""
+        self.abstention.advance(state)
         self._enter_epoch()
         self.schedule_problem: str | None = schedule_problem(context.find_engine, state, context.genesis)
         """Why a scheduled swap would stop this node as a validator. That may change with the validators."""
-        if self.schedule_problem and self.ordering and state.height < context.genesis.initial_height:
-            raise EngineError(self.schedule_problem)
+        if context.key in state.validators and self.syncing is None and state.height < context.genesis.initial_height:
+            check_usable(context.find_engine(state.engine.name), state.engine, state.validators, context.genesis)
+            if self.schedule_problem:
+                raise EngineError(self.schedule_problem)
 
     @property
     def ordering(self) -> Ordering | None:
@@ -192,7 +199,7 @@ class Machine:
     def observe(self) -> Observation:
         """Return what `health` needs to know about this node."""
         progress = self.state, self.execution.height, self.call, self.download is not None
-        return Observation(*progress, self.proposals, self.abstention.holds(self.state))
+        return Observation(*progress, self.proposals, self.abstention.is_lost(self.state), self._is_kept_waiting)
 
     def step(self, event: Input, now: int, wall_ms: int) -> list[Output]:
         """Handle one input, given the monotonic and the wall clock in milliseconds, and return the outputs.
@@ -241,6 +248,7 @@ class Machine:
         elif isinstance(event, events.Connected):
             self.fetcher.forget(new := self.peers.on_connected(event.peers, event.strangers))
             self.context.send(new, self._status())
+            self.abstention.inquiry.ask(self.state, new)
         elif isinstance(event, events.Configured):
             self.swaps.configure(event.engine)
             self.swaps.advance(self.state)
@@ -261,14 +269,34 @@ class Machine:
         """Let each part take its signatures, or ask again. The last to ask comes first if too many are wanted."""
         if answer.problem:
             self.context.outputs.append(Report("key-failed", f"{answer.problem}; this node goes on, and asks again"))
+        if answer.occupant is not None and answer.height is not None:
+            self.abstention.on_signer(answer.occupant, answer.height)
+            self._follow_abstention()
         if self.proposals is not None:
             self.proposals.ordering.resume()
             self.proposer.resume(self.proposals)
         if self.swaps.advance(self.state):
             self.context.send(self.state.validators.keys, self._status())
         self.votes.resume()
-        if answer.height is not None:
-            self.barriers.answer(questions, max(answer.height, self.votes.signed_height, self.abstention.height))
+        if answer.height is not None and (own := self._signed_height()) is not None:
+            self.barriers.answer(questions, max(answer.height, own))
+
+    def _signed_height(self) -> int | None:
+        """Return a height above which this key has signed no vote, or None while that is unknown."""
+        return None if (height := self.abstention.height) == UNKNOWN else max(self.votes.signed_height, height)
+
+    def _ask_key(self) -> None:
+        """Request the signatures that the parts are waiting for, if it is time."""
+        context, signing = self.context, self.context.signing
+        if signing is None:
+            return
+        is_lost = self.abstention.lost_height == UNKNOWN
+        due_at = signing.due_at(context.now, -1 if is_lost else self.state.epoch)
+        if due_at is not None and context.has_come(due_at):
+            watermark = None if is_lost else self._saved.watermark(self.state)
+            if watermark is not None and self.ordering is not None:  # the steps of this turn are not in `_saved` yet
+                watermark = replace(watermark, step=self.ordering.last_step)
+            context.outputs.append(signing.request(context.now, watermark))
 
     def _settle(self) -> None:
         """Apply the rules until none applies. Each rule that waits for a time lowers the deadline."""
@@ -281,6 +309,7 @@ class Machine:
             return
         while True:
             context.deadline = self._next_tick
+            self._follow_abstention()
             if self.proposals is not None and self._advance(self.proposals):
                 continue
             if self._replays:
@@ -288,7 +317,7 @@ class Machine:
             elif not (self._attach() or self._pass_barriers() or self._watch() or self._call_application()):
                 break
         self._time_call()
-        context.ask_key()
+        self._ask_key()
         wants = self.catch_up.wants(self.state, self.execution.height, is_voting=self.proposals is not None)
         self.fetcher.fetch(wants + self.proposals.wants(self.fetcher) if self.proposals else wants)
         if self._gossip is not None:
@@ -346,7 +375,7 @@ class Machine:
             self._readers.clear()
             if not self.swaps.is_undated:
                 barriers.abandon()
-        if not barriers.advance(state.height, state.validators, max(self.votes.signed_height, self.abstention.height)):
+        if not barriers.advance(state.height, state.validators, self._signed_height()):
             return False
         self.abstention.on_barrier(state)
         while self._readers and self._readers[0][0] <= barriers.passed:
@@ -437,6 +466,8 @@ class Machine:
     def _on_bytes(self, peer: bytes, data: bytes) -> Message | None:
         if peer == self.context.key or not self.would_decode(peer, data):
             return None  # the sender may know validators or limits that this node does not know yet
+        if self.peers.speaks_other_protocol(peer, data):
+            return None
         try:
             message: Message = CODEC.decode(data)
         except MalformedMessage as error:
@@ -479,7 +510,7 @@ class Machine:
         state = self.state
         is_validator = peer in state.validators
         if isinstance(message, EpochMessage):
-            if message.epoch > state.epoch:
+            if message.epoch > state.epoch or (message.epoch == state.epoch and self._is_kept_waiting):
                 self._keep_early(peer, size, message, message.epoch)
             elif message.epoch == state.epoch and is_validator and self.ordering is not None:
                 self.ordering.receive(peer, message)
@@ -497,8 +528,17 @@ class Machine:
             self._on_status(peer, message)
         elif isinstance(message, (Transactions, Acknowledgement)):
             self._on_gossip(peer, message)
-        elif isinstance(message, FetchHeight) and (lost := self.abstention.height) != UNKNOWN:
-            self.barriers.on_question(peer, message.nonce, max(self.votes.signed_height, lost), has_power=is_validator)
+        elif isinstance(message, FetchHeight):
+            if (signed_height := self._signed_height()) is not None:
+                self.barriers.on_question(peer, message.nonce, signed_height, has_power=is_validator)
+            elif self._is_kept_waiting:
+                self._keep_early(peer, size, message, 0)
+        elif isinstance(message, FetchLastVote):
+            self.context.send([peer], LastVote(message.nonce, state.height, self.votes.latest(peer)))
+        elif isinstance(message, LastVote) and (is_validator or peer in self.peers.named):
+            self.abstention.inquiry.on_answer(peer, message)
+            if message.vote is not None:
+                self.abstention.on_own_vote(message.vote)
         elif isinstance(message, SignedHeight) and is_validator:
             self.barriers.on_answer(peer, message)
         elif isinstance(message, SnapshotOffer) and self.download is not None:
@@ -526,7 +566,9 @@ class Machine:
         if self.has_power(peer) and peer == message.block.proposer:  # a correct relay may not have judged the block
             self.votes.on_certificate(peer, message.block.last_certificate)
         header = message.block.header
-        if (needed := max(header.epoch, header.height - 2 * self.context.genesis.depth)) > self.state.height:
+        if (needed := max(header.epoch, header.height - 2 * self.context.genesis.depth)) > self.state.height or (
+            header.epoch == epoch and self._is_kept_waiting
+        ):
             self._keep_early(peer, size, message, needed)
         elif header.epoch == epoch and proposals is not None:
             proposals.add(peer, message)
@@ -593,6 +635,7 @@ class Machine:
 
     def _extend(self, blocks: list[FinalBlock], state: ChainState) -> None:
         """Store certified blocks, and begin the height after them."""
+        self.abstention.on_blocks(blocks)
         self.context.outputs.append(events.Store(tuple(blocks), state))
         self.execution.on_stored(blocks)
         self.watchdog.on_blocks(blocks, self.state)
@@ -600,17 +643,21 @@ class Machine:
             self.watchdog.on_final(self.context.now - candidate.arrived_at)  # a peer may be faster than the votes
         self.health.on_final(blocks, self.state, self.proposals)
         self._move_to(state)
-        early, self.early = self.early, {}
-        for peer, kept in early.items():
-            self._replays.extend((peer, size, message) for height, size, message in kept if height <= state.height)
-            if self.has_power(peer) and (later := [each for each in kept if each[0] > state.height]):
-                self.early[peer] = later
+        self._release_early()
         # Only the validators of a block have seen its votes.
         receivers = self.peers.outside(state.last_validators)
         if self.swaps.advance(state):
             receivers += state.last_validators.keys
         if receivers:
             self.context.send(receivers, self._status())
+
+    def _release_early(self) -> None:
+        """Queue the early messages whose height has become final."""
+        early, self.early, final_height = self.early, {}, self.state.height
+        for peer, kept in early.items():
+            self._replays.extend((peer, size, message) for height, size, message in kept if height <= final_height)
+            if self.has_power(peer) and (later := [each for each in kept if each[0] > final_height]):
+                self.early[peer] = later
 
     def _move_to(self, state: ChainState) -> None:
         before, self.state = self.state, state
@@ -635,14 +682,40 @@ class Machine:
             self._term = state.handoff.serial, context.now
             self.watchdog.on_new_term()
         self.proposals = self.engine_error = None
-        if context.key in state.validators and self.syncing is None and not self.abstention.holds(state):
-            saved = self._saved if self._saved.epoch == state.epoch else LiveRecords()
-            try:
-                self.proposals = Proposals(context, state, Ordering(context, state, saved), self._saved, self._term[1])
-            except EngineError as error:
-                if state.height < context.genesis.initial_height:
-                    raise
-                self.engine_error = error
+        if self._wants_engine and not self.abstention.holds(state):
+            self._start_engine()
+        else:
+            self.abstention.inquiry.ask(state, self.peers.connected)  # the validators may be others
+
+    @property
+    def _wants_engine(self) -> bool:
+        """Whether this node is a validator that has not started the epoch's engine."""
+        is_able = self.engine_error is None and self.syncing is None
+        return self.proposals is None and is_able and self.context.key in self.state.validators
+
+    @property
+    def _is_kept_waiting(self) -> bool:
+        """Whether the engine starts as soon as the peers and the signer have answered. Its messages are kept."""
+        return self._wants_engine and not self.abstention.is_lost(self.state)
+
+    def _follow_abstention(self) -> None:
+        """Drop the engine if the key must stop signing, and start it once the key may sign."""
+        self.abstention.advance(self.state)
+        if self.abstention.holds(self.state):
+            self.proposals = None
+        elif self._wants_engine:
+            self._start_engine()
+            self._release_early()
+
+    def _start_engine(self) -> None:
+        context, state = self.context, self.state
+        saved = self._saved if self._saved.epoch == state.epoch else LiveRecords()
+        try:
+            self.proposals = Proposals(context, state, Ordering(context, state, saved), self._saved, self._term[1])
+        except EngineError as error:
+            self.engine_error = error
+            if state.height < context.genesis.initial_height:
+                context.outputs.append(events.Halt(error))
 
     # --- The application -------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from bftkit.chain.protocol.block import (
     Signature,
     SwapRequest,
 )
+from bftkit.chain.protocol.protocol_number import PROTOCOL_NUMBER
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.bounds import Digest, Number, Payload, Positive, WireStruct
 from bftkit.core.checkpoint import Checkpoint
@@ -111,6 +112,8 @@ class Status(WireStruct, frozen=True, tag=1):
     vitals: Vitals = Vitals()
     first_epoch: Number = 0
     """The lowest epoch in which the sender may vote again, if it has lost its log and is waiting for that epoch."""
+    protocol: Number = PROTOCOL_NUMBER
+    """In every protocol, this is the last field, and a status has the tag 1."""
 
 
 class Proposal(WireStruct, frozen=True, tag=2):
@@ -305,6 +308,30 @@ class Missing(WireStruct, frozen=True, tag=26):
     request: Request
 
 
+class FetchLastVote(WireStruct, frozen=True, tag=27):
+    """A validator that has just started asks what the receiver has seen its key sign."""
+
+    nonce: Digest
+
+
+class SeenVote(WireStruct, frozen=True):
+    """What it takes to verify a vote."""
+
+    height: Number
+    result_hash: Digest
+    signature: Signature
+
+
+class LastVote(WireStruct, frozen=True, tag=28):
+    """The answer to `FetchLastVote`."""
+
+    nonce: Digest
+    height: Number
+    """The sender's last final block."""
+    vote: SeenVote | None
+    """The latest vote of the receiver's key that the sender has."""
+
+
 Reply = Blocks | Piece | Changes | Missing
 """The answers to those requests, besides a `Proposal`."""
 
@@ -318,7 +345,7 @@ ProposalMessage = Proposal | FetchProposal | FetchVoucher | Voucher
 """The messages about blocks that are not final."""
 
 Message = (Status | ProposalMessage | Vote | Certified | Accusation | EpochMessage | FetchHeight | SignedHeight) | (
-    Granted | Transactions | Acknowledgement | Fetch | Reply | SnapshotOffer
+    Granted | Transactions | Acknowledgement | Fetch | Reply | SnapshotOffer | FetchLastVote | LastVote
 )
 """All messages."""
 

@@ -5,9 +5,11 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.messages import KEY_PREFIX_BYTES, MAX_LAG_MS, Status
+from bftkit.chain.protocol.events import Report
+from bftkit.chain.protocol.messages import KEY_PREFIX_BYTES, MAX_LAG_MS, Status, has_type
+from bftkit.chain.protocol.protocol_number import PROTOCOL_NUMBER, mismatch, number_in_status
 from bftkit.chain.protocol.state import ChainState
-from bftkit.chain.protocol.validator_set import ValidatorSet
+from bftkit.chain.protocol.validator_set import ValidatorSet, short
 
 AWAY_AFTER_TICKS = 3
 """Number of status intervals without a status after which a peer counts as silent."""
@@ -51,6 +53,8 @@ class Peers:
         """The peers to which the transport is connected."""
         self.named: frozenset[bytes] = frozenset()
         """Those that are not strangers."""
+        self._foreign: dict[bytes, None] = {}
+        """The connected peers whose last status had another protocol number."""
         self.expected_height: int = 0
         """A height that this node has had for long enough that its peers should have it."""
         self.is_isolated: bool = False
@@ -108,6 +112,18 @@ class Peers:
         if status.first_epoch and key in self._validators:
             self._first_epochs[key] = status.first_epoch
 
+    def speaks_other_protocol(self, key: bytes, data: bytes) -> bool:
+        """Return whether to ignore a peer's bytes, because they, or its last status, belong to another protocol."""
+        if has_type(data, Status) and (number := number_in_status(data)) is not None:
+            self._foreign.pop(key, None)
+            if number == PROTOCOL_NUMBER:
+                return False
+            self._context.outputs.append(Report("other-protocol", f"{short(key)} {mismatch(number)}"))
+            if key in self.connected:
+                self._foreign[key] = None
+            return True
+        return key in self._foreign
+
     def abstaining(self, state: ChainState) -> list[bytes]:
         """List the validators that claim to abstain now, and to vote again if the next block ends the epoch."""
         return [key for key, first in self._first_epochs.items() if state.epoch < first <= state.height + 1]
@@ -126,6 +142,7 @@ class Peers:
         """Note the connected peers, and return the new ones."""
         before, self.connected = self.connected, dict.fromkeys(keys)
         self.named = frozenset(keys) - strangers
+        self._foreign = {key: None for key in self._foreign if key in self.connected}
         self._note_quorum()
         return [key for key in self.connected if key not in before]
 
@@ -159,8 +176,13 @@ class Peers:
         return [key for key in self._validators.keys if key not in heard]
 
     def is_latest(self, height: int) -> bool:
-        """Return whether a quorum has recently reported no higher block."""
+        """Return whether a quorum has recently reported no higher block.
+
+        A validator that is a quorum by itself may have lost its blocks, so it believes any peer that is not a stranger.
+        """
         ahead = set(self.reaching(height + 1))
+        if not ahead.isdisjoint(self.named) and self._validators.is_quorum([self._context.key]):
+            return False
         return self._validators.is_quorum([self._context.key, *(key for key in self.heard() if key not in ahead)])
 
     def first_block(self, key: bytes) -> int:

@@ -7,6 +7,8 @@ import msgspec
 
 from bftkit.chain.protocol.block import EngineChoice
 from bftkit.chain.protocol.messages import Proposal, Vote
+from bftkit.chain.protocol.state import ChainState
+from bftkit.chain.protocol.watermark import Watermark
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.log import Commit
 from bftkit.core.signing_guard import StepRecord
@@ -46,13 +48,28 @@ class Stable(msgspec.Struct, frozen=True, array_like=True, tag=104):
 
 
 class LostLog(msgspec.Struct, frozen=True, array_like=True, tag=105):
-    """The key may have signed what this log lacks, because the node was restored from a backup."""
+    """The key may have signed what this log lacks, as after the restore of a backup. See `abstention.py`."""
 
     height: int | None
     """The highest height at which it may have voted, or None until the other validators have answered."""
 
 
-Record = Proposal | Vote | Preference | Step | Decision | Stable | LostLog
+class AcceptedRisk(msgspec.Struct, frozen=True, array_like=True, tag=106):
+    """The operator wants the key to sign, although its log may be lost."""
+
+    height: int | None
+    """The height up to which the key's earlier votes are ignored, or None until the node has caught up."""
+
+
+class Session(msgspec.Struct, frozen=True, array_like=True, tag=107):
+    """A start of this node that is about to claim its signer's seat. See `seat.py`."""
+
+    name: bytes
+    predecessor: bytes
+    """The session that has the seat, or nothing."""
+
+
+Record = Proposal | Vote | Preference | Step | Decision | Stable | LostLog | AcceptedRisk | Session
 """All records. A `Proposal` is one that the validator has accepted, and a `Vote` is the validator's own."""
 
 
@@ -68,6 +85,8 @@ class LiveRecords:
     vote: Vote | None = None
     preference: Preference | None = None
     lost: LostLog | None = None
+    accepted: AcceptedRisk | None = None
+    session: Session | None = None
     epoch: int = 0
     steps: dict[int, Step] = field(default_factory=dict)
     decisions: dict[int, Decision] = field(default_factory=dict)
@@ -84,6 +103,10 @@ class LiveRecords:
             self.preference = record
         elif isinstance(record, LostLog):
             self.lost = record
+        elif isinstance(record, AcceptedRisk):
+            self.accepted = record
+        elif isinstance(record, Session):
+            self.session = record
         elif record.epoch >= self.epoch:
             self.drop_final(0, record.epoch)
             self._apply_to_epoch(record)
@@ -116,8 +139,21 @@ class LiveRecords:
         heights = [max(each.block.height - depth, each.block.header.epoch) for each in self.proposals.values()]
         return max(self.epoch, self.vote.height - 1 if self.vote else 0, *heights)
 
+    def watermark(self, state: ChainState) -> Watermark | None:
+        """Return how far these records and the blocks up to a state keep the key from signing again.
+
+        A log that is known to be lost keeps it from signing anywhere, and has no watermark until that ends.
+        """
+        lost_height = 0 if self.lost is None else self.lost.height
+        if lost_height is None:
+            return None
+        height = max(state.height, lost_height, self.vote.height if self.vote else 0)
+        epoch = max(state.epoch, lost_height)
+        return Watermark(height, epoch, max(self.steps, default=0) if self.epoch == epoch else 0)
+
     def __iter__(self) -> Iterator[Record]:
-        yield from (each for each in (self.lost, self.preference, self.vote, self.stable) if each is not None)
+        singles = self.lost, self.accepted, self.session, self.preference, self.vote, self.stable
+        yield from (each for each in singles if each is not None)
         yield from self.proposals.values()
         yield from self.steps.values()
         yield from self.decisions.values()

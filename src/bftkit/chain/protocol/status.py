@@ -14,7 +14,7 @@ from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.peers import Peer
 from bftkit.chain.protocol.validator_set import ValidatorSet
 from bftkit.core.quorum import FaultModel
-from bftkit.errors import EngineError
+from bftkit.errors import EngineError, LogLost
 
 
 @dataclass(frozen=True)
@@ -228,19 +228,23 @@ def _what_is_missing(machine: Machine, chain_height: int) -> tuple[str, list[byt
             f"a peer that has not pruned block {height}{machine.catch_up.why_no_snapshot(machine.first_block)}",
             ahead,
         )
-    if is_validator and machine.abstention.height == UNKNOWN:
-        return "a quorum of the other validators, or else a new genesis, because this node was restored", peers.silent()
+    if is_validator and machine.abstention.lost_height == UNKNOWN:
+        what = "a quorum of the other validators that have their logs, because this node has lost its own"
+        return f"{what}; if there is none, {LogLost.WAYS_OUT}", peers.silent()
     if machine.engine_error is not None:
         return f"an engine that works: {machine.engine_error}", []
     if problem := machine.context.key_problem:
         return f"a key that can sign: {problem}", []
-    if machine.proposals is not None and not peers.hears_quorum():  # a full node may hear no validator
+    is_inquiring = is_validator and not machine.abstention.inquiry.is_over
+    if (machine.proposals is not None or is_inquiring) and not peers.hears_quorum():  # a full node may hear none
         share = "half" if state.validators.majority else "two thirds"
         return f"validators with more than {share} of the power", peers.silent()
     if ahead := [key for key in ahead if key in state.validators]:
         pruned = sum(peers.first_block(key) > height for key in ahead)
         hint = f", which {pruned} of {len(ahead)} validators have pruned" if pruned else ""
         return f"the final blocks from height {height}{hint}", ahead
+    if is_inquiring:
+        return "the heights of the other validators", machine.abstention.inquiry.unanswered(state.validators.keys)
     what, keys = ("", []) if machine.proposals is None else _what_consensus_lacks(machine, machine.proposals)
     if not what and (question := next(reversed(machine.barriers.rounds.values()), None)):
         silent = [key for key in state.validators.keys if key not in question.answers]

@@ -3,6 +3,9 @@
 The guard trusts only its own record. It keeps the last vote of each genesis, repeats that vote, and refuses any other
 at that height or below. A late vote for a certified block is a vote like any other, so it fails once a later one is
 signed. The other kinds of signed bytes cannot fork a chain, and none of them starts like a vote.
+
+Two copies of a node could still contradict each other in their engines, so the guard serves only the one that has the
+seat (`seats.py`).
 """
 
 import threading
@@ -15,7 +18,8 @@ import msgspec
 
 from bftkit.chain.protocol.block import vote_bytes
 from bftkit.chain.protocol.encoding import encode
-from bftkit.chain.protocol.events import Signed
+from bftkit.chain.protocol.events import Claim, Signed
+from bftkit.chain.signer.seats import Seats
 from bftkit.chain.storage.atomic_write import replace_file
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.bounds import Digest, Number
@@ -35,6 +39,9 @@ LastVotes = Annotated[dict[Digest, tuple[Number, Digest]], msgspec.Meta(max_leng
 """
 
 _VOTE: Final = encode("vote")
+_OF_CONSENSUS: Final = (_VOTE, encode("proposal"), b"bftkit/statement\0")
+"""The first bytes of what only the node with the seat may have signed."""
+
 _UNGUARDED: Final = (
     *(encode(label) for label in ("proposal", "swap", "node-record")),
     b"bftkit/statement\0",
@@ -95,6 +102,7 @@ class Guard:
             opened.callback(storage.lock(LOCK_FILE).release)
             storage.sync_directory("")  # after a killed process, the last record can be read but may not be durable
             self._votes = read_record(storage, public_key)
+            self._seats = Seats(storage, public_key)
             self._opened = opened.pop_all()
 
     def close(self) -> None:
@@ -103,22 +111,28 @@ class Guard:
             self._is_closed = True
             self._opened.close()
 
-    def answer(self, genesis_hash: bytes, statements: Sequence[bytes]) -> Signed:
-        """Sign what the rule allows, and report the height of the last vote for a genesis."""
+    def answer(self, genesis_hash: bytes, statements: Sequence[bytes], claim: Claim | None = None) -> Signed:
+        """Sign what the rules allow, and report the last vote's height and the seat's occupant for a genesis."""
         with self._mutex:
             if self._is_closed:
                 return Signed((), "the signer is stopping")
-            refusals = [self._admit(data) for data in statements]
+            occupant, is_served = self._seats.occupant(genesis_hash), self._seats.serves(genesis_hash, claim)
+            refusals = [self._admit(data, is_served=is_served) for data in statements]
             height = self._votes.get(genesis_hash, (0, b""))[0]
+            if claim is not None and is_served and (problem := self._seats.take(genesis_hash, claim, height)):
+                return Signed((), f"the signer refuses {problem}")
         try:
             pairs = zip(statements, refusals, strict=True)
             signatures = tuple([b"" if refusal else self._sign(data) for data, refusal in pairs])
         except KeyUnavailable as error:
-            return Signed((), f"in the signer, {error}", height)
-        return Signed(signatures, next((f"the signer refuses {each}" for each in refusals if each), ""), height)
+            return Signed((), f"in the signer, {error}", height, occupant)
+        problem = next((f"the signer refuses {each}" for each in refusals if each), "")
+        return Signed(signatures, problem, height, occupant)
 
-    def _admit(self, data: bytes) -> str | None:
+    def _admit(self, data: bytes, *, is_served: bool) -> str | None:
         """Record a new vote. Return what is wrong with some bytes, or None if they may be signed."""
+        if not is_served and data.startswith(_OF_CONSENSUS):
+            return "to sign for this node, because it serves another one"
         if (vote := parse_vote(data)) is None:
             return None if data.startswith(_UNGUARDED) else "bytes of an unknown kind"
         genesis_hash, height, result_hash = vote

@@ -153,10 +153,10 @@ class _Server:
         while True:
             size = int.from_bytes(await reader.receive_exactly(link.LENGTH_BYTES))
             request = link.REQUEST.decode(await reader.receive_exactly(size))
-            answer = partial(self._guard.answer, request.genesis_hash, request.statements)
+            answer = partial(self._guard.answer, request.genesis_hash, request.statements, request.claim)
             # A hung HSM must not collect threads, so the scope that ends a connection does not abandon its thread.
             signed = await anyio.to_thread.run_sync(answer, limiter=self._one_request)
             if signed.problem:
                 self.report("refused", f"to the node at {host}: {signed.problem}")
-            reply = link.Reply(signed.signatures, signed.problem[: MAX_TEXT // 4], signed.height)
+            reply = link.Reply(signed.signatures, signed.problem[: MAX_TEXT // 4], signed.height, signed.occupant)
             await stream.send(link.framed(link.REPLY.encode(reply)))

@@ -13,7 +13,12 @@ _PREAMBLE = struct.Struct(">8sHHI")
 
 PREAMBLE_BYTES = _PREAMBLE.size
 """Size of the preamble: magic (8), version (2), padding (2), and a CRC-32 of the preceding bytes (4)."""
-_NAMES = {b"bftwal\0\0": "the log", b"bftslot\0": "the log's mark", b"bftback\0": "a backup"}
+_NAMES = {
+    b"bftmark\0": "a watermark",
+    b"bftwal\0\0": "the log",
+    b"bftslot\0": "the log's mark",
+    b"bftback\0": "a backup",
+}
 
 
 def encode_preamble(magic: bytes, version: int) -> bytes:

@@ -1,7 +1,7 @@
 """Which keys have their record of signatures in a data directory.
 
 Blocks are public, so any key may run on them. Each key has a log of its own. The database notes how far the log of each
-validator had come, so that a validator cannot start without its log, or with an older one.
+validator had come, so that a validator notices if its log is missing or older than the blocks.
 """
 
 from contextlib import closing
@@ -46,16 +46,6 @@ def restored_ms(storage: Storage) -> int:
     return max((int(each) for each in times if each.isdecimal()), default=-1)
 
 
-def has_lapsed(storage: Storage, directory: str, key: bytes, signers: Signers, settled_height: int) -> bool:
-    """Return whether a key has no log here, and another node has stored `depth` + 1 blocks since the key's note.
-
-    These blocks are a copy, because in a key's own directory its note keeps up with the blocks. They also cover the
-    heights that the key had reached at its note. `settled_height` is `depth` below the last block.
-    """
-    path = join(join(directory, LOG_DIRECTORY), key.hex())
-    return key in signers and settled_height > signers[key][1] and not (storage.exists(path) and storage.list(path))
-
-
 def _log_of(directory: str, key: bytes, state: ChainState) -> tuple[str, bytes]:
     """Return the path and the identity of a key's log."""
     path = join(join(directory, LOG_DIRECTORY), key.hex())
@@ -68,14 +58,9 @@ def create_log(storage: Storage, directory: str, key: bytes, state: ChainState) 
         return log.durable_index
 
 
-def open_log(storage: Storage, directory: str, key: bytes, state: ChainState, signers: Signers, *, create: bool) -> Log:
-    """Open a key's log. Create it only if the key has never had power in this directory.
-
-    Raises:
-        StorageError: The key may have signed something that this log lacks, or the disk has failed.
-    """
+def require_own_directory(storage: Storage, directory: str, key: bytes, state: ChainState, signers: Signers) -> None:
+    """Raise StorageError if a validator is new to a directory that has another key's log, which is a likely mix-up."""
     logs = join(directory, LOG_DIRECTORY)
-    path, identity = _log_of(directory, key, state)
     make_durable_directory(storage, logs)
     if key not in signers and key in state.validators and set(storage.list(logs)) - {key.hex()}:
         raise StorageError(
@@ -83,16 +68,26 @@ def open_log(storage: Storage, directory: str, key: bytes, state: ChainState, si
             f"if that validator is new or has lost its data, copy the directory without {LOG_DIRECTORY}/ ({_RULE})",
             logs,
         )
+
+
+def has_log(storage: Storage, directory: str, key: bytes) -> bool:
+    """Return whether a key has any file of a log."""
+    path = join(join(directory, LOG_DIRECTORY), key.hex())
+    return storage.exists(path) and bool(storage.list(path))
+
+
+def open_log(storage: Storage, directory: str, key: bytes, state: ChainState, *, create: bool) -> Log:
+    """Open a key's log.
+
+    Raises:
+        StorageError: The log is damaged or another key's, or the disk has failed.
+    """
     try:
-        log = Log.open(storage, path, identity, create=create and key not in signers)
+        return Log.open(storage, *_log_of(directory, key, state), create=create)
     except StorageError as error:
         if type(error) is not StorageError:
             raise
         raise StorageError(f"cannot open the record of this key's signatures: {error} ({_RULE})", error.path) from error
-    if key in signers and log.durable_index < signers[key][0]:
-        log.close()
-        raise StorageError(f"the log in {path} is older than the blocks, so it may lack signatures ({_RULE})", path)
-    return log
 
 
 def signers_after(signers: Signers, key: bytes, state: ChainState, index: int) -> Signers:

@@ -15,6 +15,7 @@ from msgspec.structs import astuple, replace
 
 from bftkit.chain.durations import Durations
 from bftkit.chain.protocol.block import PIECE_BYTES, Block, Certificate, FinalBlock, Header, is_detached, piece_offset
+from bftkit.chain.protocol.consensus.abstention import is_indispensable
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.events import (
     Call,
@@ -47,9 +48,10 @@ from bftkit.chain.protocol.messages import (
     Proposal,
     SnapshotOffer,
 )
-from bftkit.chain.protocol.records import LiveRecords, LostLog, Record
+from bftkit.chain.protocol.records import AcceptedRisk, LiveRecords, LostLog, Record
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.state_sync import Saved
+from bftkit.chain.protocol.watermark import Watermark
 from bftkit.chain.storage.atomic_write import join, make_durable_directory
 from bftkit.chain.storage.database import Database
 from bftkit.chain.storage.files import FileStorage
@@ -58,15 +60,17 @@ from bftkit.chain.storage.payload_files import PayloadFiles
 from bftkit.chain.storage.signers import (
     Signers,
     create_log,
-    has_lapsed,
+    has_log,
     open_log,
     require_no_failed_restore,
+    require_own_directory,
     restored_ms,
     signers_after,
 )
 from bftkit.chain.storage.snapshot_files import ChunkFiles, Shelf
+from bftkit.chain.storage.watermarks import Entry, WatermarkFile, describe_loss, file_name
 from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.errors import StorageError
+from bftkit.errors import CorruptLog, LogLost, StorageError
 
 LOCK_FILE = "lock"
 BLOCKS_FILE = "blocks.db"
@@ -137,12 +141,16 @@ class ChainStore:
 
     `stage` never waits for the disk. Any thread may call `read` and `validator_changes`, and one at a time the others.
 
+    If the log lacks something that the key has signed, the store adds a `LostLog`, with which the key abstains.
+    `watermarks` is the directory outside the data that helps to notice this. With `accepts_risk`, the store
+    instead declares the log complete.
+
     Raises:
-        StorageError: The data belongs to another genesis, lacks this key's signatures, is damaged or in use, or the
-            disk has failed.
+        LogLost: The log is lost, and the other validators are too few to go on. No record was changed.
+        StorageError: The data belongs to another genesis, is damaged or in use, or the disk has failed.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - three are limits that only the simulator changes
         self,
         storage: Storage,
         genesis: Genesis,
@@ -152,6 +160,8 @@ class ChainStore:
         chunk_bytes: int = PIECE_BYTES,
         *,
         create: bool = True,
+        watermarks: Storage | None = None,
+        accepts_risk: bool = False,
     ) -> None:
         self._growth, self._growth_limit, self._least_growth = 0, compacted_after_bytes, compacted_after_bytes
         self._queued: list[tuple[list[bytes], dict[int, bytes], int, int]] = []
@@ -172,8 +182,18 @@ class ChainStore:
         self._genesis, self._key = genesis, key
         self.syncs: dict[str, Durations] = {"log": Durations(), "blocks": Durations()}
         """How long it has taken to write and sync each file."""
-        self._prepare_directory(storage, create=create)
+        self.loss: str | None = None
+        """How the store has noticed, when it was opened, that the log is lost."""
+        self.is_restored: bool = restored_ms(storage) >= 0
+        self._watermark_file: WatermarkFile | None = None
         with ExitStack() as opened:
+            if watermarks is not None:
+                self._watermark_file = WatermarkFile(watermarks, file_name(genesis.hash, key))
+                opened.callback(self._watermark_file.close)
+            entry = self._watermark_file.entry if self._watermark_file and not accepts_risk else None
+            self.watermark: Watermark | None = entry.watermark if entry else None
+            """How far the key had signed when the store was opened, according to `watermarks`."""
+            self._prepare_directory(storage, entry, create=create)
             opened.callback(storage.lock(join(self.directory, LOCK_FILE)).release)
             self._database = opened.enter_context(closing(storage.open_database(join(self.directory, BLOCKS_FILE))))
             storage.sync_directory(self.directory)
@@ -186,10 +206,12 @@ class ChainStore:
                 raise StorageError(f"{self.directory} belongs to another genesis; never edit a genesis", self.directory)
             if stored is None and genesis.restarts and genesis.time_ms <= restored_ms(storage):
                 self._database.commit({_LOST_LOG: _encoded(LostLog(None))})  # it is synced with the first state
-            self._signers = self._load_signers(storage, create=create)
-            self._log = opened.enter_context(
-                open_log(storage, self.directory, key, self.state, self._signers, create=create)
-            )
+            self._signers: Signers = self._value(_SIGNERS, _signers, "the list of signers") or {}
+            require_own_directory(storage, self.directory, key, self.state, self._signers)
+            is_missing = key in self._signers and not has_log(storage, self.directory, key)
+            if is_missing and not accepts_risk:
+                self._note_loss("its log is missing", entry)  # before a new log can hide that
+            self._log = opened.enter_context(open_log(storage, self.directory, key, self.state, create=create))
             self.durable_height: int = self.state.height
             """The last block that has been flushed."""
             self.first_block: int = self._value(_FIRST_BLOCK, _heights, "the first height") or genesis.initial_height
@@ -203,26 +225,57 @@ class ChainStore:
             """The size of the incomplete write that was removed from the end of the log."""
             self._files = PayloadFiles(storage, join(self.directory, PAYLOAD_DIRECTORY), large_payload_bytes)
             self._replay()
+            if accepts_risk:
+                self.stage([Write(LostLog(0)), Write(AcceptedRisk(None))])
+            elif is_missing:
+                self.stage([Write(LostLog(None))])
+            elif reason := self._what_is_lost(is_new=stored is None):
+                self._note_loss(reason, entry)
+                self.stage([Write(LostLog(None))])
             if stored is None or (key in self.state.validators and key not in self._signers):
                 self._commit({_STATE: _encoded(self.state)}, self.first_block, 0)
+            if self.needs_flush:
+                self.flush()
+            self._write_watermark(even_without_power=accepts_risk)
             self._opened = opened.pop_all()
 
-    def _prepare_directory(self, storage: Storage, *, create: bool) -> None:
+    def _prepare_directory(self, storage: Storage, entry: Entry | None, *, create: bool) -> None:
         require_no_failed_restore(storage)
-        if not create and not storage.exists(join(self.directory, BLOCKS_FILE)):
-            raise StorageError(f"no blocks found in {self.directory!r}", self.directory)
+        if not storage.exists(join(self.directory, BLOCKS_FILE)):
+            if not create:
+                raise StorageError(f"no blocks found in {self.directory!r}", self.directory)
+            # The directory stays empty, so that a backup can be restored there.
+            if entry is not None and entry.is_indispensable and entry.has_signed(self._genesis):
+                raise LogLost.because(describe_loss(entry.watermark, is_empty=True))
         make_durable_directory(storage, self.directory)
+
+    def _what_is_lost(self, *, is_new: bool) -> str | None:
+        """Return why the log must lack something that the key has signed, or None."""
+        own = self.live.watermark(self.state)
+        if own is not None and self.watermark is not None and not own.covers(self.watermark):
+            return describe_loss(self.watermark, is_empty=is_new)
+        if self._key in self._signers and self._log.durable_index < self._signers[self._key][0]:
+            return "its log is older than its blocks"
+        return None
+
+    def _note_loss(self, reason: str, entry: Entry | None) -> None:
+        """Note durably that the log is lost, unless the key could then never vote again."""
+        if entry.is_indispensable if entry else is_indispensable(self._key, self.state.validators):
+            raise LogLost.because(reason)
+        self.loss = reason
+        self._database.commit({_LOST_LOG: _encoded(LostLog(None))})
+        self._database.sync()
+
+    def _write_watermark(self, *, even_without_power: bool = False) -> None:
+        """Bring the watermark up to the log, which must be durable. That of a lost log stays as it is."""
+        state, key = self.state, self._key
+        if self._watermark_file is None or (watermark := self.live.watermark(state)) is None:
+            return
+        if even_without_power or key in state.validators or key in state.last_validators:
+            self._watermark_file.write(Entry(watermark, is_indispensable(key, state.validators)))
 
     def _value[T](self, key: int, decoder: msgspec.msgpack.Decoder[T], what: str) -> T | None:
         return _decoded(decoder, blob, what) if (blob := self._database.blob(key)) else None
-
-    def _load_signers(self, storage: Storage, *, create: bool) -> Signers:
-        signers = self._value(_SIGNERS, _signers, "the list of signers") or {}
-        if create and has_lapsed(storage, self.directory, self._key, signers, self.state.height - self._genesis.depth):
-            del signers[self._key]  # durably, or a crash would leave the old note with a new log
-            self._database.commit({_SIGNERS: _encoded(signers)})
-            self._database.sync()
-        return signers
 
     def add_signer(self, storage: Storage, key: bytes) -> None:
         """Let a validator's key that has never voted run in this directory, although another key has its log here."""
@@ -235,7 +288,12 @@ class ChainStore:
         live, logged = self.live, []
         for entry in self._log.records():
             self._growth += len(entry.payload)
-            live.apply(record := _records.decode(entry.payload))
+            try:
+                record = _records.decode(entry.payload)
+            except DECODE_ERRORS as error:
+                text = f"record {entry.index} of the log is invalid ({error}), as a faulty engine may have left it"
+                raise CorruptLog(f"{text}; `bftkit genesis restart` needs only the blocks", self.directory) from error
+            live.apply(record)
             if isinstance(record, Proposal):
                 logged.append(record.block)
         live.lost = live.lost or self._value(_LOST_LOG, _lost_logs, "the note of the lost log")
@@ -328,6 +386,7 @@ class ChainStore:
             self._write(payloads)
             if blobs:
                 self._commit(blobs, first_block, deleted_bytes)
+        self._write_watermark()
         self._queued, self.needs_flush, self.durable_height = [], False, self.state.height
         downloaded, self._downloaded = self._downloaded, []
         for output in downloaded:

@@ -14,7 +14,7 @@ from bftkit.chain.config import ValidatorConfig
 from bftkit.chain.protocol.block import Block, Certificate, Header
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.messages import Proposal, Vote
-from bftkit.chain.protocol.records import Decision, LostLog, Record, Stable, Step
+from bftkit.chain.protocol.records import AcceptedRisk, Decision, LostLog, Record, Session, Stable, Step
 from bftkit.chain.storage import store
 from bftkit.chain.storage.atomic_write import join
 from bftkit.chain.storage.interface import Storage
@@ -218,6 +218,9 @@ def _inspect(storage: Storage, report: LogReport, identity: bytes, last: int) ->
     return report
 
 
+_KINDS: dict[type, str] = {LostLog: "lost log", AcceptedRisk: "accepted risk"}
+
+
 def _count(report: LogReport, index: int, payload: bytes) -> None:
     record: Record | None = None
     text = f"{len(payload):,} bytes"
@@ -232,8 +235,12 @@ def _count(report: LogReport, index: int, payload: bytes) -> None:
         text = f"epoch {record.epoch}"
     elif isinstance(record, LostLog):
         text = f"the key may have voted up to {'any height' if record.height is None else record.height}"
+    elif isinstance(record, AcceptedRisk):
+        text = f"the key's votes up to {'any height' if record.height is None else record.height} are ignored"
+    elif isinstance(record, Session):
+        text = f"{record.name.hex()} claims the signer"
     elif record is not None:
         text = f"engine {record.engine}"
-    kind = "unknown" if record is None else "lost log" if isinstance(record, LostLog) else type(record).__name__.lower()
+    kind = "unknown" if record is None else _KINDS.get(type(record), type(record).__name__.lower())
     report.counts[kind] += 1
     report.records.append((index, kind, text))

@@ -19,7 +19,7 @@ import rich_click as click
 
 from bftkit.cli.home.options import home_argument, log_format_option, one_home
 from bftkit.cli.main import CHECK_FAILED, UNSAFE, USAGE, CommandGroup
-from bftkit.cli.options import Integer
+from bftkit.cli.options import Integer, emit, json_option
 from bftkit.cli.signals import run_until_signal, until_signal
 from bftkit.errors import (
     ApplicationError,
@@ -28,6 +28,7 @@ from bftkit.errors import (
     CorruptLog,
     EngineError,
     KeyUnavailable,
+    LogLost,
     StateDamaged,
     StateDiverged,
     UnsupportedFormat,
@@ -49,7 +50,7 @@ LOG_BYTES, LOG_CHECK_S = 64 << 20, 10.0
 
 _GUARD = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
 _EXIT_CODES: tuple[tuple[type[Exception] | tuple[type[Exception], ...], int], ...] = (
-    ((StateDiverged, StateDamaged, CorruptLog), UNSAFE),
+    ((StateDiverged, StateDamaged, CorruptLog, LogLost), UNSAFE),
     (KeyUnavailable, CHECK_FAILED),  # an HSM or a signer may return
     ((ConfigurationError, EngineError, UnsupportedFormat), USAGE),
 )
@@ -77,7 +78,8 @@ def run_node(path: Path, log_format: str, log_level: str, with_application: bool
     """Run a node until Ctrl-C or SIGTERM.
 
     The exit code is 0 after a signal, and 1 after a failure that a restart may cure. A restart does not help after 2,
-    which means an invalid setting or file, or after 4, which means that the node's data is damaged or has diverged.
+    which means an invalid setting or file, or after 4, which means that the node's data is damaged or lost, or has
+    diverged.
     """
     from bftkit.cli.applications import kind_of
 
@@ -102,6 +104,23 @@ def run_node(path: Path, log_format: str, log_level: str, with_application: bool
     return 0
 
 
+@node.command("accept-risk")
+@home_argument
+@json_option
+def accept_risk(path: Path, as_json: bool) -> None:
+    """Let a stopped validator sign again, although its data was lost or set back.
+
+    The key may then sign two different blocks at one height. That forks the chain if the other validators are too few
+    to outvote it. Use this command only if the right data directory is gone, and nobody relies on what the key has
+    signed there, or the other nodes still have those blocks. It holds for the next start, and not for a later loss.
+    """
+    from bftkit.ops import lost_data
+
+    lost_data.accept_risk(home := one_home(path))
+    text = f"{home.name} will vote again once it has caught up with a quorum, and may then sign twice"
+    emit({"name": home.name, "public_key": home.public_key().hex()}, text, as_json=as_json)
+
+
 def exit_code_of(error: Exception) -> int:
     """Return the exit code of a node that has failed, which tells a service manager whether to restart it."""
     if isinstance(error.__cause__, OSError) and error.__cause__.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
@@ -110,8 +129,9 @@ def exit_code_of(error: Exception) -> int:
 
 
 async def _serve(home: Home, kind: Kind, report_start: Callable[[], object]) -> None:
-    from bftkit.ops import operate, rotation
+    from bftkit.ops import lost_data, operate, rotation
 
+    lost_data.require_data_without_watermark(home)
     is_first = is_due = True
     while is_due:
         is_due = False  # the application may end the block itself, as at a halt height

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from bftkit.chain import StatusDocument, check_data
 from bftkit.errors import ConfigurationError, EngineError, StorageError
-from bftkit.ops.audit.stopped import last_run
 from bftkit.ops.audit.verify import log_files, read_files, verify_log
 from bftkit.ops.doctor.findings import CannotCheck, Finding
 from bftkit.ops.doctor.node import ExaminedNode
+from bftkit.ops.lost_data import has_started
 from bftkit.platform import private_file_problem
 from bftkit.plugins import load_engine
 
@@ -106,17 +106,14 @@ def data_owner(node: ExaminedNode) -> Iterator[Finding]:
         return
     if has_run:
         yield Finding("PASS", "it belongs to this genesis and key")
-    elif _has_started(node):
-        advice = "Put the directory back, or use `bftkit backup restore`. Without its log, a validator can sign twice."
+    elif has_started(node.home, node.config.genesis, node.public_key):
+        advice = (
+            "Put the directory back, or use `bftkit backup restore`. Otherwise the node fetches the chain again, "
+            "or refuses to start if the other validators cannot go on without its key."
+        )
         yield Finding("WARN", f"the audit log shows a run with this key, but {node.home.data_dir} does not", advice)
     else:
         yield Finding("PASS", "this key has not run here yet")
-
-
-def _has_started(node: ExaminedNode) -> bool:
-    """Return whether the last start in the audit log has the node's present key and genesis."""
-    last, present = last_run(node.home, ("node.started",)), (node.public_key.hex(), node.config.genesis.hash.hex())
-    return last is not None and (last.details.get("key"), last.position.genesis) == present
 
 
 def audit_log(node: ExaminedNode) -> Iterator[Finding]:

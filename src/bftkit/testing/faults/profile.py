@@ -57,6 +57,8 @@ class Profile(msgspec.Struct, frozen=True):
             time.
         slow_builders: Number of periods in which some applications' `propose` is slow, or hangs.
         key_failures: Number of periods in which some validators' keys fail to make all, or half, of their signatures.
+        lost_data: Whether an operator empties the data directory of a node, or puts back a copy of it. A chain of a
+            replicated class leaves this fault out.
         outage_ms: Duration of one long fault that follows the others, such as a partition or applications that all
             disagree.
         clock_rates: Clock rates for nodes to draw from, in microseconds per millisecond of virtual time.
@@ -120,6 +122,7 @@ class Profile(msgspec.Struct, frozen=True):
     transactions: int = 12
     barriers: int = 6
     real_signatures: bool = False
+    lost_data: bool = False
 
 
 _MAX_FAULTS = {
@@ -237,4 +240,5 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
         swaps=random.choice((0, 0, 1, 1, 2, 4)),
         transactions=random.randint(4, 16),
         real_signatures=random.randrange(_REAL_SIGNATURES) == 0,
+        lost_data=profile in ("disk", "crash", "all") and Random(f"{seed}/lost data").random() < share,
     )

@@ -9,15 +9,18 @@ from bftkit.chain.deferred import DeferredExecution
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.application import Executed
 from bftkit.chain.protocol.block import EngineChoice
+from bftkit.chain.protocol.consensus.abstention import UNKNOWN
+from bftkit.chain.protocol.consensus.seat import SESSION_BYTES, Seat
 from bftkit.chain.protocol.consensus.signing import Signing
 from bftkit.chain.protocol.context import Context, MempoolRules, StateSync
 from bftkit.chain.protocol.ingress import Ingress, run_task
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.messages import CODEC, Vote, has_type
+from bftkit.chain.protocol.records import AcceptedRisk
 from bftkit.chain.protocol.state_sync import lacks_state
 from bftkit.chain.storage.store import ChainStore
 from bftkit.core.engine import EngineSpec
-from bftkit.errors import ApplicationError, BftkitError, StorageError
+from bftkit.errors import ApplicationError, BftkitError, LogLost, StorageError
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode, SimulatedCrash
 from bftkit.testing.simulator.checks import ChainChecks
@@ -79,8 +82,10 @@ class ChainNode:
     """Returns whether a request to the key fails. With this or the next two, the key is outside the process."""
     key_us: int | None = None
     """How long the key takes for each signature, in place of up to 5 ms for a request."""
-    signer: Callable[[bytes, tuple[bytes, ...]], events.Signed] | None = None
+    signer: Callable[[bytes, tuple[bytes, ...], events.Claim | None], events.Signed] | None = None
     """Answers in place of the key, given the genesis hash and the request. Set it before the node starts."""
+    home: SimulatedDisk | None = None
+    """The disk with the key's watermark, if the node has a home."""
     crash_at_output: int = -1
     """Number of outputs after which the node crashes, if not negative."""
 
@@ -170,7 +175,13 @@ class ChainNode:
         context = self._context()
         context.now, context.wall_ms = self._clocks()
         limits = (COMPACTED_AFTER_BYTES, LARGE_PAYLOAD_BYTES, self.chunk_bytes) if self.has_small_limits else ()
-        self._store = store = ChainStore(self.disk, context.genesis, self.key, *limits)
+        self._store = store = ChainStore(self.disk, context.genesis, self.key, *limits, watermarks=self.home)
+        context.watermark, context.is_restored = store.watermark, store.is_restored
+        if not self.is_correct and self.signer is None:  # twins must not give way to each other
+            store.live.accepted = AcceptedRisk(UNKNOWN)
+        if self.signer is not None:
+            seat = Seat(self.disk.random_bytes(SESSION_BYTES), store.live.session)
+            context.signing = Signing(context.timeout_ms, seat)
         context.mempool, context.state_sync = self.mempool, self.state_sync
         context.can_export, context.can_restore, chunks = True, True, store.saved_download()
         self._check_stored(store, self._checks.height + 1)
@@ -197,6 +208,8 @@ class ChainNode:
         self._inputs, self._is_busy, self.crash_at_output = [], False, -1
         self._connected, self._running, self._barriers = None, None, {}
         self.disk.crash(mode)
+        if self.home is not None:
+            self.home.crash(mode)
         self._lose_results()
         environment.counters["crashes"] += 1
         environment.trace("c", self.instance, self.height, mode.value)
@@ -229,6 +242,9 @@ class ChainNode:
         try:
             function(*arguments)
         except (SimulatedCrash, StorageError) as error:
+            if isinstance(error, LogLost):
+                self._halt(error)
+                return
             if isinstance(error, StorageError) and self.has_damage:
                 self.error, self.is_retired = error, True
                 self.crash(CrashMode.KILL)
@@ -277,8 +293,8 @@ class ChainNode:
             self._connected = connected
             inputs.insert(0, events.Connected(tuple(self._keys[peer] for peer in connected)))
         environment.counters["inputs"] += len(inputs)
-        if (self.key_fails or self.key_us or self.signer) and self.is_correct and machine.context.signing is None:
-            machine.context.signing = Signing(machine.context.timeout_ms, is_guarded=self.signer is not None)
+        if (self.key_fails or self.key_us) and self.is_correct and machine.context.signing is None:
+            machine.context.signing = Signing(machine.context.timeout_ms)
         if self.before_turn is not None:
             machine.context.set_clocks(*self._clocks())
             self.before_turn(machine)
@@ -403,7 +419,7 @@ class ChainNode:
         if self.signer is None:
             answer = events.Signed(tuple(map(context.sign, request.statements)))
         else:
-            answer = self.signer(context.genesis.hash, request.statements)
+            answer = self.signer(context.genesis.hash, request.statements, request.claim)
         self.submit(events.Signed((), "the key cannot sign") if self.key_fails and self.key_fails() else answer)
 
     def _work(self, job: events.Work) -> None:

@@ -34,6 +34,7 @@ from bftkit.testing.simulator.engine_checks import EngineChecks
 from bftkit.testing.simulator.journal import Journal
 from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, SNAPSHOT_INTERVAL
 from bftkit.testing.simulator.link_faults import LinkFaults
+from bftkit.testing.simulator.lost_data import DataLoss
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.outcome import Outcome
 from bftkit.testing.simulator.progress import expect_progress
@@ -75,6 +76,9 @@ _POWERS = ((1,), (1, 2, 3), (1, 10, 12, 30), (1, 2**50, 2**50 + 1))
 
 _SIGNER_SHARES = (0, 0, 0, 0, 0, 0, 0.5, 1)
 """The values from which one run draws the share of the correct nodes whose keys are in signers."""
+
+_HOME_SHARE = 0.5
+"""The share of the correct nodes that keep a watermark."""
 
 ROLES = (*BEHAVIOURS, *STRATEGIES, "cheats", "runs ahead", "is silent")
 """What a Byzantine validator may do."""
@@ -196,6 +200,9 @@ class ChainSchedule:
             self._corrupt(instance, role)
         self.world.replayers += self._byzantine * attacks_engine
         self._equip(may_halt=may_halt)
+        self._data_loss: DataLoss | None = None
+        self._last_change = -1
+        """The last height for which new validators have been drawn."""
 
     def _new_world(self, *arguments: Any, **options: Any) -> ChainWorld:
         return ChainWorld(*arguments, **options)
@@ -226,6 +233,10 @@ class ChainSchedule:
         for node in self.world.nodes:
             if node.is_correct and signers.random() < share:
                 self.world.use_signer(node.instance)
+        homes = self.world.environment.choices.random("homes")
+        for node in self.world.nodes:
+            if node.is_correct and homes.random() < _HOME_SHARE:
+                self.world.use_home(node.instance)
 
     def _corrupt(self, instance: int, role: str) -> None:
         world = self.world
@@ -253,7 +264,7 @@ class ChainSchedule:
             if random.random() < 0.3:
                 correct = [node for node in range(self._candidates) if node not in self._byzantine]
                 members = [*random.sample(correct, random.randint(1, len(correct))), *self._byzantine]
-            validators = self.world.stakes(self._draw_powers(members))
+            validators, self._last_change = self.world.stakes(self._draw_powers(members)), height
         if random.random() < self._swap_rate:
             choice = random.choice(self._engines)
             swap = choice.name, json.loads(choice.options)
@@ -295,10 +306,27 @@ class ChainSchedule:
         for node in world.nodes if self._has_rollout else ():
             if random.random() < 0.7:
                 sometime(self._install_other_version, node)
+        if profile.lost_data:
+            self._plan_lost_data()
         links = LinkFaults(environment, world.network).handlers()
         faults = draw_faults(profile, len(world.nodes), environment.choices.random("faults"))
         for fault in chosen_faults(faults, environment.choices.crash):
             sometime(links.get(fault.kind, self._strike), fault, at_us=fault.at_us)
+
+    def _plan_lost_data(self) -> None:
+        environment = self.world.environment
+        random = environment.choices.random("lost data")
+        node = random.choice([node for node in self.world.nodes[: self._candidates] if node.is_correct])
+        self._data_loss = loss = DataLoss(self.world, node, random)
+        copy_at_us, strike_at_us = sorted(random.randrange(1_000 * environment.profile.duration_ms) for _ in range(2))
+        if random.random() < 0.7:
+            self._sometime(loss.take_copy, at_us=copy_at_us)
+        self._sometime(loss.strike_when_promised, self._end_changes, at_us=strike_at_us)
+
+    def _end_changes(self) -> bool:
+        """Draw no further validators, which could need a node that abstains. Return whether the last ones are final."""
+        self._change_rate = 0.0
+        return self.world.checks.height > self._last_change
 
     def _join(self) -> None:
         if self.world.checks.blocks:
@@ -446,6 +474,8 @@ class ChainSchedule:
             self._run_outage()
         environment.heal()
         world.network.end_faults()
+        if self._data_loss is not None:
+            self._data_loss.give_up()
         self._newcomer.is_retired = True  # the validators may have changed too much for its trusted header
         self._newcomer.crash()
         for node in world.nodes:

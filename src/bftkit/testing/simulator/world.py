@@ -18,6 +18,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import canonical
 from bftkit.errors import MalformedMessage
 from bftkit.testing.engine_specs import default_options, spec_of
+from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.profile import CALM, Profile
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.simulator.attack import ChainAttack
@@ -193,6 +194,10 @@ class ChainWorld:
         node = self.nodes[instance]
         write_record(storage := MemoryStorage(), node.key, {})
         node.signer = Guard(storage, node.key, partial(self._sign, node.key)).answer
+
+    def use_home(self, instance: int) -> None:
+        """Let a node that has not started keep its key's watermark on a second disk."""
+        self.nodes[instance].home = SimulatedDisk(self.environment.choices.random("home", instance))
 
     def join(self, instance: int, back: int = SNAPSHOT_INTERVAL) -> ChainNode:
         """Start a node, again if it is running, and let it trust the header `back` blocks before the last."""

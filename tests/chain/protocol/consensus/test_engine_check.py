@@ -99,8 +99,8 @@ def test_an_invalid_status_is_blamed_on_the_engine():
 def test_a_version_must_fit_into_a_header(version):
     lone = Lone()
     lone.version = version
-    with pytest.raises(EngineError, match="invalid version"):
-        lone.restart()
+    lone.restart()
+    assert isinstance(lone.error, EngineError) and "invalid version" in str(lone.error)
 
 
 @pytest.mark.parametrize("message", [Claim(b"short"), "text", bytes(2 << 20)], ids=["bounds", "type", "size"])

@@ -275,8 +275,8 @@ def test_an_engines_signature_is_void_on_another_chain_with_the_same_keys():
 
 def test_validators_with_different_certificates_enter_the_same_epoch():
     domains = set()
-    for signers in ((1, 2, 3), (0, 1, 2, 3)):
-        lone = Lone()
+    for signers in ((1, 2, 3, 4, 5), (2, 3, 4, 5, 6)):
+        lone = Lone((1,) * 7)
         lone.grow(signers=signers, ends_term=True)
         domains.add((lone.machine.ordering.domain, lone.state.hash))
     assert len(domains) == 1
@@ -304,8 +304,9 @@ def test_after_a_decision_another_version_of_the_engine_is_refused():
     lone.decide(lone.block())
     lone.perform(outputs.Persist(1))
     lone.version = "2"
-    with pytest.raises(EngineError, match="runs version 1 of puppet, but version 2 is installed"):
-        lone.restart()
+    lone.restart()
+    assert isinstance(lone.error, EngineError)
+    assert "runs version 1 of puppet, but version 2 is installed" in str(lone.error)
 
 
 # --- Bounds ---------------------------------------------------------------------------------------------------------

@@ -209,7 +209,7 @@ def test_split_votes_are_reported_and_not_cast_again():
 
 def test_a_vote_is_sent_although_the_engine_fails_when_the_signature_arrives():
     lone = Lone()
-    lone.machine.context.signing = Signing(TIMEOUT, is_guarded=False)
+    lone.machine.context.signing = Signing(TIMEOUT)
     block = lone.block()
     assert not lone.accepts(block)
     lone.machine.ordering._steps_since_compaction, lone.engine.compact = MAX_STEPS, lambda: 1 // 0

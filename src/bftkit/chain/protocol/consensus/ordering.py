@@ -183,6 +183,11 @@ class Ordering:
         return self._tip.position, self._stable.position
 
     @property
+    def last_step(self) -> int:
+        """The number of the last step that was logged."""
+        return self._last_step
+
+    @property
     def is_behind(self) -> bool:
         """Whether a block is final that the log has not decided."""
         return self._tip.height < self._final[0]

@@ -10,7 +10,9 @@ all the time of a slow key, and an older message would never be signed.
 
 from collections import deque
 
+from bftkit.chain.protocol.consensus.seat import OUSTED, Phase, Seat
 from bftkit.chain.protocol.events import Sign, Signed
+from bftkit.chain.protocol.watermark import Watermark
 
 MAX_BATCH = 8
 """Number of signatures in one request. A vote waits for at most two requests, so a slow HSM needs them to be short."""
@@ -33,12 +35,14 @@ class Signing:
 
     Args:
         timeout_ms: The leader timeout.
-        is_guarded: Whether the key is in a signer, which reports the height of its last vote.
+        seat: This node's place at the signer, if the key is in one.
     """
 
-    def __init__(self, timeout_ms: int, *, is_guarded: bool) -> None:
+    def __init__(self, timeout_ms: int, seat: Seat | None = None) -> None:
         self._timeout_ms = timeout_ms
-        self.is_guarded: bool = is_guarded
+        self.seat: Seat | None = seat
+        self.is_guarded: bool = seat is not None
+        """Whether the key is in a signer, which reports the height of its last vote."""
         self._signatures: dict[bytes, bytes] = {}
         """The newest signatures by the signed bytes, oldest first."""
         self._wanted: deque[bytes] = deque(maxlen=MAX_BATCH)
@@ -75,21 +79,29 @@ class Signing:
             self._questions[peer] = nonce
             self._is_urgent |= has_power
 
-    def due_at(self, now: int) -> int | None:
-        """Return the time for the next request, if one is needed. An idle node also asks whether its signer is up."""
-        if self._flight is not None or not (self._wanted or self.is_guarded):
+    def due_at(self, now: int, epoch: int) -> int | None:
+        """Return the time for the next request, if one is needed. An idle node also asks whether its signer is up.
+
+        The epoch is the one whose engine the node wants to run, or -1.
+        """
+        if self._flight is not None or self._is_ousted or not (self._wanted or self.is_guarded):
             return None
         if self._failure is not None:
             return self._failure[0] + self._timeout_ms // PAUSES_PER_TIMEOUT
-        if self._wanted or self._is_urgent or self._asked_at is None:
+        if self._wanted or self._is_urgent or self._asked_at is None or (self.seat and self.seat.is_waiting(epoch)):
             return now
         return self._asked_at + self._timeout_ms // (QUESTIONS_PER_TIMEOUT if self._questions else 1)
 
-    def request(self, now: int) -> Sign:
-        """Return the next request."""
-        self._flight, self._asked_at = (tuple(self._wanted), self._questions), now
+    @property
+    def _is_ousted(self) -> bool:
+        return self.seat is not None and self.seat.phase is Phase.OUSTED
+
+    def request(self, now: int, watermark: Watermark | None) -> Sign:
+        """Return the next request, which tells a signer how far the log has come."""
+        may_sign = self.seat is None or self.seat.phase is Phase.SEATED
+        self._flight, self._asked_at = (tuple(self._wanted) if may_sign else (), self._questions), now
         self._questions, self._is_urgent = {}, False
-        return Sign(self._flight[0])
+        return Sign(self._flight[0], self.seat.claim(watermark) if self.seat else None)
 
     def on_signed(self, answer: Signed, now: int) -> dict[bytes, bytes]:
         """Take the answer, and return the questions that its height answers. The parts must then ask again."""
@@ -104,6 +116,8 @@ class Signing:
 
     def problem(self, now: int) -> str | None:
         """Return why the key does not sign, or None. A failure is forgotten if nothing has needed the key since."""
+        if self._is_ousted:
+            return OUSTED
         if self._failure is not None and (self._flight is not None or now < self._failure[0] + self._timeout_ms):
             return self._failure[1]
         if self._flight is not None and self._asked_at is not None and now >= self._asked_at + self._timeout_ms:

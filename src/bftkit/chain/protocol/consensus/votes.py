@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from bftkit.chain.protocol.block import MAX_EVIDENCE, Block, BlockResult, Certificate, Evidence, certificate_problem
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.events import Report, Write
-from bftkit.chain.protocol.messages import Accusation, Vote
+from bftkit.chain.protocol.messages import Accusation, SeenVote, Vote
 from bftkit.chain.protocol.state import ChainState, proves_equivocation
 from bftkit.chain.protocol.validator_set import ValidatorSet, short
 
@@ -99,6 +99,11 @@ class Votes:
         self.next: Tally = Tally(state.height + 1, state.validators, pool)
         self.certificate: Certificate | None = None
         """The certificate of the next block."""
+        self._earlier: dict[bytes, SeenVote] = {
+            key: SeenVote(state.height, state.certificate.result.hash, signature)
+            for key, signature in state.certificate.votes
+        }
+        """The latest vote of the validators that may have none in those two tallies."""
         if own is not None and own.height == self.next.height:
             self._count(context.key, own)
 
@@ -110,10 +115,22 @@ class Votes:
     def advance(self, state: ChainState) -> None:
         """Move on to the height after a state."""
         is_next = state.height == self.next.height
+        self._earlier = {
+            key: vote
+            for key in state.validators.keys
+            if not (is_next and key in self.next.first) and (vote := self.latest(key))
+        }
         self.last = self.next if is_next else Tally(state.height, state.last_validators, self._pool)
         self.last.add(state.certificate.result, state.certificate.votes)
         self.next = Tally(state.height + 1, state.validators, self._pool)
         self._state, self.certificate = state, None
+
+    def latest(self, key: bytes) -> SeenVote | None:
+        """Return the latest vote of a key that this node has seen. A validator that starts asks for its own."""
+        for tally in (self.next, self.last):
+            if key in tally.first:
+                return SeenVote(tally.height, *tally.first[key])
+        return self._earlier.get(key)
 
     def last_certificate(self) -> Certificate:
         """Return the certificate of the last final block, with the votes that have arrived since."""
@@ -125,7 +142,8 @@ class Votes:
         """Sign a result and send the vote, unless this key has signed another result at that height.
 
         A result that is already certified is signed too, so that a slow or distant validator is in the next block's
-        certificate. That vote needs no record, because the stored block rules out any other.
+        certificate. That vote needs no record, because the stored block rules out any other. A key's first vote has one
+        anyway, or the log would look as if it had been emptied.
         """
         context, own, is_late = self._context, self.own, result.height <= self._state.height
         tally = self.last if is_late else self.next
@@ -137,8 +155,9 @@ class Votes:
             if (signature := context.try_sign(result.signed_bytes())) is None:
                 self._unsigned = result, tuple(receivers)
                 return
+            is_first = own is None
             self.own = own = Vote(result, signature)
-            if not is_late:
+            if is_first or not is_late:
                 context.outputs.append(Write(own))
         elif own.result != result:
             text = f"this validator has already signed another result for height {own.height}, and cannot vote again"
@@ -152,6 +171,10 @@ class Votes:
         unsigned, self._unsigned = self._unsigned, None
         if unsigned is not None:
             self.cast(*unsigned)
+
+    def withhold(self) -> None:
+        """Give up the vote that is waiting for the key."""
+        self._unsigned = None
 
     def repeat(self) -> None:
         """Send this validator's vote for the next block to all validators."""

@@ -46,6 +46,8 @@ class Observation:
     proposals: Proposals | None
     abstains: bool = False
     """Whether the key may not vote yet, because its log was lost."""
+    is_kept_waiting: bool = False
+    """Whether the engine is waiting for an answer from the peers or the signer."""
 
 
 class Health:
@@ -187,7 +189,7 @@ class Health:
     def _handicap(self, node: Observation) -> Handicap:
         if self._context.key not in node.state.validators or node.needs_snapshot:
             return Handicap.NONE
-        if node.proposals is None:
+        if node.proposals is None and not node.is_kept_waiting:
             return Handicap.LOST_LOG if node.abstains else Handicap.ENGINE
         if self._context.key_problem:
             return Handicap.KEY

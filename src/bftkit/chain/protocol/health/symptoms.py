@@ -14,7 +14,7 @@ from bftkit.chain.protocol.validator_set import ValidatorSet, short
 HANDICAPS = {
     Handicap.KEY: (TroubleCode.CANNOT_SIGN, "cannot vote, because its key does not sign"),
     Handicap.ENGINE: (TroubleCode.NO_ENGINE, "cannot vote, because its engine is not installed or has failed"),
-    Handicap.LOST_LOG: (TroubleCode.RESTORED, "was restored from a backup, and may vote only in a later leader's term"),
+    Handicap.LOST_LOG: (TroubleCode.RESTORED, "has lost its log, and may vote only in a later leader's term"),
     Handicap.REFUSALS: (TroubleCode.REFUSES_BLOCKS, "refuses the blocks that the other validators accept"),
     Handicap.APPLICATION: (TroubleCode.SLOW_APPLICATION, "cannot vote, because a call of its application hangs"),
 }

@@ -23,8 +23,8 @@ class TroubleCode(StrEnum):
         MISSES_VOTES: A validator has not voted for any of the recent blocks.
         CANNOT_SIGN: A validator's key has failed, and has not signed since.
         NO_ENGINE: A validator's engine is not installed, or has failed.
-        RESTORED: A validator was restored from a backup, and the chain has not yet passed the heights that it may have
-            signed.
+        RESTORED: A validator was restored from a backup or has lost its log, and the chain has not yet passed the
+            heights that it may have signed.
         REFUSES_BLOCKS: A validator has refused several blocks in a row that became final.
         SLOW_DISK: A sync of this node's disk takes more than half of the leader timeout.
         SLOW_APPLICATION: A call of the application takes longer than the leader timeout.

@@ -121,6 +121,9 @@ class ClassSchedule(ChainSchedule):
             if random.random() < 0.8:
                 self._sometime(self._install, node)
 
+    def _plan_lost_data(self) -> None:
+        """Leave the data alone: the accounts change the validators at any time, and may need a node that abstains."""
+
     def _skip(self) -> None:
         """Skip to the end of the period, or by hours."""
         world, random = self.world, self._random

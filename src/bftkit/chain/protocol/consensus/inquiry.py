@@ -1,0 +1,61 @@
+"""Ask the peers, at each start, whether this key has signed something that its log lacks.
+
+A directory that was emptied or set back looks like that of a node that is new or behind. The peers know better: each
+answers with its height, and with the latest vote of this key that it has seen. That vote is signed, so a Byzantine peer
+cannot make a validator abstain. The inquiry is over when the node has the blocks that a quorum, itself included, has
+reported. It has then also seen every vote of its own in the certificates of those blocks.
+
+The answers are final heights, not signed ones as in a barrier. Otherwise validators that all restart between their
+votes and the certificate would wait for each other.
+"""
+
+from collections.abc import Iterable
+
+from bftkit.chain.protocol.barrier import DIALLING_MS
+from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.encoding import hash_of
+from bftkit.chain.protocol.messages import FetchLastVote, LastVote
+from bftkit.chain.protocol.state import ChainState
+
+
+class Inquiry:
+    """The question of one start, and its answers."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.question: FetchLastVote = FetchLastVote(hash_of("inquiry", context.key, context.wall_ms, context.now))
+        self._began = context.now
+        self._heights: dict[bytes, int] = {}
+        """The height in each peer's first answer."""
+        self.is_over: bool = False
+
+    def unanswered(self, peers: Iterable[bytes]) -> list[bytes]:
+        """List those of some peers that have not answered."""
+        return [key for key in peers if key not in self._heights and key != self._context.key]
+
+    def ask(self, state: ChainState, peers: Iterable[bytes]) -> None:
+        """Send the question to those of some peers that have not answered it. A key without power has none."""
+        if not self.is_over and self._context.key in state.validators:
+            self._context.send(self.unanswered(peers), self.question)
+
+    def on_answer(self, peer: bytes, answer: LastVote) -> None:
+        """Note the height of a validator, or of another peer that is not a stranger."""
+        if not self.is_over and answer.nonce == self.question.nonce:
+            self._heights.setdefault(peer, answer.height)
+
+    def advance(self, state: ChainState, *, is_patient: bool) -> None:
+        """End the inquiry if the answers suffice.
+
+        A validator that is a quorum by itself may have been one only at the beginning of the chain. If it may have
+        peers, it waits for one of them: for as long as they need to dial, or, if it `is_patient`, without a limit.
+        """
+        context, validators = self._context, state.validators
+        if self.is_over or context.key not in validators:
+            return
+        level = [key for key, height in self._heights.items() if height <= state.height]
+        if not validators.is_quorum([context.key, *level]):
+            return
+        awaits_peer = not level and (len(validators.keys) > 1 or context.expects_peers)
+        if awaits_peer and (is_patient or not context.has_come(self._began + max(DIALLING_MS, context.timeout_ms))):
+            return
+        self.is_over, self._heights = True, {}

@@ -1,0 +1,80 @@
+"""A signer serves one node at a time. This is the node's side of that rule.
+
+Each start of a node is a *session* with a random name. The signer keeps the name of the session that has the *seat*,
+and signs for no other. A node first asks who has the seat, logs its own session as the successor, and then claims it.
+If the log does not know the predecessor, another copy of the node has run in between, and the log is incomplete.
+
+A node that loses the seat never claims it again, or two copies would take it from each other forever. It may not learn
+of the loss, and an engine such as Raft signs nothing. So a node enters an epoch only when the signer knows that it
+does, and its successor stays out of that epoch.
+"""
+
+from enum import Enum, auto
+
+from bftkit.chain.protocol.events import Claim, Occupant
+from bftkit.chain.protocol.records import Session
+from bftkit.chain.protocol.watermark import Watermark
+
+SESSION_BYTES = 16
+"""Length of a session's random name."""
+
+OUSTED = "another node has taken over the signer of this key; stop one of the two, and start this one again if it stays"
+"""Why a node that has lost the seat does not sign."""
+
+
+class Phase(Enum):
+    """How far a session has come."""
+
+    ASKING = auto()
+    CLAIMING = auto()
+    SEATED = auto()
+    OUSTED = auto()
+
+
+class Seat:
+    """One session's place at the signer.
+
+    Args:
+        name: The session's random name.
+        logged: The last session in the log.
+    """
+
+    def __init__(self, name: bytes, logged: Session | None) -> None:
+        self._name = name
+        self._known = () if logged is None else (logged.name, logged.predecessor)  # the last claim may have been lost
+        self._predecessor = b""
+        self._claimed_epoch = -1
+        """The epoch in the request that is in flight."""
+        self.phase: Phase = Phase.ASKING
+        self.granted_epoch: int = -1
+        """The last epoch of which the signer has taken note."""
+
+    def is_foreign(self, occupant: Occupant) -> bool:
+        """Return whether the seat belongs to a session that this node's log does not know."""
+        return occupant.session not in (b"", self._name, *self._known)
+
+    def is_waiting(self, epoch: int) -> bool:
+        """Return whether the node needs an answer from the signer before it can enter an epoch."""
+        return self.phase is not Phase.OUSTED and (self.phase is not Phase.SEATED or self.granted_epoch < epoch)
+
+    def claim(self, watermark: Watermark | None) -> Claim | None:
+        """Return the claim for the next request. The predecessor's watermark stays until the node has compared it."""
+        if self.phase is Phase.ASKING:
+            return None
+        if self.phase is not Phase.SEATED:
+            watermark = None
+        self._claimed_epoch = -1 if watermark is None else watermark.epoch
+        return Claim(self._name, self._predecessor, watermark)
+
+    def on_answer(self, occupant: Occupant, signed_height: int) -> Session | None:
+        """Take note of who had the seat when a request arrived. Return what must be logged before the next request."""
+        is_served = self.phase is not Phase.ASKING and occupant.session in (b"", self._name, self._predecessor)
+        if is_served:
+            self.phase = Phase.SEATED
+            self.granted_epoch = max(self.granted_epoch, self._claimed_epoch, signed_height)
+        elif self.phase is Phase.SEATED:
+            self.phase = Phase.OUSTED
+        else:
+            self.phase, self._predecessor = Phase.CLAIMING, occupant.session
+            return Session(self._name, self._predecessor)
+        return None

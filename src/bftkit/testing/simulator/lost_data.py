@@ -1,0 +1,86 @@
+"""An operator's mistake: a node starts on a data directory that is empty, or that was put back from a copy.
+
+The node stays correct, so the run's checks hold its key to one result for each height. The mistake is made only where
+bftkit promises that: always for a node with a home or a signer, and else once all peers are correct and ahead of it.
+"""
+
+from collections.abc import Callable
+from random import Random
+
+from bftkit.testing.faults.disk import SimulatedDisk
+from bftkit.testing.simulator.node import ChainNode
+from bftkit.testing.simulator.world import ChainWorld
+
+POLL_US = 20_000
+"""How often the operator looks whether the time for the mistake has come."""
+
+
+class DataLoss:
+    """Replaces the data of one node, with an empty directory unless `take_copy` has been called.
+
+    Args:
+        world: The chain.
+        node: A correct node.
+        random: Draws the new disk's faults.
+    """
+
+    def __init__(self, world: ChainWorld, node: ChainNode, random: Random) -> None:
+        self._world, self._node, self._random = world, node, random
+        self._disk = SimulatedDisk(random)
+        self._height = world.genesis.initial_height - 1
+        """The application's height in that directory."""
+        self._has_copy = False
+        self._stopped_at = 0
+        """The chain's height when the node was stopped to let its peers get ahead."""
+
+    def take_copy(self) -> None:
+        """Keep the node's directory as it is now, like a snapshot of its volume."""
+        self._disk, self._height, self._has_copy = self._node.disk.copy(self._random), self._node.height, True
+
+    def strike(self) -> None:
+        """Stop the node, and start it on the other directory."""
+        node = self._node
+        node.crash()
+        node.disk, node.is_retired = self._disk, False
+        node.ledger.results = [each for each in node.ledger.results if each.height <= self._height]
+        self._world.environment.hits["data set back" if self._has_copy else "data emptied"] += 1
+        node.start()
+
+    def strike_when_promised(self, are_validators_settled: Callable[[], bool]) -> None:
+        """Strike as soon as the key is certain not to sign twice, and the others can carry the chain."""
+        node, environment = self._node, self._world.environment
+        if node.error is not None:
+            return
+        is_protected = self._are_peers_ahead if node.home is None and node.signer is None else self._is_record_current
+        if are_validators_settled() and self._is_dispensable() and is_protected():
+            self.strike()
+        else:
+            environment.events.after(
+                POLL_US, environment.unless_healed, self.strike_when_promised, are_validators_settled
+            )
+
+    def _is_record_current(self) -> bool:
+        """Return whether the watermark knows the present validators. Otherwise the node may refuse to start."""
+        checks = self._world.checks
+        return checks.validators_of(self._node.height + 1) == checks.state.validators
+
+    def _is_dispensable(self) -> bool:
+        world = self._world
+        others = [each.key for each in world.nodes if each.is_correct and each is not self._node]
+        return world.checks.state.validators.is_quorum(others)
+
+    def _are_peers_ahead(self) -> bool:
+        """Keep the node down until its peers have left it behind. It must have had to ask one of them."""
+        world, node = self._world, self._node
+        if world.checks.byzantine or world.checks.validators_of(self._height + 1).is_quorum([node.key]):
+            return False
+        if not node.is_retired:
+            node.is_retired = True
+            node.crash()
+            self._stopped_at = world.checks.height
+        peers = [each for each in world.nodes if not each.is_retired]
+        return all(each.height > self._stopped_at + world.genesis.depth for each in peers)
+
+    def give_up(self) -> None:
+        """Let the node start again on its own directory, if the time for the mistake has not come."""
+        self._node.is_retired = self._node.error is not None
