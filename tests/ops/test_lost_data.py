@@ -6,11 +6,14 @@ import pytest
 
 from bftkit import Genesis, SigningKey, read_config
 from bftkit.cli.main import UNSAFE
-from bftkit.errors import ConfigurationError, LogLost
+from bftkit.errors import ConfigurationError, LogLost, StorageError
 from bftkit.ops import LocalNetwork, fetch_status, operate
 from bftkit.ops.audit.stopped import last_run
+from bftkit.ops.doctor.files import data_owner
+from bftkit.ops.doctor.node import ExaminedNode
 from bftkit.ops.local_network import NodeFailed
-from bftkit.ops.lost_data import require_data_without_watermark
+from bftkit.ops.lost_data import watermark_from_audit_log
+from bftkit.ops.restarting import restart
 from tests.ops.commands import bftkit
 from tests.ops.in_process import node_in
 from tests.ops.networks import CLASS, eventually, new_testnet, running
@@ -60,6 +63,21 @@ def test_a_restore_and_a_restart_follow_a_refusal(home, tmp_path):
 
 @pytest.mark.network
 @pytest.mark.full
+def test_an_old_copy_fails_the_doctor_and_is_no_basis_for_a_restart(home, tmp_path):
+    (tmp_path / "right").rename(home.data_dir)
+    assert [added(home, 1), added(home, 1)] == [6, 7]
+    shutil.rmtree(home.data_dir)
+    (tmp_path / "copy").rename(home.data_dir)
+    [finding] = data_owner(ExaminedNode(home))
+    assert finding.severity == "FAIL" and "has signed up to" in finding.text
+    with pytest.raises(StorageError, match="a restart would drop final blocks"):
+        restart([home])
+    bftkit("node", "accept-risk", home.path)
+    restart([home])
+
+
+@pytest.mark.network
+@pytest.mark.full
 def test_the_operator_can_accept_the_risk(home):
     bftkit("node", "accept-risk", home.path)
     assert last_run(home, ("key.risk-accepted",)) is not None
@@ -68,12 +86,20 @@ def test_the_operator_can_accept_the_risk(home):
 
 @pytest.mark.network
 @pytest.mark.full
-def test_the_audit_log_stands_in_for_a_missing_watermark(home):
-    shutil.rmtree(home.path / "watermarks")
-    with pytest.raises(LogLost, match="the audit log shows that it has run"):
-        require_data_without_watermark(home)
-    bftkit("node", "accept-risk", home.path)
-    require_data_without_watermark(home)
+def test_the_audit_log_stands_in_for_a_missing_watermark(home, tmp_path):
+    def start():
+        shutil.rmtree(home.path / "watermarks")
+        watermark_from_audit_log(home)
+        return added(home, 1)
+
+    with pytest.raises(LogLost, match="empty or not mounted"):
+        start()
+    (tmp_path / "copy").rename(home.data_dir)
+    with pytest.raises(LogLost, match="like a copy that was put back"):
+        start()
+    shutil.rmtree(home.data_dir)
+    (tmp_path / "right").rename(home.data_dir)
+    assert start() == 6
 
 
 @pytest.mark.processes
@@ -94,6 +120,7 @@ def test_one_of_four_comes_back_by_itself_and_says_so(tmp_path):
         network.kill(first)
         assert bftkit("call", "--home", last.path, "add", 1, "--timeout", 120)["result"] == 6
     assert "its data directory is empty or not mounted" in last.log_file.read_text()
+    assert last_run(last, ("key.log-lost",)) is not None
 
 
 def test_only_a_home_has_a_watermark_by_default(tmp_path):
@@ -104,6 +131,9 @@ def test_only_a_home_has_a_watermark_by_default(tmp_path):
     assert read_config(file, genesis=genesis).watermark_dir == tmp_path / "watermarks"
     file.write_text('watermark_dir = "elsewhere"')
     assert read_config(file, genesis=genesis).watermark_dir == tmp_path / "elsewhere"
+    file.write_text('watermark_dir = "data/marks"')
+    with pytest.raises(ConfigurationError, match="must be outside data_dir"):
+        read_config(file, genesis=genesis)
 
 
 @pytest.mark.network

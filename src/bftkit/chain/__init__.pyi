@@ -1,5 +1,5 @@
 from .config import ValidatorConfig as ValidatorConfig
-from .data_check import check_data as check_data
+from .data_check import check_data as check_data, create_watermark as create_watermark, read_watermark as read_watermark
 from .deferred import DeferredExecution as DeferredExecution, FinalizingApplication as FinalizingApplication
 from .files import read_config as read_config, read_genesis as read_genesis, write_genesis as write_genesis
 from .keys.files import read_private_key as read_private_key, write_private_key as write_private_key

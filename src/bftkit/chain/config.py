@@ -104,6 +104,9 @@ class ValidatorConfig:
             raise ConfigurationError(f"data_dir must be a path, not {self.data_dir!r}")
         if not isinstance(given["watermark_dir"], (str, os.PathLike, NoneType)):
             raise ConfigurationError(f"watermark_dir must be a path, not {self.watermark_dir!r}")
+        data = Path(self.data_dir).resolve() if isinstance(self.data_dir, (str, os.PathLike)) else None
+        if data and self.watermark_dir and Path(self.watermark_dir).resolve().is_relative_to(data):
+            raise ConfigurationError("watermark_dir must be outside data_dir, or it would be lost with the data")
         if isinstance(self.seeds, str):
             raise ConfigurationError(f"seeds must be a list of addresses, such as [{self.seeds!r}]")
         if not isinstance(seeds := given["seeds"], Collection) or not all(isinstance(seed, str) for seed in seeds):

@@ -1,16 +1,21 @@
-"""Check whose data a directory holds, without opening it for a node."""
+"""Check whose data a directory holds, and how far its key has signed, without opening it for a node."""
 
 import re
+from contextlib import closing
 from pathlib import Path
 
+from bftkit.chain.config import ValidatorConfig
+from bftkit.chain.protocol.consensus.abstention import is_indispensable
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.genesis import Genesis
+from bftkit.chain.protocol.watermark import Watermark
 from bftkit.chain.storage.atomic_write import join
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.signers import LOG_DIRECTORY, require_no_failed_restore
 from bftkit.chain.storage.sqlite import check_format
 from bftkit.chain.storage.store import BLOCKS_FILE, directory_of
 from bftkit.chain.storage.wal.segment import list_segments, read_segment_header, segment_name
+from bftkit.chain.storage.watermarks import Entry, WatermarkFile, file_name, signed_height, watermarks_at
 from bftkit.errors import CorruptLog, StorageError, UnsupportedFormat
 
 
@@ -62,3 +67,36 @@ def check_data(data_dir: Path, genesis: Genesis, public_key: bytes) -> bool:
             if storage.exists(path):  # or a running node has just removed it
                 raise
     return True
+
+
+def read_watermark(config: ValidatorConfig, public_key: bytes) -> int | None:
+    """Read how far a key may have signed. The node may be running, and nothing is written.
+
+    Args:
+        config: The node's configuration.
+        public_key: The node's key.
+
+    Returns:
+        The height, which is at most one above the node's last block, or None if the key has no watermark.
+
+    Raises:
+        StorageError: The watermark is damaged.
+    """
+    return signed_height(config.watermark_dir, config.genesis, public_key)
+
+
+def create_watermark(config: ValidatorConfig, public_key: bytes, height: int) -> None:
+    """Give a validator of the genesis a watermark, unless it has one or lacks a `watermark_dir`.
+
+    Args:
+        config: The configuration of a stopped node.
+        public_key: The node's key.
+        height: A height up to which the key is known to have signed.
+
+    Raises:
+        StorageError: The node is running, or the disk has failed.
+    """
+    if (storage := watermarks_at(config.watermark_dir)) is not None:
+        with closing(WatermarkFile(storage, file_name(config.genesis.hash, public_key))) as file:
+            entry = Entry(Watermark(height), is_indispensable(public_key, config.genesis.validator_set))
+            file.write(file.entry or entry)

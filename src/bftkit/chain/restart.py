@@ -18,6 +18,7 @@ from bftkit.chain.storage.atomic_write import join
 from bftkit.chain.storage.interface import Storage
 from bftkit.chain.storage.signers import require_no_failed_restore, restored_ms
 from bftkit.chain.storage.store import BLOCKS_FILE, LOCK_FILE, directory_of, storage_at, stored_state
+from bftkit.chain.storage.watermarks import signed_height
 from bftkit.core.ids import PUBLIC_KEY_BYTES
 from bftkit.errors import ConfigurationError, EngineError, StartInFuture, StorageError
 from bftkit.plugins import load_engine
@@ -88,7 +89,7 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
     Raises:
         ConfigurationError: An argument is invalid, or the remaining validators cannot run the engine.
         StartInFuture: The new genesis's time is more than a minute ahead of the clock.
-        StorageError: The node is running, or its blocks are missing or damaged.
+        StorageError: The node is running, or its blocks are missing, damaged or older than its watermark.
     """
     old = config.genesis
     if type(public_key) is not bytes:
@@ -99,6 +100,14 @@ def restart_genesis(  # noqa: PLR0913  # each is one repair, and all are optiona
         raise ConfigurationError("engine_options needs an engine")
     storage = storage_at(config.data_dir)
     state = _last_state(storage, old)
+    signed = signed_height(config.watermark_dir, old, public_key) or 0
+    if signed > state.height + 1 and restored_ms(storage) < 0:
+        raise StorageError(
+            f"the blocks end at height {state.height}, but this key has signed up to height {signed}, "
+            "so a restart would drop final blocks; put the right data directory back, let the node catch up, or "
+            "restore a backup; to drop them anyway, first run `bftkit node accept-risk`",
+            directory_of(old),
+        )
     if strangers := [key for key in without if key not in state.validators and key not in old.excluded]:
         raise ConfigurationError(
             f"cannot leave out {strangers[0].hex()}, which is not a validator after block {state.height}; the key may "

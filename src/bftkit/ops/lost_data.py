@@ -1,9 +1,7 @@
 """What a home shows about a data directory that is gone, and the operator's decision to sign anyway."""
 
-from pathlib import Path
-
-from bftkit.chain import Genesis, accept_signing_risk, check_data
-from bftkit.errors import LogLost
+from bftkit.chain import Genesis, accept_signing_risk, check_data, create_watermark, read_watermark
+from bftkit.ops.audit.entry import CONTROLS
 from bftkit.ops.audit.stopped import last_run, record_command
 from bftkit.ops.home import Home
 
@@ -15,24 +13,27 @@ def has_started(home: Home, genesis: Genesis, public_key: bytes) -> bool:
     return last is not None and (last.details.get("key"), last.position.genesis) == present
 
 
-def require_data_without_watermark(home: Home) -> None:
-    """Refuse a key that the genesis cannot do without, if only the audit log remembers that it has run.
+def watermark_from_audit_log(home: Home) -> None:
+    """Give a validator of the genesis the watermark that its audit log implies, if it has run but has none.
 
-    That is so if release 0.5 has last run the home, or if the watermark was deleted with the data. The peers protect
-    any other key.
+    That is so if release 0.5 has last run the home, or if the watermark was deleted with the data.
 
     Raises:
-        LogLost: The key could sign twice.
+        StorageError: The node is running, or the disk has failed.
     """
     if not home.genesis_file.exists():
         return  # an ABCI node writes it at its first start
     config, key = home.config(), home.public_key()
-    if config.watermark_dir is None or any(Path(config.watermark_dir).glob(f"*.{key.hex()}")):
-        return
     genesis = config.genesis
-    is_needed = not genesis.validator_set.is_quorum(genesis.validators.keys() - {key})
-    if is_needed and not check_data(home.data_dir, genesis, key) and has_started(home, genesis, key):
-        raise LogLost.because("the audit log shows that it has run, but its data directory is empty or not mounted")
+    if key not in genesis.validators or read_watermark(config, key) is not None:
+        return
+    if not has_started(home, genesis, key):
+        return
+    last = last_run(home, tuple(CONTROLS))
+    height = last.position.height if last is not None and last.position.genesis == genesis.hash.hex() else 0
+    if not check_data(home.data_dir, genesis, key):
+        height = max(height, genesis.initial_height)  # a node that was killed has recorded only its start
+    create_watermark(config, key, height)
 
 
 def accept_risk(home: Home) -> None:

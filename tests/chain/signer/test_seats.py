@@ -9,7 +9,7 @@ from bftkit.chain.protocol.events import Claim, Occupant
 from bftkit.chain.protocol.watermark import Watermark
 from bftkit.chain.signer.guard import Guard, write_record
 from bftkit.chain.signer.seats import MAX_SEATS, SEATS_FILE
-from bftkit.errors import StorageError
+from bftkit.errors import LogLost, StorageError
 from bftkit.testing import Profile
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.random_choices import Choices
@@ -132,6 +132,23 @@ def test_a_standby_takes_over_from_a_node_that_is_cut_off_from_the_signer(engine
     before, after = run_watching_epochs(world, 4_000)
     assert after and not before & after
     world.nodes[0].crash()
+    world.expect_blocks(3)
+
+
+def test_a_standby_that_could_never_vote_leaves_the_signer_to_the_node_with_the_log():
+    world = ChainWorld((1, 1, 1), "pbft", EXACT, twins=[0], block_interval_ms=50)
+    world.checks.byzantine.clear()
+    node, standby = world.nodes[0], world.nodes[3]
+    world.use_signer(0)
+    standby.signer, standby.is_retired, standby.may_halt = node.signer, True, True
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(3)
+    standby.is_retired = False
+    standby.start()
+    world.expect("the refusal", lambda: isinstance(standby.error, LogLost))
+    node.crash()
+    node.start()
     world.expect_blocks(3)
 
 

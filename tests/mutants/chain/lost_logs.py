@@ -40,8 +40,10 @@ MUTANTS = mutants_of("lost logs", "bftkit.chain", {
     "protocol.consensus.inquiry": [
         ("a start waits for the reported blocks", "Inquiry.advance", "height <= state.height", "True",
          lost.test_the_engine_waits_for_the_blocks_that_a_quorum_reports_but_not_for_those_of_a_liar),
-        ("a quorum of one waits for a peer", "Inquiry.advance", "if awaits_peer and", "if False and",
-         lost.test_the_only_validator_of_the_genesis_waits_for_those_that_have_joined_it, False),
+        ("a quorum of one waits for a peer", "Inquiry.advance", "deadline is not None", "False",
+         lost.test_the_only_validator_of_the_genesis_waits_for_those_that_have_joined_it, False, 3_000),
+        ("a quorum of one believes a peer that is ahead", "Inquiry._deadline_alone", "level < len(self._heights)",
+         "False", lost.test_after_an_accepted_risk_a_lone_validator_first_fetches_what_its_peer_has),
     ],
     "protocol.consensus.abstention": [
         ("a peer's proof is verified", "Abstention.on_own_vote", "context.verify(context.key, data, vote.signature)",
@@ -52,6 +54,8 @@ MUTANTS = mutants_of("lost logs", "bftkit.chain", {
          lost.test_peers_cannot_shorten_the_abstention_below_the_vote_that_has_caused_it),
         ("an epoch needs the signer's grant", "Abstention.holds", "self._seat.granted_epoch < state.epoch", "False",
          _STANDBY, "raft", "empty"),
+        ("a hopeless node leaves the seat alone", "Abstention.on_signer", "self._is_hopeless(state)", "False",
+         seats.test_a_standby_that_could_never_vote_leaves_the_signer_to_the_node_with_the_log),
         ("a takeover is a lost log", "Abstention.on_signer", "seat.is_foreign(occupant)", "False",
          seats.test_twins_that_start_together_stop_no_other_validator, "raft", 0),
         ("a log is compared with its signer", "Abstention.on_signer", "not own.covers(occupant.watermark)", "False",

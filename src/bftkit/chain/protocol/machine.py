@@ -172,7 +172,7 @@ class Machine:
         """Why this validator has no engine. It goes on as a full node, so that the last blocks reach all nodes."""
         self.proposals: Proposals | None = None
         """The open blocks with the engine, or None on a full node."""
-        self.abstention.advance(state)
+        self.abstention.advance(state, self.peers.named)
         self._enter_epoch()
         self.schedule_problem: str | None = schedule_problem(context.find_engine, state, context.genesis)
         """Why a scheduled swap would stop this node as a validator. That may change with the validators."""
@@ -270,7 +270,7 @@ class Machine:
         if answer.problem:
             self.context.outputs.append(Report("key-failed", f"{answer.problem}; this node goes on, and asks again"))
         if answer.occupant is not None and answer.height is not None:
-            self.abstention.on_signer(answer.occupant, answer.height)
+            self.abstention.on_signer(answer.occupant, answer.height, self.state)
             self._follow_abstention()
         if self.proposals is not None:
             self.proposals.ordering.resume()
@@ -700,7 +700,7 @@ class Machine:
 
     def _follow_abstention(self) -> None:
         """Drop the engine if the key must stop signing, and start it once the key may sign."""
-        self.abstention.advance(self.state)
+        self.abstention.advance(self.state, self.peers.named)
         if self.abstention.holds(self.state):
             self.proposals = None
         elif self._wants_engine:

@@ -10,6 +10,7 @@ from bftkit.chain.protocol.messages import Proposal, Vote
 from bftkit.chain.protocol.state import ChainState
 from bftkit.chain.protocol.watermark import Watermark
 from bftkit.core.checkpoint import Checkpoint
+from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.core.log import Commit
 from bftkit.core.signing_guard import StepRecord
 
@@ -148,8 +149,9 @@ class LiveRecords:
         if lost_height is None:
             return None
         height = max(state.height, lost_height, self.vote.height if self.vote else 0)
-        epoch = max(state.epoch, lost_height)
-        return Watermark(height, epoch, max(self.steps, default=0) if self.epoch == epoch else 0)
+        if state.epoch < lost_height:  # the key stays out of all these epochs, as if it had finished them
+            return Watermark(height, lost_height - 1, LARGEST_NUMBER - 1)
+        return Watermark(height, state.epoch, max(self.steps, default=0) if self.epoch == state.epoch else 0)
 
     def __iter__(self) -> Iterator[Record]:
         singles = self.lost, self.accepted, self.session, self.preference, self.vote, self.stable

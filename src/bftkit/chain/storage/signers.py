@@ -32,7 +32,7 @@ def require_no_failed_restore(storage: Storage) -> None:
     if storage.exists(STAGING_DIRECTORY):
         raise StorageError(
             "a restore of this data directory has not succeeded, so the key could sign twice; restore a backup, "
-            f"or remove {STAGING_DIRECTORY}/ if the key has never voted ({_RULE})",
+            f"or remove {STAGING_DIRECTORY}/ to start as with an empty directory ({_RULE})",
             STAGING_DIRECTORY,
         )
 

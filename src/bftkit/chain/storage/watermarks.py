@@ -10,6 +10,7 @@ import os
 import struct
 import zlib
 from dataclasses import dataclass
+from pathlib import Path
 
 from bftkit.chain.protocol.genesis import Genesis
 from bftkit.chain.protocol.watermark import Watermark
@@ -95,6 +96,14 @@ def read_entry(storage: Storage, name: str) -> Entry | None:
                 return entry
     text = f"the watermark {name} is damaged; delete it only if the data directory is the one that the key last used"
     raise StateDamaged(text, name)
+
+
+def signed_height(directory: str | os.PathLike[str] | None, genesis: Genesis, key: bytes) -> int | None:
+    """Return the height of a key's watermark in the setting `watermark_dir`, if it has one. Nothing is written."""
+    if directory is None or not Path(directory).is_dir():
+        return None
+    entry = read_entry(FileStorage(directory), file_name(genesis.hash, key))
+    return None if entry is None else entry.watermark.height
 
 
 class WatermarkFile:

@@ -131,7 +131,7 @@ def exit_code_of(error: Exception) -> int:
 async def _serve(home: Home, kind: Kind, report_start: Callable[[], object]) -> None:
     from bftkit.ops import lost_data, operate, rotation
 
-    lost_data.require_data_without_watermark(home)
+    lost_data.watermark_from_audit_log(home)
     is_first = is_due = True
     while is_due:
         is_due = False  # the application may end the block itself, as at a halt height

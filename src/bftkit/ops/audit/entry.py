@@ -38,6 +38,7 @@ CONTROLS: dict[str, str] = {
     "backup.saved": "A.8.13",
     "backup.restored": "A.8.13",
     "key.moved": "A.8.24",
+    "key.log-lost": "A.8.24",
     "key.risk-accepted": "A.8.24",
     "genesis.restarted": "A.8.32",
     "disk.low": "A.8.6",

@@ -59,6 +59,7 @@ _UNLIMITED: dict[str, tuple[str, Outcome]] = {
     "invalid-configuration": ("config.applied", "refused"),
     "change-adopted": ("change.adopted", "done"),
     "upgrade": ("class.upgraded", "done"),
+    "lost-log": ("key.log-lost", "done"),
     "backup": ("backup.saved", "done"),
     "backup-failed": ("backup.saved", "failed"),
 }

@@ -4,7 +4,7 @@ import os
 import stat
 from collections.abc import Iterator
 
-from bftkit.chain import StatusDocument, check_data
+from bftkit.chain import StatusDocument, StoredBlocks, check_data, read_watermark
 from bftkit.errors import ConfigurationError, EngineError, StorageError
 from bftkit.ops.audit.verify import log_files, read_files, verify_log
 from bftkit.ops.doctor.findings import CannotCheck, Finding
@@ -104,16 +104,26 @@ def data_owner(node: ExaminedNode) -> Iterator[Finding]:
         )
         yield Finding("FAIL", f"{node.home.data_dir}: {error}", advice)
         return
-    if has_run:
+    advice = (
+        "Put the right directory back, or use `bftkit backup restore`. Otherwise the node fetches the chain again, "
+        "or refuses to start if the other validators cannot go on without its key."
+    )
+    signed = None if node.home.is_running() else read_watermark(node.config, node.public_key)
+    if signed is not None and signed > (height := _last_block(node, has_run=has_run)) + 1:
+        yield Finding("FAIL", f"the blocks end at height {height}, but the key has signed up to {signed}", advice)
+    elif has_run:
         yield Finding("PASS", "it belongs to this genesis and key")
     elif has_started(node.home, node.config.genesis, node.public_key):
-        advice = (
-            "Put the directory back, or use `bftkit backup restore`. Otherwise the node fetches the chain again, "
-            "or refuses to start if the other validators cannot go on without its key."
-        )
         yield Finding("WARN", f"the audit log shows a run with this key, but {node.home.data_dir} does not", advice)
     else:
         yield Finding("PASS", "this key has not run here yet")
+
+
+def _last_block(node: ExaminedNode, *, has_run: bool) -> int:
+    if not has_run:
+        return node.config.genesis.initial_height - 1
+    with StoredBlocks(node.config) as blocks:
+        return blocks.heights.stop - 1
 
 
 def audit_log(node: ExaminedNode) -> Iterator[Finding]:

@@ -12,11 +12,12 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
-from bftkit import ConfigurationError
+from bftkit import ConfigurationError, ValidatorConfig
 from bftkit.apps import garbage
 from bftkit.apps.replicated.http import HttpConfig, connections, server as http_server, users
 from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES
 from tests.apps.replicated.http.parts import code_of, message_of, rest_of, result_of, running, until
+from tests.apps.replicated.node.blocks import genesis_with
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -208,7 +209,7 @@ async def test_json_that_would_take_long_to_convert_is_refused():
 
 
 async def test_users_take_turns_in_converting():
-    everyone, order = users.Users("", HttpConfig(public=True)), []
+    everyone, order = users.Users("", HttpConfig(public=True), ValidatorConfig(genesis_with(), "data")), []
     busy, other = users.User(None, garbage.Garbage()), users.User(None, garbage.Garbage())
     async with anyio.create_task_group() as tasks:
         for user in [busy] * 5 + [other]:

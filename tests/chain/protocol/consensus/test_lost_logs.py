@@ -3,10 +3,20 @@
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from bftkit.chain.protocol.block import vote_bytes
 from bftkit.chain.protocol.events import Connected
-from bftkit.chain.protocol.messages import FetchHeight, FetchLastVote, LastVote, SeenVote, SignedHeight, Status, Vote
+from bftkit.chain.protocol.messages import (
+    Blocks,
+    FetchHeight,
+    FetchLastVote,
+    LastVote,
+    SeenVote,
+    SignedHeight,
+    Status,
+    Vote,
+)
 from bftkit.chain.protocol.records import LostLog
 from bftkit.chain.protocol.status import status_of
 from bftkit.chain.storage.store import ChainStore
@@ -105,11 +115,9 @@ def test_a_validator_that_the_others_need_stops_until_its_operator_accepts_the_r
             world.expect_blocks(3)
 
 
-@pytest.mark.parametrize("homes", [True, False], ids=["home", "no home"])
-def test_the_only_validator_of_the_genesis_waits_for_those_that_have_joined_it(homes):
-    world = chain("pbft", (1, 0, 0, 0), homes=homes)
-    world.changes = lambda height: (world.stakes((1, 1, 1, 1)) if height == 2 else None, None)
-    node, new_context = world.nodes[0], world.nodes[0]._new_context
+def list_peers(node) -> None:
+    """Give a node `seeds` or `allowed_peers`."""
+    new_context = node._new_context
 
     def with_listed_peers():
         context = new_context()
@@ -117,11 +125,66 @@ def test_the_only_validator_of_the_genesis_waits_for_those_that_have_joined_it(h
         return context
 
     node._new_context = with_listed_peers
+
+
+def grown(*, homes: bool) -> ChainWorld:
+    """Return a chain that one validator has founded, and that three others have joined."""
+    world = chain("pbft", (1, 0, 0, 0), homes=homes)
+    world.changes = lambda height: (world.stakes((1, 1, 1, 1)) if height == 2 else None, None)
     world.start()
     world.expect_blocks(6)
+    return world
+
+
+@pytest.mark.parametrize("homes", [True, False], ids=["home", "no home"])
+@pytest.mark.parametrize("silence_ms", [0, 3_000])
+def test_the_only_validator_of_the_genesis_waits_for_those_that_have_joined_it(homes, silence_ms):
+    world = grown(homes=homes)
+    if not homes:
+        list_peers(world.nodes[0])
+    heard_ms = world.now_ms + silence_ms
+    world.drops = lambda sender, receiver, _: 0 in (sender, receiver) and world.now_ms < heard_ms
     loss_of(world, 0).strike()
     world.expect_blocks(1)
     expect_needed(world, 0)
+
+
+@pytest.mark.parametrize("homes", [True, False], ids=["home", "no home"])
+def test_one_low_answer_does_not_stop_a_founder_that_the_others_can_do_without(homes):
+    world = grown(homes=homes)
+    list_peers(world.nodes[0])
+    world.nodes[0].crash()
+    world.expect_blocks(20)
+    world.corrupt(3, lambda _, __, each: [replace(each, height=0, vote=None) if type(each) is LastVote else each])
+    loss_of(world, 0).strike()
+    world.expect("the return", lambda: world.nodes[0].machine.ordering is not None)
+
+
+def test_after_an_accepted_risk_a_lone_validator_first_fetches_what_its_peer_has():
+    world = running("pbft", (1, 0), homes=True)
+    node = world.nodes[0]
+    node.may_halt, world.checks.engines = True, None  # the engine begins its epoch again
+    list_peers(node)
+    world.set_busy(is_busy=False)
+    world.run(3_000)
+    loss_of(world, 0).strike()
+    ChainStore(node.disk, world.genesis, node.key, watermarks=node.home, accepts_risk=True).close()
+    arrival_ms = world.now_ms + 8_000
+    world.drops = lambda _, __, message: isinstance(message, Blocks) and world.now_ms < arrival_ms
+    node.is_retired, node.error = False, None
+    node.start()
+    world.set_busy(is_busy=True)
+    world.run(20_000)
+    assert node.height == world.nodes[1].height >= 3
+
+
+def test_a_second_loss_in_one_term_needs_no_work_either():
+    world = running(homes=True, term_ms=10_000)
+    world.set_busy(is_busy=False)
+    for _ in range(2):
+        world.run(1_500)
+        loss_of(world, 1).strike()
+    assert world.run(30_000, lambda: world.nodes[1].machine.ordering is not None)
 
 
 @engines

@@ -119,20 +119,26 @@ class Abstention:
                     signature = dict(certificate.votes)[self._context.key]
                     self.on_own_vote(SeenVote(certificate.height, certificate.result.hash, signature))
 
-    def on_signer(self, occupant: Occupant, signed_height: int) -> None:
+    def on_signer(self, occupant: Occupant, signed_height: int, state: ChainState) -> None:
         """Compare the log with what the signer knows, and go on with the claim of its seat."""
         seat = self._seat
         if seat is None:
             return
-        if seat.phase in (Phase.ASKING, Phase.CLAIMING):
+        if seat.phase in (Phase.ASKING, Phase.HELD, Phase.CLAIMING):
             own, floor = self._watermark_at_start, max(occupant.watermark.abstains_until, signed_height + 1)
             if seat.is_foreign(occupant):
                 self._lose("its signer has served another node", floor)
             # A node may have crashed between a signature and its record, and then asks for the same one again.
             elif own is None or not own.covers(occupant.watermark) or signed_height > own.height + 1:
                 self._lose("its log is older than what its signer has signed", floor)
-        if session := seat.on_answer(occupant, signed_height):
+        if seat.phase is not Phase.SEATED and self._is_hopeless(state):
+            seat.phase = Phase.HELD
+        elif session := seat.on_answer(occupant, signed_height):
             self._context.outputs.append(Write(session))
+
+    def _is_hopeless(self, state: ChainState) -> bool:
+        """Return whether the log is lost, and the other validators cannot end an epoch."""
+        return self.lost_height == UNKNOWN and is_indispensable(self._context.key, state.validators)
 
     def _lose(self, reason: str, floor: int) -> None:
         """Stop signing, given a height up to which the key must abstain at least."""
@@ -146,21 +152,21 @@ class Abstention:
 
     # --- The way back ----------------------------------------------------------------------------------------------
 
-    def advance(self, state: ChainState) -> None:
-        """End the inquiry if the node has caught up.
+    def advance(self, state: ChainState, connected: Collection[bytes]) -> None:
+        """End the inquiry if the node has caught up with the connected peers that are no strangers.
 
         Raises:
             LogLost: The key could never vote again.
         """
         context = self._context
-        self.inquiry.advance(state, is_patient=self.lost_height == UNKNOWN)
-        if self.is_checking:
-            return
-        if self._accepts_risk:
+        self.inquiry.advance(state, connected, is_patient=self.lost_height == UNKNOWN)
+        if self._accepts_risk and not self.is_checking:
             self._accepts_risk, self._explained = False, state.height + 1
             context.outputs.append(Write(AcceptedRisk(self._explained)))
-        # A restored node must run, because its application restores its state only then.
-        if self.lost_height == UNKNOWN and not context.is_restored and is_indispensable(context.key, state.validators):
+        # A restored node must run, because its application restores its state only then. And the store has refused to
+        # open if the key was indispensable at its watermark, so the validators before that height say nothing.
+        is_behind = context.watermark is not None and state.height + 1 < context.watermark.height
+        if self.inquiry.is_over and not context.is_restored and not is_behind and self._is_hopeless(state):
             raise LogLost.because(self._reason)
 
     def ask(self, state: ChainState, connected: Collection[bytes]) -> None:

@@ -11,11 +11,16 @@ votes and the certificate would wait for each other.
 
 from collections.abc import Iterable
 
-from bftkit.chain.protocol.barrier import DIALLING_MS
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.encoding import hash_of
 from bftkit.chain.protocol.messages import FetchLastVote, LastVote
 from bftkit.chain.protocol.state import ChainState
+
+SILENCE_MS = 5_000
+"""How long a validator that is a quorum by itself waits for answers. It exceeds a peer's pause between two dials."""
+
+UNPROVED_MS = 60_000
+"""How long it waits for the next block of a peer that claims to be ahead. A false claim delays its start so long."""
 
 
 class Inquiry:
@@ -25,6 +30,8 @@ class Inquiry:
         self._context = context
         self.question: FetchLastVote = FetchLastVote(hash_of("inquiry", context.key, context.wall_ms, context.now))
         self._began = context.now
+        self._last_block = -1, context.now
+        """The node's height, and when it has reached it."""
         self._heights: dict[bytes, int] = {}
         """The height in each peer's first answer."""
         self.is_over: bool = False
@@ -43,19 +50,37 @@ class Inquiry:
         if not self.is_over and answer.nonce == self.question.nonce:
             self._heights.setdefault(peer, answer.height)
 
-    def advance(self, state: ChainState, *, is_patient: bool) -> None:
+    def advance(self, state: ChainState, connected: Iterable[bytes], *, is_patient: bool) -> None:
         """End the inquiry if the answers suffice.
 
-        A validator that is a quorum by itself may have been one only at the beginning of the chain. If it may have
-        peers, it waits for one of them: for as long as they need to dial, or, if it `is_patient`, without a limit.
+        Args:
+            state: The state after the last final block.
+            connected: The connected peers whose answers count.
+            is_patient: Whether to wait for them without a limit, because the key could not sign anyway.
         """
         context, validators = self._context, state.validators
         if self.is_over or context.key not in validators:
             return
+        if self._last_block[0] != state.height:
+            self._last_block = state.height, context.now
         level = [key for key, height in self._heights.items() if height <= state.height]
         if not validators.is_quorum([context.key, *level]):
             return
-        awaits_peer = not level and (len(validators.keys) > 1 or context.expects_peers)
-        if awaits_peer and (is_patient or not context.has_come(self._began + max(DIALLING_MS, context.timeout_ms))):
-            return
+        if validators.is_quorum([context.key]):
+            deadline = self._deadline_alone(state, connected, len(level))
+            if deadline is not None and (is_patient or not context.has_come(deadline)):
+                return
         self.is_over, self._heights = True, {}
+
+    def _deadline_alone(self, state: ChainState, connected: Iterable[bytes], level: int) -> int | None:
+        """Return how long a validator that is a quorum by itself waits for its peers, or None if it has heard enough.
+
+        It may have been a quorum only at the beginning of the chain, so it believes any peer that claims to be ahead.
+        """
+        context = self._context
+        if level < len(self._heights):
+            return self._last_block[1] + max(UNPROVED_MS, context.timeout_ms)
+        may_have_peers = len(state.validators.keys) > 1 or context.expects_peers
+        if (may_have_peers and not level) or self.unanswered(connected):
+            return self._began + max(SILENCE_MS, context.timeout_ms)
+        return None

@@ -6,7 +6,7 @@ If the log does not know the predecessor, another copy of the node has run in be
 
 A node that loses the seat never claims it again, or two copies would take it from each other forever. It may not learn
 of the loss, and an engine such as Raft signs nothing. So a node enters an epoch only when the signer knows that it
-does, and its successor stays out of that epoch.
+does, and its successor stays out of that epoch. That fails for a copy of a running node, which looks like its restart.
 """
 
 from enum import Enum, auto
@@ -26,6 +26,8 @@ class Phase(Enum):
     """How far a session has come."""
 
     ASKING = auto()
+    HELD = auto()
+    """The node could never vote, so it leaves the seat to the node that has the log."""
     CLAIMING = auto()
     SEATED = auto()
     OUSTED = auto()
@@ -55,11 +57,13 @@ class Seat:
 
     def is_waiting(self, epoch: int) -> bool:
         """Return whether the node needs an answer from the signer before it can enter an epoch."""
-        return self.phase is not Phase.OUSTED and (self.phase is not Phase.SEATED or self.granted_epoch < epoch)
+        if self.phase is Phase.SEATED:
+            return self.granted_epoch < epoch
+        return self.phase in (Phase.ASKING, Phase.CLAIMING)
 
     def claim(self, watermark: Watermark | None) -> Claim | None:
         """Return the claim for the next request. The predecessor's watermark stays until the node has compared it."""
-        if self.phase is Phase.ASKING:
+        if self.phase in (Phase.ASKING, Phase.HELD):
             return None
         if self.phase is not Phase.SEATED:
             watermark = None
@@ -68,7 +72,8 @@ class Seat:
 
     def on_answer(self, occupant: Occupant, signed_height: int) -> Session | None:
         """Take note of who had the seat when a request arrived. Return what must be logged before the next request."""
-        is_served = self.phase is not Phase.ASKING and occupant.session in (b"", self._name, self._predecessor)
+        has_claimed = self.phase not in (Phase.ASKING, Phase.HELD)
+        is_served = has_claimed and occupant.session in (b"", self._name, self._predecessor)
         if is_served:
             self.phase = Phase.SEATED
             self.granted_epoch = max(self.granted_epoch, self._claimed_epoch, signed_height)
