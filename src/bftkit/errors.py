@@ -102,13 +102,16 @@ class CorruptLog(StorageError):
 
 
 class LogLost(StorageError):
-    """A validator's log lacks something that its key has signed, and the other validators cannot go on without it."""
+    """A validator's log lacks something that its key has signed, and the other validators cannot go on without it.
+
+    Attributes:
+        WAYS_OUT: What the operator can do.
+    """
 
     WAYS_OUT: ClassVar[str] = (
         "put the right data directory back; or run `bftkit backup restore` and then `bftkit genesis restart`; "
         "or, at the risk of a fork, run `bftkit node accept-risk`, which is `accept_signing_risk` in a program"
     )
-    """What the operator can do."""
 
     @classmethod
     def because(cls, reason: str) -> Self:
