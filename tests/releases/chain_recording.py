@@ -1,4 +1,4 @@
-"""Run each of the `CHAINS` in a child process, end it with a block under way, and keep its homes."""
+"""Record test fixtures: run each of the `CHAINS` in a child process, stop it in mid-block, and archive its homes."""
 
 import json
 import multiprocessing

@@ -34,8 +34,9 @@ MUTANTS = mutants_of("signer", "bftkit.chain", {
         ("a record has one signer", "Guard.__init__", "opened.callback(storage.lock(LOCK_FILE).release)", "pass",
          _TWICE),
         ("a stopped signer admits nothing", "Guard.close", "self._is_closed = True", "pass", _TWICE),
-        ("a damaged record is refused", "read_record", "checksum != sha256(_FORMAT + public_key + body).digest()",
-         "False", guard.test_a_signer_does_not_start_with_a_lost_damaged_or_foreign_record),
+        ("a damaged record is refused", "read_record", "read_checked(storage, RECORD_FILE, _FORMAT + public_key)",
+         "storage.read(RECORD_FILE, DIGEST_BYTES, storage.size(RECORD_FILE))",
+         guard.test_a_signer_does_not_start_with_a_lost_damaged_or_foreign_record),
     ],
     "keys.stopped_node": [
         ("an import covers the open vote", "last_vote", "vote.height >= final.height", "False", _IMPORT),

@@ -3,7 +3,6 @@
 Start with `tls.py`, which decides whom to admit and whom to dial. An inbound socket passes `listener.py`, which waits
 for its knock, and `handshake.py`, which authenticates the peer. `connection.py` then carries its messages. `budget.py`
 bounds what a peer can cost, and `address_book.py` has the signed records that say where validators listen.
-`protocol_number.py` keeps nodes apart whose messages differ.
 
 `host_guard.py` is not part of the transport. It protects a node's HTTP ports from web pages.
 """

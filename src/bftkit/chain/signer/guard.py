@@ -11,7 +11,6 @@ seat (`seats.py`).
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from hashlib import sha256
 from typing import Annotated, Final
 
 import msgspec
@@ -19,8 +18,8 @@ import msgspec
 from bftkit.chain.protocol.block import vote_bytes
 from bftkit.chain.protocol.encoding import encode
 from bftkit.chain.protocol.events import Claim, Signed
+from bftkit.chain.signer.checked_file import read_checked, write_checked
 from bftkit.chain.signer.seats import Seats
-from bftkit.chain.storage.atomic_write import replace_file
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.bounds import Digest, Number
 from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER, ZERO_DIGEST
@@ -69,18 +68,15 @@ def read_record(storage: Storage, public_key: bytes) -> LastVotes:
     """
     if not storage.exists(RECORD_FILE):
         raise StorageError(f"the signer has lost the record of its votes, and could sign twice ({_RULE})", RECORD_FILE)
-    data = storage.read(RECORD_FILE, 0, storage.size(RECORD_FILE))
-    checksum, body = data[:DIGEST_BYTES], data[DIGEST_BYTES:]
-    if checksum != sha256(_FORMAT + public_key + body).digest():
+    if (body := read_checked(storage, RECORD_FILE, _FORMAT + public_key)) is None:
         raise StorageError(f"the record of votes is damaged, or belongs to another key ({_RULE})", RECORD_FILE)
     votes: LastVotes = msgspec.msgpack.decode(body, type=LastVotes)
     return votes
 
 
 def write_record(storage: Storage, public_key: bytes, votes: Mapping[bytes, tuple[int, bytes]]) -> None:
-    """Replace the record atomically and durably. So damage never looks like an interrupted write."""
-    body = msgspec.msgpack.encode(votes)
-    replace_file(storage, RECORD_FILE, [sha256(_FORMAT + public_key + body).digest() + body])
+    """Replace the record atomically and durably."""
+    write_checked(storage, RECORD_FILE, _FORMAT + public_key, votes)
 
 
 class Guard:

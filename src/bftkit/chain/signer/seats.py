@@ -4,16 +4,14 @@ The file is written when another session takes a seat, and when a node enters an
 Between those writes, the watermark is only in memory, and the record of votes stands in for it after a restart.
 """
 
-from hashlib import sha256
 from typing import Annotated, Final
 
 import msgspec
 
 from bftkit.chain.protocol.events import Claim, Occupant
-from bftkit.chain.storage.atomic_write import replace_file
+from bftkit.chain.signer.checked_file import read_checked, write_checked
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.bounds import Digest
-from bftkit.core.ids import DIGEST_BYTES
 from bftkit.errors import StorageError
 
 SEATS_FILE: Final = "seats"
@@ -33,17 +31,12 @@ class Seats:
     """
 
     def __init__(self, storage: Storage, public_key: bytes) -> None:
-        self._storage, self._public_key = storage, public_key
+        self._storage, self._label = storage, _FORMAT + public_key
         self._stored: dict[bytes, Occupant] = self._read() if storage.exists(SEATS_FILE) else {}
         self._latest = dict(self._stored)
 
-    def _checksum(self, body: bytes) -> bytes:
-        return sha256(_FORMAT + self._public_key + body).digest()
-
     def _read(self) -> dict[bytes, Occupant]:
-        data = self._storage.read(SEATS_FILE, 0, self._storage.size(SEATS_FILE))
-        checksum, body = data[:DIGEST_BYTES], data[DIGEST_BYTES:]
-        if checksum != self._checksum(body):
+        if (body := read_checked(self._storage, SEATS_FILE, self._label)) is None:
             text = f"the signer's file {SEATS_FILE} is damaged; make sure that only one node runs, and delete the file"
             raise StorageError(text, SEATS_FILE)
         seats: _Occupants = msgspec.msgpack.decode(body, type=_Occupants)
@@ -66,9 +59,8 @@ class Seats:
         occupant = Occupant(claim.session, claim.watermark or self.occupant(genesis_hash).watermark)
         latest, stored = self._latest | {genesis_hash: occupant}, self._stored.get(genesis_hash, Occupant())
         if occupant.session != stored.session or occupant.watermark.epoch > max(stored.watermark.epoch, signed_height):
-            body = msgspec.msgpack.encode(latest)
             try:
-                replace_file(self._storage, SEATS_FILE, [self._checksum(body) + body])
+                write_checked(self._storage, SEATS_FILE, self._label, latest)
             except StorageError as error:
                 return f"a node that it cannot record: {error}"
             self._stored = latest

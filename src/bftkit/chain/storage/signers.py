@@ -76,14 +76,14 @@ def has_log(storage: Storage, directory: str, key: bytes) -> bool:
     return storage.exists(path) and bool(storage.list(path))
 
 
-def open_log(storage: Storage, directory: str, key: bytes, state: ChainState, *, create: bool) -> Log:
-    """Open a key's log.
+def open_log(storage: Storage, directory: str, key: bytes, state: ChainState) -> Log:
+    """Open a key's log, and create it if it is missing.
 
     Raises:
         StorageError: The log is damaged or another key's, or the disk has failed.
     """
     try:
-        return Log.open(storage, *_log_of(directory, key, state), create=create)
+        return Log.open(storage, *_log_of(directory, key, state), create=True)
     except StorageError as error:
         if type(error) is not StorageError:
             raise

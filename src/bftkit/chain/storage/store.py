@@ -150,7 +150,7 @@ class ChainStore:
         StorageError: The data belongs to another genesis, is damaged or in use, or the disk has failed.
     """
 
-    def __init__(  # noqa: PLR0913 - three are limits that only the simulator changes
+    def __init__(
         self,
         storage: Storage,
         genesis: Genesis,
@@ -159,7 +159,6 @@ class ChainStore:
         large_payload_bytes: int = LARGE_PAYLOAD_BYTES,
         chunk_bytes: int = PIECE_BYTES,
         *,
-        create: bool = True,
         watermarks: Storage | None = None,
         accepts_risk: bool = False,
     ) -> None:
@@ -193,7 +192,7 @@ class ChainStore:
             entry = self._watermark_file.entry if self._watermark_file and not accepts_risk else None
             self.watermark: Watermark | None = entry.watermark if entry else None
             """How far the key had signed when the store was opened, according to `watermarks`."""
-            self._prepare_directory(storage, entry, create=create)
+            self._prepare_directory(storage, entry)
             opened.callback(storage.lock(join(self.directory, LOCK_FILE)).release)
             self._database = opened.enter_context(closing(storage.open_database(join(self.directory, BLOCKS_FILE))))
             storage.sync_directory(self.directory)
@@ -211,7 +210,7 @@ class ChainStore:
             is_missing = key in self._signers and not has_log(storage, self.directory, key)
             if is_missing and not accepts_risk:
                 self._note_loss("its log is missing", entry)  # before a new log can hide that
-            self._log = opened.enter_context(open_log(storage, self.directory, key, self.state, create=create))
+            self._log = opened.enter_context(open_log(storage, self.directory, key, self.state))
             self.durable_height: int = self.state.height
             """The last block that has been flushed."""
             self.first_block: int = self._value(_FIRST_BLOCK, _heights, "the first height") or genesis.initial_height
@@ -239,14 +238,12 @@ class ChainStore:
             self._write_watermark(even_without_power=accepts_risk)
             self._opened = opened.pop_all()
 
-    def _prepare_directory(self, storage: Storage, entry: Entry | None, *, create: bool) -> None:
+    def _prepare_directory(self, storage: Storage, entry: Entry | None) -> None:
         require_no_failed_restore(storage)
-        if not storage.exists(join(self.directory, BLOCKS_FILE)):
-            if not create:
-                raise StorageError(f"no blocks found in {self.directory!r}", self.directory)
+        is_empty = not storage.exists(join(self.directory, BLOCKS_FILE))
+        if is_empty and entry is not None and entry.is_indispensable and entry.has_signed(self._genesis):
             # The directory stays empty, so that a backup can be restored there.
-            if entry is not None and entry.is_indispensable and entry.has_signed(self._genesis):
-                raise LogLost.because(describe_loss(entry.watermark, is_empty=True))
+            raise LogLost.because(describe_loss(entry.watermark, is_empty=True))
         make_durable_directory(storage, self.directory)
 
     def _what_is_lost(self, *, is_new: bool) -> str | None:

@@ -3,7 +3,7 @@
 A log is *lost* if it lacks something that its key has signed. A node learns that in four ways:
 
 * It was restored from a backup.
-* The log is older than the blocks beside it, or than the watermark in the home (`chain/storage/signers.py`).
+* The log is older than the blocks beside it, or than the watermark in the home (`chain/storage/store.py`).
 * Its signer has served another node, or has a later watermark (`seat.py`).
 * A block or a peer shows it a vote of its own that the log does not explain. It looks for one at each start, and signs
   nothing meanwhile (`inquiry.py`).
