@@ -6,6 +6,7 @@ import pytest
 
 from bftkit.chain.protocol.block import proposal_bytes, vote_bytes
 from bftkit.chain.protocol.events import Claim, Occupant
+from bftkit.chain.protocol.messages import EngineMessage
 from bftkit.chain.protocol.watermark import Watermark
 from bftkit.chain.signer.guard import Guard, write_record
 from bftkit.chain.signer.seats import MAX_SEATS, SEATS_FILE
@@ -133,6 +134,35 @@ def test_a_standby_takes_over_from_a_node_that_is_cut_off_from_the_signer(engine
     assert after and not before & after
     world.nodes[0].crash()
     world.expect_blocks(3)
+
+
+def test_a_copy_of_a_running_node_and_its_original_do_not_both_speak_in_an_engine():
+    """Raft signs nothing, so the original could vote in an election after the copy has taken the signer."""
+    world = with_twin("raft", term_ms=60_000)
+    original, copy = world.nodes[1], world.nodes[4]
+    copy.is_retired = True
+    world.start()
+    world.expect_blocks(3)
+    world.set_busy(is_busy=False)
+    world.run(3_000)
+    copy.disk, copy.ledger.results = original.disk.copy(Random(0)), list(original.ledger.results)
+    original.key_us, copied_step, spoken = 10**9, original.machine.ordering.last_step, []
+
+    def note(sender, _, message) -> bool:
+        if sender == 1 and isinstance(message, EngineMessage) and original.machine.ordering is not None:
+            spoken.append(original.machine.ordering.last_step)
+        return False
+
+    world.drops, copy.is_retired = note, False
+    copy.start()
+    world.run(500)
+    world.set_busy(is_busy=True)
+    assert world.run(5_000, lambda: original.machine.ordering.last_step > copied_step)
+    world.run(2_000)
+    assert spoken and max(spoken) == copied_step
+    world.nodes[0].crash()
+    height = world.checks.height
+    world.expect("blocks that need the copy", lambda: world.checks.height > height + 2)
 
 
 def test_a_standby_that_could_never_vote_leaves_the_signer_to_the_node_with_the_log():

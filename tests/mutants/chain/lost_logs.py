@@ -61,6 +61,10 @@ MUTANTS = mutants_of("lost logs", "bftkit.chain", {
         ("a log is compared with its signer", "Abstention.on_signer", "not own.covers(occupant.watermark)", "False",
          seats.test_a_node_that_is_set_back_within_one_height_is_found_out_by_its_signer),
     ],
+    "protocol.consensus.seat": [
+        ("a message waits until the signer knows of its step", "Seat.has_noted", "return is_noted", "return True",
+         seats.test_a_copy_of_a_running_node_and_its_original_do_not_both_speak_in_an_engine),
+    ],
     "signer.guard": [
         ("only the seat gets signatures", "Guard._admit", "not is_served", "False",
          test_only_the_last_node_gets_signatures),

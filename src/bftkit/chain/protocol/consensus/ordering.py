@@ -141,6 +141,8 @@ class Ordering:
         self._unsigned: CheckpointVote | None = None
         self._unsent: deque[outputs.Send | outputs.Broadcast] = deque(maxlen=MAX_UNSENT)
         """The messages that the guard has admitted, and that are waiting for the key."""
+        self._held: deque[tuple[int, outputs.Send | outputs.Broadcast]] = deque(maxlen=MAX_UNSENT)
+        """The messages without a signature that are waiting until the signer knows of their step."""
         self._guard = SigningGuard(spec.signing)
         self._last_step = max(saved.steps, default=0)
         self._steps_since_compaction = len(saved.steps)
@@ -263,6 +265,8 @@ class Ordering:
         self._guarded(self._resume_signing)
 
     def _resume_signing(self) -> None:
+        while self._held and self._is_noted(self._held[0][0]):
+            self._send(self._held.popleft()[1])
         self._unsent = deque([output for output in self._unsent if not self._send(output)], MAX_UNSENT)
         if self._context.signing is not None:
             self._context.signing.postpone_backlog()
@@ -366,7 +370,9 @@ class Ordering:
         self._has_acted, refused = True, self._log_step(steps)
         for output in steps:
             if isinstance(output, (outputs.Send, outputs.Broadcast)):
-                if not (any(output is each for each in refused) or output in self._unsent or self._send(output)):
+                if not isinstance(output.message, SignedMessage) and not self._is_noted(self._last_step):
+                    self._held.append((self._last_step, output))
+                elif not (any(output is each for each in refused) or output in self._unsent or self._send(output)):
                     self._unsent.append(output)
             elif isinstance(output, outputs.SetTimer):
                 jitter = int.from_bytes(digest_of("jitter", (context.key, context.now))) % (output.jitter_ms + 1)
@@ -400,6 +406,11 @@ class Ordering:
         self._steps_since_compaction = 0 if record.replaces_earlier else self._steps_since_compaction + 1
         self._check.step(step := Step(self.epoch, self._last_step, record, self._spec.version))
         self._context.outputs.append(Write(step))
+
+    def _is_noted(self, step: int) -> bool:
+        """Return whether the signer, if there is one, knows of a step. A request for a signature tells it too."""
+        signing = self._context.signing
+        return signing is None or signing.seat is None or signing.seat.has_noted(self.epoch, step)
 
     def _send(self, output: outputs.Send | outputs.Broadcast) -> bool:
         """Sign and send a message, or return False if it must wait for the key."""

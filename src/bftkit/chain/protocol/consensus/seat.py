@@ -6,7 +6,8 @@ If the log does not know the predecessor, another copy of the node has run in be
 
 A node that loses the seat never claims it again, or two copies would take it from each other forever. It may not learn
 of the loss, and an engine such as Raft signs nothing. So a node enters an epoch only when the signer knows that it
-does, and its successor stays out of that epoch. That fails for a copy of a running node, which looks like its restart.
+does, and its successor stays out of that epoch. A copy of a running node looks like its restart, and goes on in the
+epoch. So a message of an engine leaves only when the signer knows of its step, which exposes an older copy.
 """
 
 from enum import Enum, auto
@@ -45,8 +46,12 @@ class Seat:
         self._name = name
         self._known = () if logged is None else (logged.name, logged.predecessor)  # the last claim may have been lost
         self._predecessor = b""
-        self._claimed_epoch = -1
-        """The epoch in the request that is in flight."""
+        self._claimed: Watermark | None = None
+        """The watermark in the request that is in flight."""
+        self._noted = Watermark()
+        """The last one that the signer has received from this session."""
+        self._is_awaited = False
+        """Whether a message is waiting for a step that no request has named yet."""
         self.phase: Phase = Phase.ASKING
         self.granted_epoch: int = -1
         """The last epoch of which the signer has taken note."""
@@ -58,8 +63,14 @@ class Seat:
     def is_waiting(self, epoch: int) -> bool:
         """Return whether the node needs an answer from the signer before it can enter an epoch."""
         if self.phase is Phase.SEATED:
-            return self.granted_epoch < epoch
+            return self.granted_epoch < epoch or self._is_awaited
         return self.phase in (Phase.ASKING, Phase.CLAIMING)
+
+    def has_noted(self, epoch: int, step: int) -> bool:
+        """Return whether the signer knows of a step of an engine. If not, the next request is due."""
+        is_noted = self._noted.covers(Watermark(0, epoch, step))
+        self._is_awaited |= not is_noted
+        return is_noted
 
     def claim(self, watermark: Watermark | None) -> Claim | None:
         """Return the claim for the next request. The predecessor's watermark stays until the node has compared it."""
@@ -67,7 +78,7 @@ class Seat:
             return None
         if self.phase is not Phase.SEATED:
             watermark = None
-        self._claimed_epoch = -1 if watermark is None else watermark.epoch
+        self._claimed, self._is_awaited = watermark, False
         return Claim(self._name, self._predecessor, watermark)
 
     def on_answer(self, occupant: Occupant, signed_height: int) -> Session | None:
@@ -76,7 +87,8 @@ class Seat:
         is_served = has_claimed and occupant.session in (b"", self._name, self._predecessor)
         if is_served:
             self.phase = Phase.SEATED
-            self.granted_epoch = max(self.granted_epoch, self._claimed_epoch, signed_height)
+            self._noted = self._claimed or self._noted
+            self.granted_epoch = max(self.granted_epoch, self._claimed.epoch if self._claimed else -1, signed_height)
         elif self.phase is Phase.SEATED:
             self.phase = Phase.OUSTED
         else:
