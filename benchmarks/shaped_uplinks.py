@@ -36,6 +36,7 @@ from typing import Any, NamedTuple
 import psutil
 from distributed import Client, LocalCluster
 
+from benchmarks.namespaces import HUB, configure, inside, isolate, new_namespace
 from benchmarks.networks import ROOT, bench
 from benchmarks.options import series_parser
 from benchmarks.publishing import origin, report
@@ -57,10 +58,6 @@ TRANSACTION_BYTES = 4_096
 BLOCK_BYTES = 1 << 20
 KEYS = 16
 """The transactions overwrite so many keys, so the application's work for a block does not grow."""
-HUB = "192.0.2.254"
-"""The address of this script, in the namespace that has the bridge."""
-ISOLATED_PID = "SHAPED_UPLINKS_PID"
-"""The environment variable that names the process which has a network namespace of its own."""
 START_S = 120
 QUIET_WORKER = (
     "DASK_DISTRIBUTED__WORKER__PROFILE__ENABLED=False",
@@ -81,30 +78,19 @@ def log(line: str) -> None:
 # --- The machines ------------------------------------------------------------------------------------------------
 
 
-def configure(prefix: Sequence[str], *commands: str) -> None:
-    for command in commands:
-        subprocess.run([*prefix, *command.split()], check=True)
-
-
 def add_machine(number: int, mbit: float, scheduler: str, stack: ExitStack) -> None:
     """Start a Dask worker in a new namespace, once that has its two links."""
     address = f"192.0.2.{number}"
     worker = [sys.executable, "-m", "distributed.cli.dask_worker", scheduler, f"--host={address}", "--nthreads=1"]
-    command = ["unshare", "--net", "sh", "-c", 'echo; read line && exec "$@"', "sh", "env", *QUIET_WORKER, *worker]
-    command.append("--no-nanny")
-    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
-    process = stack.enter_context(subprocess.Popen(command, bufsize=0, start_new_session=True, **pipes))
-    stack.callback(process.terminate)
+    process = new_namespace(["env", *QUIET_WORKER, *worker, "--no-nanny"], stack)
     assert process.stdin
-    assert process.stdout
-    process.stdout.readline()
     configure(
         [],
         f"ip link add port{number} up master bridge0 type veth peer name uplink netns {process.pid}",
         f"ip link add load{number} up type veth peer name load netns {process.pid}",
     )
     configure(
-        ["nsenter", f"--target={process.pid}", "--net"],
+        inside(process),
         "ip link set lo up",
         "ip link set load up",
         "ip link set uplink up gso_max_segs 1",  # so that the queue and the counters see single packets
@@ -508,17 +494,9 @@ def parse_options() -> argparse.Namespace:
     return options
 
 
-def isolate() -> None:
-    """Start this script again in a new network namespace, unless that has happened. `unshare` keeps the process ID."""
-    if os.environ.get(ISOLATED_PID) != str(os.getpid()):
-        command = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
-        command += [sys.executable, "-m", "benchmarks.shaped_uplinks", *sys.argv[1:]]
-        os.execvpe("unshare", command, os.environ | {ISOLATED_PID: str(os.getpid())})
-
-
 def main() -> None:
     options = parse_options()
-    isolate()
+    isolate("benchmarks.shaped_uplinks")
     with ends_on_signals(), shaped_machines(options.validators, options.mbit) as machines:
         if options.subject == "model":
             loads = [measure_model(machines, options, each) for each in (*options.offered_kb, None)]

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Protocol
 lazy import ctypes
 lazy import tempfile
 
@@ -48,7 +49,19 @@ UNKNOWN = "unknown"
 
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 _TIME_ERROR = 5  # sys/timex.h
+_IPPROTO_TCP, _TCP_INFO, _TCPI_RTT = 6, 11, slice(68, 72)  # linux/tcp.h
 _MACOS_OPEN_MAX = 10_240  # sys/syslimits.h
+
+
+class _Socket(Protocol):
+    def getsockopt(self, level: int, option: int, length: int, /) -> bytes: ...
+
+
+def round_trip_s(connected: _Socket) -> float | None:
+    """Return the kernel's estimate of a TCP connection's round trip, or None where it is not available."""
+    if not _LINUX:
+        return None
+    return int.from_bytes(connected.getsockopt(_IPPROTO_TCP, _TCP_INFO, _TCPI_RTT.stop)[_TCPI_RTT], sys.byteorder) / 1e6
 
 
 def require_posix(feature: str) -> None:

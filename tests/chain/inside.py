@@ -83,6 +83,22 @@ def teach(transport, record) -> None:
     transport._learn(record)
 
 
+def sentry_of(transport):
+    return transport._sentry
+
+
+def circuits_of(transport):
+    return sentry_of(transport)._circuits
+
+
+def ward_of(transport):
+    return transport._ward
+
+
+def routes_of(transport):
+    return transport._book.routes
+
+
 def replace_knock_handler(transport, handler) -> None:
     transport._on_knock = handler
 
@@ -160,7 +176,7 @@ def copy_disk(disk):
 
 def before_each_socket(patch, hook) -> None:
     """Call `hook(socket)` for each socket that a transport opens or accepts."""
-    _call_before(patch, tls, "_owned", hook)
+    _call_before(patch, tls, "owned", hook)
 
 
 def before_each_checkpoint(patch, hook) -> None:

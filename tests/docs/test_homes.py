@@ -19,3 +19,9 @@ def test_local_networks_of_a_class_and_of_a_factory(page: Page) -> None:
 def test_four_organizations_found_a_chain_and_admit_a_fifth(page: Page) -> None:
     page.replacements |= {f":{7100 + offset}": f":{port}" for offset, port in enumerate(choose_ports(20))}
     page.run()
+
+
+@pytest.mark.page("docs/operate/sentries.md")
+def test_a_validator_behind_two_sentries_founds_a_chain_and_loses_one(page: Page) -> None:
+    page.replacements |= {str(7200 + offset): str(port) for offset, port in enumerate(choose_ports(16))}
+    page.run()

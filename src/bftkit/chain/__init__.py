@@ -40,6 +40,7 @@ lazy from .formats.block import (
 lazy from .formats.executed import Executed as Executed
 lazy from .formats.genesis import Genesis as Genesis, ScheduledSwap as ScheduledSwap
 lazy from .formats.light_client import TrustedHeader as TrustedHeader
+lazy from .formats.messages import MAX_SENTRIES as MAX_SENTRIES
 lazy from .formats.protocol_number import PROTOCOL_NUMBER as PROTOCOL_NUMBER
 lazy from .formats.validator_set import ValidatorSet as ValidatorSet
 lazy from .keys.files import read_private_key as read_private_key, write_private_key as write_private_key
@@ -51,6 +52,7 @@ lazy from .mempool import Mempool as Mempool, Receipt as Receipt
 lazy from .monitoring.document import StatusDocument as StatusDocument
 lazy from .monitoring.event_log import ValidatorEvent as ValidatorEvent
 lazy from .monitoring.traces import BlockTraces as BlockTraces
+lazy from .network.endpoint import check_addresses as check_addresses
 lazy from .network.host_guard import HostGuard as HostGuard
 lazy from .network.memory import MemoryNetwork as MemoryNetwork
 lazy from .network.sockets import require_file_descriptors as require_file_descriptors

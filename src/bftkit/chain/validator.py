@@ -19,10 +19,11 @@ lazy from prometheus_client import REGISTRY, CollectorRegistry
 lazy from prometheus_client.registry import Collector
 
 from bftkit.chain.application import Application
-from bftkit.chain.config.settings import LIVE_SETTINGS, ValidatorConfig
+from bftkit.chain.config.settings import ADDRESS_LISTS, KEY_LISTS, LIVE_SETTINGS, ValidatorConfig
 from bftkit.chain.event_loop import Signal, callback_context, finish_in_thread, thread_safe_caller
 from bftkit.chain.formats.block import Block, Certificate, EngineChoice, FinalBlock, Header
 from bftkit.chain.formats.messages import MAX_BLOCKS
+from bftkit.chain.formats.state import ChainState
 from bftkit.chain.formats.validator_set import ValidatorSet
 from bftkit.chain.key_calls import answer, is_guarded, wait_for_key
 from bftkit.chain.monitoring.event_log import Level, ValidatorEvent
@@ -73,6 +74,7 @@ MAX_DETAILS_BYTES = 4_096
 """Maximum length of the kind and the details of an application's event, as JSON."""
 
 _YEAR_10000_S = 253_402_300_800
+_PEER_SETTINGS = (*ADDRESS_LISTS, *KEY_LISTS, "public")
 _ATTRIBUTES = {
     "application": ("tip", "propose", "validate", "execute", "commit"),
     "transport": ("peers", "send", "receive"),
@@ -112,7 +114,7 @@ def _check_arguments(
 
 
 def _check_transport(config: ValidatorConfig, transport: Transport | None) -> None:
-    names = [name for name in ("listen", "advertise", "seeds", "allowed_peers", "public") if getattr(config, name)]
+    names = [name for name in ("listen", "advertise", *_PEER_SETTINGS) if getattr(config, name)]
     if transport is not None and names:
         raise ConfigurationError(f"{names[0]} belongs to the default transport, but another was given")
 
@@ -144,6 +146,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             `config.listen` and `config.seeds`, and raises the process's soft limit on open files to 8,192.
         mempool: A pool that admits and gossips transactions, unless the application has its own.
         clock: Returns the Unix time in seconds, from which blocks get their times. A test can move it forward.
+        admits_former: Whether `former_validator_s` applies. Pass False if the loss of power means an expulsion.
 
     Attributes:
         traces: The tracer and the spans of recent blocks, after `export_traces`.
@@ -161,6 +164,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         transport: Transport | None = None,
         mempool: Mempool[Any] | None = None,
         clock: Callable[[], float] = time.time,
+        admits_former: bool = True,
     ) -> None:
         _check_arguments(config, key, application, transport, mempool)
         _check_clock(clock)
@@ -183,6 +187,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._key = key
         self._application = application
         self._own_transport = transport
+        self._admits_former = admits_former
         self._watcher: ConfigWatcher | None = None
         if config.file:
             self._watcher = ConfigWatcher(config.file, config, self._on_edit, self._log)
@@ -197,6 +202,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         self._is_woken = False
         self._expected: tuple[bytes, ...] = ()
         self._announced: tuple[ValidatorSet, tuple[bytes, ...]] | None = None
+        self._last_state: ChainState | None = None
 
     def __repr__(self) -> str:
         return f"<Validator {self.public_key.hex()[:12]} of {self._config.genesis.chain_id}>"
@@ -210,7 +216,7 @@ class Validator(anyio.AsyncContextManagerMixin):
     def config(self) -> ValidatorConfig:
         """The configuration. Assign one with another `engine` or `engine_options` to ask for a hot swap.
 
-        Assign one with other `allowed_peers` to admit or disconnect those keys.
+        Other `seeds`, `allowed_peers`, `sentries`, `sentry_for` and `former_validator_s` take effect at once.
 
         Raises:
             ConfigurationError: Another setting differs, or the engine cannot run with the current validators.
@@ -224,11 +230,14 @@ class Validator(anyio.AsyncContextManagerMixin):
             raise ConfigurationError(f"only {', '.join(live)} can change without a new Validator")
         _check_transport(config, self._own_transport)
         self._check_engine(config)
-        self._config = config
         if self._tls is not None:
-            self._tls.set_allowed_peers(config.allowed_peers)
+            self._tls.configure(self._for_transport(config))
+        self._config = config
         if self._is_running:
             self._driver.submit(events.Configured(config.engine_choice))
+
+    def _for_transport(self, config: ValidatorConfig) -> ValidatorConfig:
+        return config if self._admits_former else replace(config, former_validator_s=0)
 
     def _on_edit(self, changes: dict[str, Any]) -> None:
         self.config = replace(self._config, **changes)
@@ -764,7 +773,8 @@ class Validator(anyio.AsyncContextManagerMixin):
         if self._own_transport is not None:
             yield self._own_transport
             return
-        self._tls = transport = TlsTransport(self._key, self._config, storage, self._store.directory, self._report)
+        config = self._for_transport(self._config)
+        self._tls = transport = TlsTransport(self._key, config, storage, self._store.directory, self._report)
         transport.set_validators(machine.state.validators.powers)
         async with transport:
             yield transport
@@ -772,7 +782,7 @@ class Validator(anyio.AsyncContextManagerMixin):
     def _settings(self) -> Settings:
         config = self._config
         if self._own_transport is None:
-            expects_peers = bool(config.seeds or config.allowed_peers or config.public)
+            expects_peers = any(getattr(config, name) for name in _PEER_SETTINGS)
         else:
             expects_peers = bool(self._own_transport.peers())
         return Settings(
@@ -799,14 +809,20 @@ class Validator(anyio.AsyncContextManagerMixin):
 
     def _announce(self, machine: Machine) -> None:
         """Tell the transport about new validators."""
-        validators = machine.state.validators
+        state = machine.state
+        before, self._last_state = self._last_state or state, state
+        validators = state.validators
         coming = machine.coming_validators
         others = self._expected + (coming.keys if coming else ())
         if self._announced == (validators, others):
             return
         self._announced = (validators, others)
-        if set_validators := getattr(self._transport, "set_validators", None):
-            set_validators({**dict.fromkeys(validators.keys + others, 0), **validators.powers})
+        powers = {**dict.fromkeys(validators.keys + others, 0), **validators.powers}
+        if self._tls is not None:
+            changed = state if state.height - before.height <= MAX_BLOCKS else before  # a snapshot may skip years
+            self._tls.set_validators(powers, age_s=(self._clocks()[1] - changed.time_ms) / 1_000)
+        elif set_validators := getattr(self._transport, "set_validators", None):
+            set_validators(powers)
 
     # --- Operators ---------------------------------------------------------------------------------------------------
 

@@ -35,6 +35,12 @@ class Address(NamedTuple):
             return ipaddress.ip_address(self.host.strip("[]")).is_loopback
         return self.host.rstrip(".") == "localhost"
 
+    def everywhere(self) -> Address:
+        """Return the port on all interfaces at which this host may arrive. A name may have IPv4 and IPv6 addresses."""
+        with suppress(ValueError):
+            return self._replace(host="0.0.0.0" if ipaddress.ip_address(self.host.strip("[]")).version == 4 else "[::]")
+        return self._replace(host="*")
+
     def local(self) -> Address:
         """Return the address at which this machine reaches a server that listens here."""
         return self._replace(host="[::1]" if ":" in self.host else "127.0.0.1") if self.is_wildcard else self

@@ -4,14 +4,22 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from itertools import combinations
+from itertools import combinations, permutations
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Literal, NamedTuple
 
 lazy import tomlkit
 
-from bftkit.chain import Genesis, ValidatorConfig, check_genesis, read_config, read_genesis, read_private_key
+from bftkit.chain import (
+    Genesis,
+    ValidatorConfig,
+    check_addresses,
+    check_genesis,
+    read_config,
+    read_genesis,
+    read_private_key,
+)
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError, EngineError
 from bftkit.ops.addresses import Address
@@ -82,8 +90,10 @@ class _Inspection:
         self.config: ValidatorConfig | None = None
         self.key: bytes | None = None
         self.servers: dict[str, Address] = {}
+        self.address: Address | None = None
+        """Where peers reach the node."""
         self.machine = ""
-        """The host that the node advertises, or "" for this machine."""
+        """The host that the node advertises, "" for this machine, or the home's path if it hides elsewhere."""
         with self._noting():
             self.settings = home.settings()
             with self._noting():
@@ -153,13 +163,20 @@ class _Inspection:
             if isinstance(text, str):
                 with self._noting(name):
                     self.servers[name] = Address.parse(text)
-        for seed in seeds if isinstance(seeds := self.settings.get("seeds"), list) else ():
-            with self._noting("seeds"):
-                Address.parse(str(seed))
-        if public := self.servers.pop("advertise", self.servers.get("listen")):
+        for name in ("seeds", "sentries"):
+            for address in addresses if isinstance(addresses := self.settings.get(name), list) else ():
+                with self._noting(name):
+                    Address.parse(str(address))
+        self.address = public = self.servers.pop("advertise", self.servers.get("listen"))
+        if public and public.is_wildcard:
+            self.add("error", f"peers cannot dial {public}: set advertise to this machine's name or IP address")
+        elif self.config is not None and not self.problems:
+            with self._noting():
+                check_addresses(self.config)
+                if not all(Address.parse(each).is_loopback for each in self.config.sentries):
+                    self.machine = str(self.home.path)
+        if public:
             self.machine = "" if public.is_loopback else public.host
-            if public.is_wildcard:
-                self.add("error", f"peers cannot dial {public}: set advertise to this machine's name or IP address")
         for first, second in combinations(self.servers, 2):
             if _overlap(self.servers[first], self.servers[second]):
                 self.add("error", f"{first} and {second} both use the port {self.servers[first].port}")
@@ -181,7 +198,8 @@ class _Inspection:
         if self.genesis and self.config and self.key:
             if self.config.public and self.key in self.genesis.validators:
                 self.add("warning", "public = true opens a validator to every stranger; set it only on a full node")
-            if self.config.listen and not self.config.seeds and self.genesis.validators.keys() - {self.key}:
+            is_dialled = self.config.listen and not self.config.seeds and not self.config.sentry_for
+            if is_dialled and self.genesis.validators.keys() - {self.key}:
                 self.add("warning", "seeds is empty, so the node has no peer until one dials it")
 
     def _check_permissions(self) -> None:
@@ -214,6 +232,14 @@ def _compare(first: _Inspection, second: _Inspection) -> None:
                 second.add("error", f"{name} uses the port {address.port}, as {theirs} of {other} does")
 
 
+def _check_sentry(node: _Inspection, sentry: _Inspection) -> None:
+    """Add an error to the second home if the first takes it for its sentry in vain."""
+    if node.config and node.key and sentry.config and node.key not in sentry.config.sentry_for:
+        addresses = {str(sentry.address), str(sentry.servers.get("listen"))}
+        if addresses.intersection(node.config.sentries):
+            sentry.add("error", f"{node.home.path.name} names it as a sentry, but sentry_for lacks {node.key.hex()}")
+
+
 def _shared(node: _Inspection) -> dict[str, object]:
     """Return the values that must be the same at all nodes of a chain, as far as they are readable."""
     values: dict[str, object] = {"genesis": node.genesis.hash} if node.genesis else {}
@@ -234,6 +260,8 @@ def check_homes(homes: Sequence[Home], find_kind: Callable[[Home], Kind | None])
     nodes = [_Inspection(home, find_kind) for home in homes]
     for first, second in combinations(nodes, 2):
         _compare(first, second)
+    for first, second in permutations(nodes, 2):
+        _check_sentry(first, second)
     shared = [_shared(node) for node in nodes]
     for node, values in zip(nodes, shared, strict=True):
         for name, value in values.items():
@@ -242,6 +270,7 @@ def check_homes(homes: Sequence[Home], find_kind: Callable[[Home], Kind | None])
                 other = nodes[[each.get(name, ...) for each in shared].index(usual)].home.path.name
                 node.add("warning" if name == "leader_timeout_ms" else "error", f"{name} differs from that of {other}")
         is_listed = any(node.key in each.config.allowed_peers for each in nodes if each.config)
+        is_listed |= bool(node.config and node.config.sentry_for)  # it gets the blocks from its validator
         if node.genesis and node.key and node.key not in node.genesis.validators and not is_listed:
             node.add(
                 "warning",

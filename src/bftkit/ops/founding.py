@@ -33,7 +33,15 @@ FIRST_PORT = 26_656
 
 
 def create_home(
-    home: Home, kind: Kind, application: Mapping[str, Any], name: str, address: str, listen: str | None = None
+    home: Home,
+    kind: Kind,
+    application: Mapping[str, Any],
+    name: str,
+    address: str,
+    listen: str | None = None,
+    *,
+    sentries: Sequence[str] = (),
+    sentry_for: Sequence[str] = (),
 ) -> Identity:
     """Create a node's keys, node.toml and public.toml. A key file that exists, such as a reference to an HSM, is used.
 
@@ -42,18 +50,25 @@ def create_home(
         kind: The kind of application.
         application: The given keys of `[application]`.
         name: The node's name.
-        address: The "host:port" at which peers reach the node.
+        address: The "host:port" at which peers reach the node. With sentries, it only numbers the local ports.
         listen: The "host:port" to bind. By default, it is `address` on the loopback interface, and else its port on
             all interfaces, because a public address often belongs to a router.
+        sentries: The "host:port" of the node's sentries.
+        sentry_for: The hexadecimal keys for which the node is a sentry.
 
     Raises:
         ConfigurationError: An argument is invalid, or the home exists. No new file remains.
     """
     check_name(name)
     public = dialable_address(address)
-    everywhere = public._replace(host="[::]" if ":" in public.host else "0.0.0.0")
-    bound = Address.parse(listen) if listen else public if public.is_loopback else everywhere
+    bound = Address.parse(listen) if listen else public if public.is_loopback else public.everywhere()
     ports = Ports.starting_at(bound.port)
+    sentries = [*dict.fromkeys(str(dialable_address(each)) for each in sentries)]
+    settings: dict[str, Any] = {"listen": str(bound)} | ({} if bound == public else {"advertise": str(public)})
+    if sentries:
+        settings = {"sentries": sentries}
+    elif sentry_for:
+        settings["sentry_for"] = [*dict.fromkeys(sentry_for)]
     for file in (home.config_file, home.public_file):
         if file.exists():
             raise ConfigurationError(f"{file} already exists; choose another directory")
@@ -62,8 +77,7 @@ def create_home(
         if not home.key_file.exists():
             write_private_key(home.key_file, SigningKey.generate())
         call_key = read_private_key(home.call_key_file) if home.call_key_file.exists() else None
-        identity = Identity.signed(name, str(public), home.key(), call_key)
-        settings: dict[str, Any] = {"listen": str(bound)} | ({} if bound == public else {"advertise": str(public)})
+        identity = Identity.signed(name, "" if sentries else str(public), home.key(), call_key, sentries)
         settings |= {"seeds": [], "allowed_peers": [], "monitor": f"127.0.0.1:{ports.monitor}"}
         settings |= kind.defaults(home)
         heading = "# The settings of one node. After an edit, run `bftkit config check`.\n"
@@ -139,13 +153,14 @@ def _require_distinct(founders: Sequence[Identity]) -> None:
     owners: dict[str, Identity] = {}
     for each in founders:
         keys = [f"key {key}" for key in dict.fromkeys((each.key, each.call_key)) if key]
-        for claim in (f"name {each.name}", *keys, f"address {Address.parse(each.address)}"):
+        addresses = [f"address {Address.parse(each.address)}"] if each.address else []
+        for claim in (f"name {each.name}", *keys, *addresses):
             if (first := owners.get(claim)) is not None:
                 if first == each:
                     raise ConfigurationError(f"the file of {each.name} is given twice")
                 raise ConfigurationError(
-                    f"{first.name} at {first.address} and {each.name} at {each.address} both have the {claim}: one of "
-                    "them needs a new home from `bftkit init`, with its own --name, --address and keys"
+                    f"{first.name} at {first.seeds[0]} and {each.name} at {each.seeds[0]} both have the {claim}: "
+                    "one of them needs a new home from `bftkit init`, with its own --name, --address and keys"
                 )
             owners[claim] = each
 
@@ -156,7 +171,7 @@ def founding_risks(genesis: Genesis, founders: Sequence[Identity], accounts: Map
     for each in sorted(founders, key=lambda each: each.name):
         organizations.setdefault((accounts or {}).get(each.name, each.name), []).append(each.public_key)
     risks = risks_of(genesis, organizations)
-    local = sorted(each.name for each in founders if Address.parse(each.address).is_loopback)
+    local = sorted(each.name for each in founders if Address.parse(each.seeds[0]).is_loopback)
     if 0 < len(local) < len(founders):
         risks.append(f"other machines cannot dial {', '.join(local)}, whose address is on the loopback interface")
     return risks
@@ -189,7 +204,8 @@ def adopt_genesis(
     if not home.genesis_file.exists():
         write_genesis(genesis, home.genesis_file)
     others = sorted((each for each in peers if each.public_key != own), key=lambda each: each.name)
-    seeds = [*known, *seeds, *(each.address for each in others)]
+    own_addresses = [home.settings().get("advertise", home.settings().get("listen")), *home.strings("sentries")]
+    seeds = [*known, *seeds, *(seed for each in others for seed in each.seeds if seed not in own_addresses)]
     allowed += [each.key for each in others if each.public_key not in genesis.validators]
     home.edit(seeds=[*dict.fromkeys(seeds)], allowed_peers=[*dict.fromkeys(allowed)])
     keep_peers(home, others)
@@ -202,10 +218,11 @@ def create_testnet(
     *,
     validators: int = 4,
     full_nodes: int = 0,
+    sentries: int = 0,
     first_port: int = FIRST_PORT,
     **genesis: Any,
 ) -> list[Home]:
-    """Create the homes of a chain that runs on this machine. They are named n0, n1 and so on, with the full nodes last.
+    """Create the homes of a chain that runs on this machine. They are named n0, n1 and so on, the validators first.
 
     Args:
         directory: An empty or missing directory.
@@ -213,6 +230,7 @@ def create_testnet(
         application: The given keys of `[application]`.
         validators: The number of validators.
         full_nodes: The number of nodes without power. They belong to the organizations of the validators in turn.
+        sentries: The number of each validator's sentries, which are named s0, s1 and so on.
         first_port: Each node takes four ports from here on.
         **genesis: `chain_id`, `powers` and `accounts` by the node's name, and the keyword arguments of `Genesis`.
 
@@ -227,15 +245,20 @@ def create_testnet(
         raise ConfigurationError(f"{directory} is not empty")
     if validators < 1:
         raise ConfigurationError("a chain needs at least one validator")
-    homes = [Home(root / f"n{index}") for index in range(validators + full_nodes)]
+    names = [f"n{index}" for index in range(validators + full_nodes)]
     owners = {f"n{validators + index}": f"n{index % validators}" for index in range(full_nodes)}
-    genesis["powers"] = dict.fromkeys(owners, 0) | dict(genesis.get("powers") or {})
-    genesis["accounts"] = owners | dict(genesis.get("accounts") or {})
+    wards = {f"s{index}": f"n{index // sentries}" for index in range(validators * sentries)}
+    homes = [Home(root / name) for name in (*names, *wards)]
+    addresses = {home.path.name: f"127.0.0.1:{first_port + len(Ports._fields) * at}" for at, home in enumerate(homes)}
+    genesis["powers"] = dict.fromkeys(owners | wards, 0) | dict(genesis.get("powers") or {})
+    genesis["accounts"] = owners | wards | dict(genesis.get("accounts") or {})
     with _all_or_nothing(root):
-        founders = [
-            create_home(home, kind, application, home.path.name, f"127.0.0.1:{first_port + len(Ports._fields) * index}")
-            for index, home in enumerate(homes)
-        ]
+        created: dict[str, Identity] = {}
+        for home, (name, address) in zip(homes, addresses.items(), strict=True):
+            own = [addresses[sentry] for sentry, ward in wards.items() if ward == name]
+            listed = [created[wards[name]].key] if name in wards else []
+            created[name] = create_home(home, kind, application, name, address, sentries=own, sentry_for=listed)
+        founders = list(created.values())
         made = make_genesis(homes[0], kind, founders, **genesis)
         for home in homes:
             adopt_genesis(home, made, founders)

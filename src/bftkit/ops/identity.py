@@ -1,8 +1,10 @@
 """The file public.toml, which an organization sends to the others: a node's name, address and public keys."""
 
+import json
 import os
 import re
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -10,6 +12,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
+from bftkit.chain import MAX_SENTRIES
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError
@@ -29,24 +32,30 @@ _Proof = Annotated[str, Meta(pattern=r"\A([0-9a-f]{128})?\Z")]
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of public.toml, with keys and signatures in hexadecimal.
 
-    Each key signs the name, the address and both keys. The signatures prove that the file's author holds the keys.
+    Each key signs the name, the addresses and both keys. The signatures prove that the file's author holds the keys.
     They do not prove who the author is: the organizations compare the genesis hash for that.
     """
 
     name: str
     address: str
-    """The "host:port" at which peers reach the node."""
+    """The "host:port" at which peers reach the node, or an empty string if it is behind sentries."""
     key: _Key
     """The public key with which the node votes and proves itself to its peers."""
     call_key: _OptionalKey = ""
     """The public key that signs the node's calls of a replicated class."""
     key_proof: _Proof = ""
     call_key_proof: _Proof = ""
+    sentries: tuple[str, ...] = ()
+    """The "host:port" of its sentries."""
 
     @classmethod
-    def signed(cls, name: str, address: str, key: PrivateKey, call_key: PrivateKey | None = None) -> Identity:
+    def signed(
+        cls, name: str, address: str, key: PrivateKey, call_key: PrivateKey | None = None, sentries: Sequence[str] = ()
+    ) -> Identity:
         """Return an identity with the proofs of its keys, or raise ConfigurationError."""
-        unsigned = cls(name, address, key.public_key.hex(), call_key.public_key.hex() if call_key else "")
+        unsigned = cls(
+            name, address, key.public_key.hex(), call_key.public_key.hex() if call_key else "", sentries=tuple(sentries)
+        )
         proofs = [each.sign(unsigned._statement()).hex() if each else "" for each in (key, call_key)]
         (identity := replace(unsigned, key_proof=proofs[0], call_key_proof=proofs[1])).check()
         return identity
@@ -80,10 +89,20 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """`key` as 32 bytes."""
         return bytes.fromhex(self.key)
 
+    @property
+    def seeds(self) -> tuple[str, ...]:
+        """The addresses at which other nodes find this one."""
+        return self.sentries or (self.address,)
+
     def check(self) -> None:
         """Raise ConfigurationError unless the name, the address, the keys and their proofs are valid."""
         check_name(self.name)
-        dialable_address(self.address)
+        if self.address and self.sentries:
+            raise ConfigurationError("a node behind sentries has no address of its own")
+        if len(self.sentries) > MAX_SENTRIES:
+            raise ConfigurationError(f"a node can have at most {MAX_SENTRIES} sentries")
+        for address in self.seeds:
+            dialable_address(address)
         for field, key, proof in ("key", self.key, self.key_proof), ("call_key", self.call_key, self.call_key_proof):
             if key and (problem := public_key_problem(bytes.fromhex(key))):
                 raise ConfigurationError(f"invalid {field}: {problem}")
@@ -96,10 +115,27 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def fields_text(self) -> str:
         """Return the fields as lines of TOML."""
-        return "".join(f'{name} = "{value}"\n' for name, value in msgspec.structs.asdict(self).items() if value)
+        values = msgspec.structs.asdict(self)
+        return "".join(
+            f"{name} = {json.dumps(value)}\n" for name, value in values.items() if value or name == "address"
+        )
 
     def _statement(self) -> bytes:
-        return _LABEL + msgspec.json.encode([self.name, self.address, self.key, self.call_key])
+        return _LABEL + msgspec.json.encode([self.name, self.address, self.key, self.call_key, *self.sentries])
+
+
+def is_key(text: str) -> bool:
+    """Return whether a text is a public key in hexadecimal, and not the path of a public file."""
+    return re.fullmatch(r"[0-9a-fA-F]{64}", text) is not None
+
+
+def key_of(peer: str) -> str:
+    """Return the hexadecimal key that is given, or that a public file proves, or raise ConfigurationError."""
+    if not is_key(peer):
+        return Identity.verified(peer).key
+    if problem := public_key_problem(bytes.fromhex(peer)):
+        raise ConfigurationError(f"invalid key {peer}: {problem}")
+    return peer.lower()
 
 
 def check_name(name: str) -> None:

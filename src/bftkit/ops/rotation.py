@@ -9,7 +9,7 @@ Each key has its own log of votes, and the next key signs no vote before step 2.
 A copy of the home may be older than step 2. After a restore from a backup, the next key therefore abstains too.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -54,7 +54,8 @@ def prepare(home: Home, key: PrivateKey | None = None) -> Identity:
     if key.public_key == home.public_key():
         raise ConfigurationError("that is the node's present key; `bftkit signer init --from` moves a key")
     call_key = read_private_key(home.call_key_file) if home.call_key_file.exists() else None
-    identity = Identity.signed(*_name_and_address(home), key, call_key)  # so a key that fails gets no power
+    name, address, sentries = _name_and_addresses(home)
+    identity = Identity.signed(name, address, key, call_key, sentries)  # so a key that fails gets no power
     if chosen is None:
         write_private_key(file, key)
     create_file(home.path / NEXT_PUBLIC_FILE, identity.text().encode(), 0o644)
@@ -71,11 +72,12 @@ def _new_key(home: Home) -> PrivateKey:
     return SigningKey.generate()
 
 
-def _name_and_address(home: Home) -> tuple[str, str]:
+def _name_and_addresses(home: Home) -> tuple[str, str, Sequence[str]]:
     if home.public_file.exists():
-        return (current := Identity.read(home.public_file)).name, current.address
+        return (current := Identity.read(home.public_file)).name, current.address, current.sentries
     config = home.config()  # a program with its own transport has no address
-    return home.name if NAME.fullmatch(home.name) else "node", config.advertise or config.listen or "unknown.invalid:1"
+    address = "" if config.sentries else config.advertise or config.listen or "unknown.invalid:1"
+    return home.name if NAME.fullmatch(home.name) else "node", address, config.sentries
 
 
 def is_due(powers: Mapping[bytes, int], key: bytes, next_key: bytes) -> bool:

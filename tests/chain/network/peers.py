@@ -17,7 +17,7 @@ from bftkit.chain.network.tls_stream import HANDSHAKE, TlsStream
 from bftkit.chain.storage.memory import MemoryStorage
 
 NETWORK = b"n" * 32
-KEYS = [SigningKey(bytes([index]) * 32) for index in range(1, 9)]
+KEYS = [SigningKey(bytes([index]) * 32) for index in range(1, 13)]
 PUBLIC = [key.public_key for key in KEYS]
 
 
@@ -26,9 +26,14 @@ class Node(TlsTransport):
         self.reports = {}
         config = SimpleNamespace(genesis=SimpleNamespace(hash=network), listen="127.0.0.1:0", advertise=None)
         config.seeds, config.allowed_peers = [seed.address for seed in seeds], [PUBLIC[each] for each in allowed]
-        vars(config).update({"public": False} | more)
+        vars(config).update({"public": False, "sentries": [], "sentry_for": [], "former_validator_s": 0} | more)
         super().__init__(KEYS[index], config, storage or MemoryStorage(), "", self.reports.__setitem__)
+        self.config = config
         self.set_validators(equal(PUBLIC[:validators]))
+
+    def edit(self, **settings):
+        vars(self.config).update(settings)
+        self.configure(self.config)
 
 
 def saved_records(storage):

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from bftkit.addresses import split_address
-from bftkit.chain.network import budget, connection, listener, roster, tls
+from bftkit.chain.network import budget, connection, endpoint, listener, roster
 from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK_BYTES
 from bftkit.chain.network.tls_stream import MESSAGE, WANTED, WANTED_RECORD
 from tests.chain.inside import identity_of, replace_control_handler, replace_knock_handler, roster_of, teach
@@ -80,7 +80,7 @@ async def test_forged_knocks_take_only_a_share_and_a_validator_behind_them_gets_
     forger.record = honest.record
     knock = forger.knock()
     with ExitStack() as stack:
-        stack.enter_context(pytest.MonkeyPatch.context()).setattr(tls, "KNOCK_BACKLOG", 1_024)
+        stack.enter_context(pytest.MonkeyPatch.context()).setattr(endpoint, "KNOCK_BACKLOG", 1_024)
         async with Node(0) as node:
             for _ in range(900):
                 dial(stack, node, knock).close()
@@ -115,7 +115,7 @@ async def test_requests_for_records_take_only_a_share():
         teach(node, identity(1).record)
         peer = await anyio.to_thread.run_sync(attacks.join, split_address(node.address)[1], identity())
         with peer:
-            data = attacks.frame(WANTED_RECORD.pack(PUBLIC[1], 0), WANTED) * 4_000 + attacks.frame(b"last")
+            data = attacks.frame(WANTED_RECORD.pack(PUBLIC[1], 0, 0), WANTED) * 4_000 + attacks.frame(b"last")
             async with within_share():
                 await anyio.to_thread.run_sync(peer.sendall, data)
                 await node.receive()
@@ -226,7 +226,7 @@ async def test_the_dials_of_a_seed_have_one_budget_and_the_seeds_divide_one_shar
 
     async def refuse(client, budget, address, expected):
         budgets.append(budget)
-        node.set_allowed_peers([])  # derives the budgets again
+        node.edit(allowed_peers=[])  # derives the budgets again
         raise ConnectionResetError
 
     async with Node(1) as first, Node(2) as second, Node(0, first, second) as node:

@@ -38,7 +38,7 @@ async def heard(stack, node, who):
 @contextmanager
 def clock_ahead():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(tls, "time", SimpleNamespace(time_ns=lambda: time.time_ns() + YEAR_NS))
+        patch.setattr(tls, "time", SimpleNamespace(time=time.time, time_ns=lambda: time.time_ns() + YEAR_NS))
         yield
 
 

@@ -11,14 +11,15 @@ from bftkit.chain import PROTOCOL_NUMBER
 from bftkit.chain.formats.messages import FetchHeight, Message, SignedHeight, Status
 from bftkit.chain.formats.slices import Slice
 from bftkit.chain.network import handshake, tls_stream
-from bftkit.chain.network.address_book import NodeRecord, Replacement
+from bftkit.chain.network.address_book import NodeRecord, Replacement, Routes
+from bftkit.chain.network.sentry_frames import SentryFrame
 from bftkit.chain.protocol.events import Connected, Received
 from bftkit.plugins import load_engine
 from tests.chain.lone import OTHER, Lone
 from tests.chain.network.peers import PUBLIC, Node, until
 from tests.chain.network.test_tls import hurry, patched
 
-SCHEMAS = {2: "a5c2a7eba150809b"}
+SCHEMAS = {2: "53b1725aa5ae64c6"}
 """The digest of all messages under each protocol number."""
 
 
@@ -43,7 +44,9 @@ def shape(value):
 
 def test_a_change_of_any_message_gets_a_look_at_the_protocol_number():
     engines = [load_engine(name).messages for name in ("raft", "pbft", "hotstuff")]
-    types = inspect.multi_type_info([Message, Slice, handshake.Knock, NodeRecord, Replacement, *engines])
+    types = inspect.multi_type_info(
+        [Message, Slice, handshake.Knock, NodeRecord, Replacement, Routes, SentryFrame, *engines]
+    )
     frames = tls_stream.HEADER.format, tls_stream.WANTED_RECORD.format
     digest = sha256(repr((shape(types), frames)).encode()).hexdigest()[:16]
     assert SCHEMAS.get(PROTOCOL_NUMBER) == digest, (

@@ -11,7 +11,8 @@ from bftkit.chain.formats.shards import Dispersal, Shard, prefix_of
 from bftkit.chain.formats.slices import MAX_SLICE_BYTES, SLICES, UNIT_BYTES
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.send_queue import SHARDS_PER_SLICE, SLICE_MS, SendQueue
-from bftkit.chain.network.tls_stream import KERNEL_UNSENT_BYTES, TlsStream
+from bftkit.chain.network.sockets import KERNEL_UNSENT_BYTES
+from bftkit.chain.network.tls_stream import TlsStream
 
 
 def bulk(number: int, length: int = 1 << 20) -> bytes:

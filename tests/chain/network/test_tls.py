@@ -4,7 +4,6 @@ import gc
 import math
 import os
 import socket
-import threading
 import tracemalloc
 import weakref
 from contextlib import AsyncExitStack, ExitStack, suppress
@@ -31,7 +30,6 @@ from tests.chain.network.peers import (
     KEYS,
     PUBLIC,
     Node,
-    at,
     dial,
     equal,
     forwarder,
@@ -79,61 +77,6 @@ async def test_one_seed_gives_a_mesh_that_includes_a_validator_without_an_addres
             assert d.address is None
 
 
-@pytest.mark.parametrize("address", ["silent.test:1", "999.1.1.1:1", "[::1%a..b]:1", "a..b:1", "[1.2]:1", "nonsense"])
-async def test_a_peers_record_causes_no_lookup_and_cannot_stop_a_node(address):
-    with ExitStack() as stack:
-        names, look_up = [], socket.getaddrinfo
-        patched(stack).setattr(
-            socket, "getaddrinfo", lambda host, *_, **__: names.append(host) or look_up("127.0.0.1", 1)
-        )
-        async with Node(0) as node:
-            teach(node, identity(1, address=address).record)
-            await until(lambda: node.reports or names)
-            assert (names, list(node.reports)) == ([], ["peer-unreachable"])
-
-
-async def test_a_silent_name_server_delays_no_other_seed_no_thread_and_no_stop():
-    released, asked, look_up = threading.Event(), [], socket.getaddrinfo
-
-    def silent(host, *arguments, **more):
-        if host.endswith(".silent.test"):
-            asked.append(host)
-            released.wait()
-            raise socket.gaierror("no answer")
-        return look_up(host, *arguments, **more)
-
-    with ExitStack() as stack:
-        stack.callback(released.set)
-        patched(stack).setattr(socket, "getaddrinfo", silent)
-        seeds = [at(f"v{n}.silent.test:1") for n in range(45)]
-        async with Node(0, listen="localhost:0") as a, Node(1, *seeds, a) as b:
-            await until(lambda: is_mesh([a, b]) and len(asked) == 45)
-            assert anyio.to_thread.current_default_thread_limiter().borrowed_tokens == 0
-            assert a.address.startswith("localhost:")
-            assert b.addresses()[PUBLIC[0]].startswith("127.0.0.1:")
-
-
-async def test_the_start_waits_for_the_advertised_host_and_then_fails():
-    def late(host, *arguments, **more):
-        if "no-address" not in node.reports:
-            raise socket.gaierror("not yet")
-        return look_up("192.0.2.1", *arguments, **more)
-
-    with ExitStack() as stack:
-        hurry(patch := patched(stack))
-        look_up, storage = socket.getaddrinfo, MemoryStorage()
-        node = Node(0, advertise="new.test:1", storage=storage)
-        patch.setattr(socket, "getaddrinfo", late)
-        async with node:
-            await anyio.wait_all_tasks_blocked()
-        assert [record.address for record in saved_records(storage)] == ["192.0.2.1:1"]
-        patch.setattr(socket, "getaddrinfo", look_up)
-        patch.setattr(tls, "RESOLVE_TIMEOUT_S", 0.05)
-        with pytest.raises(ConfigurationError, match="has not resolved"):
-            async with Node(0, advertise="a..b:1"):
-                pass
-
-
 async def test_a_shared_seed_that_first_answers_with_the_node_itself_and_then_with_one_partner_gives_a_mesh():
     async def choose(index):
         await until(lambda: len(nodes) == 4)
@@ -158,7 +101,7 @@ async def test_a_seed_that_forwards_to_a_validator_does_not_keep_or_disturb_its_
     with ExitStack() as stack:
         hurry(patched(stack))
         async with Node(high) as far, forwarder(choose) as seed, Node(low, seed, listen=None) as node:
-            await until(lambda: any(each.session.is_direct for each in connections_of(far).values()))
+            await until(lambda: any(each.session.way is handshake.Way.SIGNED for each in connections_of(far).values()))
             assert (direct := connections_of(node)[PUBLIC[high]]).stream.socket.getpeername() == split_address(
                 far.address
             )
@@ -329,9 +272,9 @@ async def test_a_listed_key_is_admitted_until_it_is_removed():
         hurry(patched(stack))
         async with Node(0) as a, Node(7, a) as b:
             await until(lambda: b.reports)
-            a.set_allowed_peers([PUBLIC[7]])
+            a.edit(allowed_peers=[PUBLIC[7]])
             await until(lambda: a.peers() and b.peers())
-            a.set_allowed_peers([])
+            a.edit(allowed_peers=[])
             assert a.peers() == []
             await until(lambda: not b.peers())
 
@@ -389,7 +332,7 @@ async def test_a_relay_lists_its_seed_and_its_listed_keys_before_older_strangers
         for who in (stranger := identity(), identity(7)):
             (await join(stack, relay, who)).write(MESSAGE, b"")
             await relay.receive()
-        seed.set_allowed_peers([PUBLIC[6]])
+        seed.edit(allowed_peers=[PUBLIC[6]])
         await until(lambda: len(relay.peers()) == 3)
         assert relay.peers() == [PUBLIC[5], PUBLIC[7], stranger.record.key]
 

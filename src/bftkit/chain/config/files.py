@@ -11,7 +11,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from bftkit.chain.config.settings import ValidatorConfig
+from bftkit.chain.config.settings import ADDRESS_LISTS, KEY_LISTS, ValidatorConfig
 from bftkit.chain.formats.genesis import Genesis, ScheduledSwap
 from bftkit.chain.protocol.settings import StateSync
 from bftkit.errors import ConfigurationError
@@ -33,8 +33,7 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
         genesis: The genesis, if it does not come from a file.
 
     Returns:
-        The configuration. A validator that runs with it follows edits of `engine`, `engine_options` and
-        `allowed_peers` in the file.
+        The configuration. A validator that runs with it follows edits of its engine and its peers in the file.
 
     Raises:
         ConfigurationError: A file cannot be read, or has an unknown key or an invalid value.
@@ -43,15 +42,17 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
     with _reading(path, ValidatorConfig, "application") as values:
         values.pop("application", None)
         origin: dict[str, Any] = {"file": path, "_in_file": deepcopy(values)}
-        seeds = values.get("seeds", [])
         if wrong := [name for name in _TEXTS if not isinstance(values.get(name, ""), str)]:
             raise ConfigurationError(f"{wrong[0]} must be a string")
-        if not isinstance(seeds, list) or not all(isinstance(seed, str) for seed in seeds):
-            raise ConfigurationError('seeds must be a list of addresses, such as ["192.0.2.1:26656"]')
-        keys = values.get("allowed_peers", [])
-        if not isinstance(keys, list):
-            raise ConfigurationError("allowed_peers must be a list of public keys in hexadecimal")
-        values["allowed_peers"] = tuple(map(_from_hex, keys))
+        for name in ADDRESS_LISTS:
+            addresses = values.get(name, [])
+            if not isinstance(addresses, list) or not all(isinstance(each, str) for each in addresses):
+                raise ConfigurationError(f'{name} must be a list of addresses, such as ["192.0.2.1:26656"]')
+            values[name] = tuple(addresses)
+        for name in KEY_LISTS:
+            if not isinstance(keys := values.get(name, []), list):
+                raise ConfigurationError(f"{name} must be a list of public keys in hexadecimal")
+            values[name] = tuple(map(_from_hex, keys))
         table = values.get("state_sync")
         if isinstance(table, dict):
             names = [each.name for each in fields(StateSync)]
@@ -65,7 +66,7 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
         data_dir = path.parent / values.get("data_dir", "data")
         if "watermark_dir" in values or (path.parent / "node.key").exists(follow_symlinks=False):
             values["watermark_dir"] = path.parent / values.get("watermark_dir", "watermarks")
-        values |= {"genesis": genesis, "data_dir": data_dir, "seeds": tuple(seeds)}
+        values |= {"genesis": genesis, "data_dir": data_dir}
         return ValidatorConfig(**values, **origin)
 
 

@@ -16,10 +16,24 @@ from bftkit.chain.storage.interface import Storage
 from bftkit.core.public_key import public_key_problem
 from bftkit.errors import ConfigurationError
 
-LIVE_SETTINGS = (("engine", "engine_options"), ("allowed_peers",))
+LIVE_SETTINGS = (
+    ("engine", "engine_options"),
+    ("seeds",),
+    ("allowed_peers",),
+    ("sentries",),
+    ("sentry_for",),
+    ("former_validator_s",),
+)
 """The settings that change without a restart. An edit of one applies the file's values for its whole group."""
 
-_RANGES = {"leader_timeout_ms": (20, 3_600_000), "clock_drift_ms": (1, 3_600_000)}
+ADDRESS_LISTS = ("seeds", "sentries")
+KEY_LISTS = ("allowed_peers", "sentry_for")
+
+_RANGES = {
+    "former_validator_s": (0, 366 * 86_400),
+    "leader_timeout_ms": (20, 3_600_000),
+    "clock_drift_ms": (1, 3_600_000),
+}
 
 
 @dataclass(frozen=True)
@@ -46,6 +60,8 @@ class ValidatorConfig:
         clock_drift_ms: How far a block's time may be ahead of this node's clock before the node waits, in milliseconds.
         listen: The "host:port" on which the default transport accepts peers, or None if it only dials.
         advertise: The "host:port" at which peers reach this node, if that is not `listen`.
+
+            Peers resolve a name at each dial, and try all its addresses.
         seeds: The "host:port" of nodes from which the default transport learns of the others. One is enough.
 
             The node exchanges blocks with whichever node of the chain answers there, even if it would not admit that
@@ -53,7 +69,14 @@ class ValidatorConfig:
         allowed_peers: The public keys that the default transport admits besides the validators, such as those of your
             full nodes.
 
-            A change takes effect without a restart. In a file, the keys are hexadecimal.
+            In a file, the keys are hexadecimal.
+        sentries: The "host:port" of up to eight full nodes through which all connections of this node run.
+
+            The node then has no `listen`, and dials nothing else. Its peers learn only what those nodes advertise.
+        sentry_for: The public keys of the nodes for which this one is a sentry. They need no entry in `allowed_peers`.
+        former_validator_s: How long a validator that has lost its power can still connect, in seconds.
+
+            A jailed validator can thus catch up. With 0, and on the chain of a class, it has only 20 seconds.
         public: Whether the default transport admits every key. Set it on a full node, never on a validator.
         monitor: The "host:port" on which the node serves `/status`, `/events`, `/livez`, `/readyz` and `/metrics` over
             HTTP.
@@ -67,8 +90,8 @@ class ValidatorConfig:
         workers: The number of processes for signatures and stateless checks. "auto" starts none below four cores.
         state_sync: How a node gets a snapshot. With None, a new node replays all blocks, and one that prunes uses the
             defaults.
-        file: The file from which these values were read. A validator follows edits of the engine and of
-            `allowed_peers`.
+        file: The file from which these values were read. A validator follows edits of the engine, and of the
+            settings from `seeds` to `former_validator_s`.
 
     Raises:
         ConfigurationError: A value is invalid.
@@ -86,6 +109,9 @@ class ValidatorConfig:
     advertise: str | None = None
     seeds: Sequence[str] = ()
     allowed_peers: Collection[bytes] = ()
+    sentries: Sequence[str] = ()
+    sentry_for: Collection[bytes] = ()
+    former_validator_s: int = 86_400
     public: bool = False
     monitor: str | None = None
     host_names: Collection[str] = ()
@@ -106,21 +132,14 @@ class ValidatorConfig:
         data = Path(self.data_dir).resolve() if isinstance(self.data_dir, (str, os.PathLike)) else None
         if data and self.watermark_dir and Path(self.watermark_dir).resolve().is_relative_to(data):
             raise ConfigurationError("watermark_dir must be outside data_dir, or it would be lost with the data")
-        if isinstance(self.seeds, str):
-            raise ConfigurationError(f"seeds must be a list of addresses, such as [{self.seeds!r}]")
-        seeds = given["seeds"]
-        if not isinstance(seeds, Collection) or not all(isinstance(seed, str) for seed in seeds):
-            raise ConfigurationError(f'seeds must be a list of strings, such as ["192.0.2.1:26656"], not {seeds!r}')
+        for name in ADDRESS_LISTS:
+            _check_addresses(name, given[name])
         for name in ("listen", "advertise", "monitor"):
             if not isinstance(given[name], str | None):
                 raise ConfigurationError(f'{name} must be a string, such as "192.0.2.1:26656", not {given[name]!r}')
         _check_host_names(given["host_names"])
-        keys = given["allowed_peers"]
-        if not isinstance(keys, Collection) or any(type(key) is not bytes for key in keys):
-            raise ConfigurationError(f"allowed_peers must be a list of public keys of 32 bytes, not {keys!r:.200}")
-        for key in keys:
-            if problem := public_key_problem(key):
-                raise ConfigurationError(f"allowed_peers cannot contain {key.hex():.200}: {problem}")
+        for name in KEY_LISTS:
+            _check_keys(name, given[name])
         if not isinstance(given["public"], bool):
             raise ConfigurationError(f"public must be true or false, not {given['public']!r}")
         if self.engine is None and self.engine_options is not None:
@@ -139,6 +158,21 @@ class ValidatorConfig:
     def engine_choice(self) -> EngineChoice | None:
         """The configured engine with its options, or None."""
         return None if self.engine is None else EngineChoice.of(self.engine, self.engine_options)
+
+
+def _check_addresses(name: str, addresses: object) -> None:
+    if isinstance(addresses, str):
+        raise ConfigurationError(f"{name} must be a list of addresses, such as [{addresses!r}]")
+    if not isinstance(addresses, Collection) or not all(isinstance(each, str) for each in addresses):
+        raise ConfigurationError(f'{name} must be a list of strings, such as ["192.0.2.1:26656"], not {addresses!r}')
+
+
+def _check_keys(name: str, keys: object) -> None:
+    if not isinstance(keys, Collection) or any(type(key) is not bytes for key in keys):
+        raise ConfigurationError(f"{name} must be a list of public keys of 32 bytes, not {keys!r:.200}")
+    for key in keys:
+        if problem := public_key_problem(key):
+            raise ConfigurationError(f"{name} cannot contain {key.hex():.200}: {problem}")
 
 
 def _check_host_names(names: object) -> None:

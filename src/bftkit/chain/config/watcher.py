@@ -9,7 +9,7 @@ from typing import Any
 import anyio
 
 from bftkit.chain.config.files import read_config
-from bftkit.chain.config.settings import LIVE_SETTINGS, ValidatorConfig
+from bftkit.chain.config.settings import KEY_LISTS, LIVE_SETTINGS, ValidatorConfig
 from bftkit.chain.event_loop import finish_in_thread
 from bftkit.errors import ConfigurationError
 
@@ -74,7 +74,7 @@ class ConfigWatcher:
             known = self._known | {name: values.get(name) for name in live}
             self._apply({name: getattr(edited, name) for name in live} | {"_in_file": known})
             self._known = known
-            shown = vars(edited) | {"allowed_peers": [key.hex() for key in edited.allowed_peers]}
+            shown = vars(edited) | {name: [key.hex() for key in getattr(edited, name)] for name in KEY_LISTS}
             text = ", ".join(f"{name} = {shown[name]!r}" for name in live if name in changed)
             self._log(logging.INFO, "configured", f"{self._file} now has {text}")
         if others := [name for name in changed if name not in live]:

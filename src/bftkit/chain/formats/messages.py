@@ -62,6 +62,9 @@ MAX_LAGS = 32
 MAX_LAG_MS = 1 << 50
 """The largest lag of such a peer."""
 
+MAX_SENTRIES = 8
+"""Maximum number of one node's sentries."""
+
 KEY_PREFIX_BYTES = 8
 """The part of its key that names such a peer."""
 
@@ -102,6 +105,10 @@ class Vitals(WireStruct, frozen=True):
     """For each peer that the sender hears, its own wall clock at the arrival of a status minus that in the status."""
     lacks_code: bool = False
     """Whether the sender has no library for shards, and so needs each block whole."""
+    unheard: Annotated[tuple[_KeyPrefix, ...], Meta(max_length=MAX_MEMBERS)] = ()
+    """The validators that the sender, if it is one, has not heard for a while."""
+    sentries: Annotated[tuple[_KeyPrefix, ...], Meta(max_length=MAX_SENTRIES)] = ()
+    """The connected sentries of a sender that has no other way to its peers."""
 
 
 class Status(WireStruct, frozen=True, tag=1):

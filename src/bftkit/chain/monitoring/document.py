@@ -74,7 +74,7 @@ class StatusDocument(msgspec.Struct, frozen=True, kw_only=True):
         validators: The voting power of each validator of the next block, by public key.
         heard_power: The power of the validators that this node hears, with its own.
         voting_power: The part of that power whose validators keep up and can vote.
-        crash_margin: How many more validators may crash, whichever they are, or -1 if the rest are too few already.
+        crash_margin: How many more validators or sentries may crash, whichever they are, or -1 if too few are left.
         power_margin: How much more power may fail. It is negative if that much is lacking, and None on a full node.
         tolerated_power: The total power that may be down while the chain continues: under a third, or half with
             `trusts_validators`.

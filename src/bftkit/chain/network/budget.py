@@ -39,10 +39,13 @@ class KnockNumber(NamedTuple):
     attempt: int
 
 
+type Group = bool | str
+"""How a knock has come: whether it was meant for this node, and not passed on by a seed; or through which sentry."""
+
+
 class _Handshake(NamedTuple):
     began: float
-    is_direct: bool
-    """Its group: whether the knock was meant for this node, and not passed on by a seed."""
+    group: Group
 
 
 class Budget:
@@ -50,7 +53,7 @@ class Budget:
 
     Args:
         share: The fraction of the event loop's time that the bucket earns.
-        places: The maximum number of inbound handshakes in each of two groups, which cannot displace each other.
+        places: The maximum number of inbound handshakes in each group. Groups cannot displace each other.
         lender: The budget from which this one borrows when its own time is spent. Borrowers wait in one queue.
     """
 
@@ -58,7 +61,7 @@ class Budget:
         self.share: float = share
         self.places: int = places
         self._lender = lender
-        self._knocks = {False: KnockNumber(0, 0), True: KnockNumber(0, 0)}
+        self._knocks: dict[Group, KnockNumber] = {}
         """The newest knock of each group."""
         self.handshakes: dict[anyio.CancelScope, _Handshake] = {}
         """The inbound handshakes, oldest first."""
@@ -102,16 +105,16 @@ class Budget:
                         self._lender.spend(SLICE_S)
                         self.spend(-SLICE_S)
 
-    def note_knock(self, number: KnockNumber, *, is_direct: bool) -> bool:
+    def note_knock(self, number: KnockNumber, *, group: Group) -> bool:
         """Remember a verified knock, and return whether it is newer than all earlier ones of its group."""
-        if number <= self._knocks[is_direct]:
+        if number <= self._knocks.get(group, KnockNumber(0, 0)):
             return False
-        self._knocks[is_direct] = number
+        self._knocks[group] = number
         return True
 
-    def take_place(self, *, is_direct: bool = False) -> anyio.CancelScope | None:
+    def take_place(self, *, group: Group = False) -> anyio.CancelScope | None:
         """Return the scope for another handshake, or None if there is no place. A slow handshake loses its place."""
-        rivals = [scope for scope, each in self.handshakes.items() if each.is_direct == is_direct]
+        rivals = [scope for scope, each in self.handshakes.items() if each.group == group]
         if len(rivals) >= self.places:
             oldest = rivals[0]
             if perf_counter() < self.handshakes[oldest].began + MIN_HANDSHAKE_S:
@@ -119,7 +122,7 @@ class Budget:
             del self.handshakes[oldest]
             oldest.cancel()
         scope = anyio.CancelScope()
-        self.handshakes[scope] = _Handshake(perf_counter(), is_direct)
+        self.handshakes[scope] = _Handshake(perf_counter(), group)
         return scope
 
 

@@ -143,6 +143,13 @@ class Connection:
         self._write(self.stream.write, kind, *payloads)
         return True
 
+    def send_control(self, kind: int, payload: bytes) -> None:
+        """Send a frame that must not be lost, or close the connection if the peer has not read for too long."""
+        if len(self.stream.unsent) > 2 * MAX_MESSAGE_BYTES:
+            self.close()
+        else:
+            self._write(self.stream.write, kind, payload)
+
     async def send(self, data: bytes) -> None:
         """Send a message, and wait until the kernel has taken it."""
         self._write(self.stream.write, MESSAGE, data)

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 import anyio
 
-from bftkit.chain.formats.validator_set import short
 from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S
 from bftkit.chain.protocol.health.trouble import Trouble, TroubleCode
 from bftkit.errors import WireError
@@ -26,7 +25,7 @@ FAILING_TICKS: Final = 3
 """Number of ticks for which dials must fail before the status shows that."""
 
 type Target = bytes | str
-"""What a node dials: the key of a validator, or the address of a seed."""
+"""What a node dials: the key of a validator, or the address of a seed or a sentry."""
 
 
 class Backoff(NamedTuple):
@@ -50,6 +49,12 @@ class Dials:
         self._running: dict[anyio.CancelScope, Target] = {}
         """The dials that have not finished their handshakes."""
         self._failures: dict[Target, _Failure] = {}
+        self._attempts: dict[Target, int] = {}
+
+    def next_attempt(self, target: Target) -> int:
+        """Count the dials of a target. The first number is random, which spreads the nodes over its addresses."""
+        attempt = self._attempts[target] = self._attempts.get(target, random.randrange(1 << 16)) + 1
+        return attempt
 
     def claim(self, target: Target, now: float) -> float | None:
         """Reserve a target for a dial, and return the delay that is to follow it, or None if no dial is due."""
@@ -82,11 +87,11 @@ class Dials:
             delay_s = min(delay_s, longest_s)
             self.backoffs[target] = Backoff(anyio.current_time() + delay_s * random.uniform(0.5, 1), delay_s)
 
-    def note_failure(self, target: Target, address: str, error: Exception, tick: int) -> None:
-        """Keep why a dial has failed for `troubles`."""
+    def note_failure(self, target: Target, name: str, refusal: str, error: Exception, tick: int) -> None:
+        """Keep for `troubles` why a dial has failed, given what it means if the target closes the connection."""
         if isinstance(error, ConnectionResetError | BrokenPipeError):
             code = TroubleCode.REFUSED
-            text = "does not admit this key, or has another genesis"
+            text = refusal
         elif isinstance(error, WireError):
             code = TroubleCode.REFUSED
             text = f"fails the handshake: {error}"
@@ -94,7 +99,6 @@ class Dials:
             code = TroubleCode.UNREACHABLE
             text = f"cannot be reached: {str(error) or 'timed out'}"
         key = target if isinstance(target, bytes) else None
-        name = f"the address {address} of {short(key)}" if key else f"the seed {address}"
         earlier = self._failures.get(target)
         since_tick = tick if earlier is None else earlier.since_tick
         self._failures[target] = _Failure(since_tick, Trouble(code, f"{name} {text}", key))
@@ -116,6 +120,7 @@ class Dials:
         """Forget all other targets, and cancel their dials."""
         self.backoffs = {target: each for target, each in self.backoffs.items() if target in targets}
         self._failures = {target: each for target, each in self._failures.items() if target in self.backoffs}
+        self._attempts = {target: each for target, each in self._attempts.items() if target in targets}
         for scope, target in list(self._running.items()):
             if target not in targets:
                 scope.cancel()

@@ -20,6 +20,7 @@ import os
 import ssl
 from collections.abc import Callable
 from datetime import UTC, datetime
+from enum import IntEnum
 from hashlib import sha256
 from pathlib import Path
 from platform import python_version
@@ -36,7 +37,7 @@ from bftkit.chain.formats.encoding import encode
 from bftkit.chain.formats.protocol_number import ANNOUNCEMENT, PROTOCOL_NUMBER, mismatch, split_announcement
 from bftkit.chain.formats.validator_set import short
 from bftkit.chain.key_calls import checked_signature
-from bftkit.chain.network.address_book import RECORD, REPLACEMENT, Address, NodeRecord, Replacement
+from bftkit.chain.network.address_book import RECORD, REPLACEMENT, Address, NodeRecord, Replacement, Routes
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.tls_stream import HANDSHAKE, TlsStream
 from bftkit.core.bounds import Number, Signature, WireStruct
@@ -52,6 +53,11 @@ HANDSHAKE_TIMEOUT_S: Final = 10.0
 KNOCK_BYTES: Final = 512
 """Size of a knock on the wire: two bytes for its length, its encoding, and padding."""
 
+SENTRY_LABEL: Final = "@"
+"""What a ward names in place of an address when it dials its sentry."""
+
+_LABEL_LENGTH: Final = 48  # a knock has room for a record with the longest address, and for this
+
 _OP_NO_RX_CERTIFICATE_COMPRESSION: Final = 1 << 33  # since OpenSSL 3.2; `ssl` has no name for it
 
 
@@ -64,12 +70,40 @@ class Knock(WireStruct, frozen=True):
     is_addressed: bool
     """Whether the signature covers the server's key. A client does not know who will answer at a seed."""
     address: Address
-    """The IP address and the port that the client has dialled. A seed can pass the knock on, but not change this."""
+    """The label of what the client has dialled. A seed can pass the knock on, but not change this."""
     signature: Signature
     """The signature of the client's node key."""
 
 
 KNOCK: Final[Codec[Knock]] = Codec(Knock)
+
+
+def label_of(address: str) -> str:
+    """Return what stands for an address in a knock."""
+    return address if len(address) <= _LABEL_LENGTH else sha256(address.encode()).hexdigest()[:_LABEL_LENGTH]
+
+
+def ward_label(key: bytes) -> str:
+    """Return what a client names in place of an address when it dials a hidden node at one of its sentries."""
+    return f"{SENTRY_LABEL}{key.hex()}"[:_LABEL_LENGTH]
+
+
+class Way(IntEnum):
+    """How a client has found its server. Of two connections between the same nodes, both keep the higher."""
+
+    UNSIGNED = 0
+    """At an address that the server has not signed, which may be a forwarder's."""
+    SIGNED = 1
+    """At the address in the server's record, or through one of its sentries."""
+    TO_SENTRY = 2
+    """At an address in the client's setting `sentries`."""
+
+    @classmethod
+    def of(cls, dialled: str, server: NodeRecord) -> Way:
+        """Return the way for what a client has dialled."""
+        if dialled == SENTRY_LABEL:
+            return cls.TO_SENTRY
+        return cls.SIGNED if dialled == (server.address or ward_label(server.key)) else cls.UNSIGNED
 
 
 class Session(NamedTuple):
@@ -79,8 +113,9 @@ class Session(NamedTuple):
     record: NodeRecord
     """The peer's verified record."""
     is_outbound: bool
-    is_direct: bool
-    """Whether the client has dialled the address that the server has signed. Any other may be a forwarder."""
+    way: Way
+    sentry: str = ""
+    """The address of this node's sentry through which, or to which, the connection runs."""
 
 
 class Replaced(HandshakeRefused):
@@ -124,14 +159,20 @@ class Identity:
     def knock(self, server: bytes = b"", address: str = "") -> bytes:
         """Return a new knock for the server with this key, or for any server, which the client dials at an address."""
         self._attempts += 1
-        signature = self.node_key.sign(encode("knock", self._attempts, server, address))
-        data = KNOCK.encode(Knock(self.record, self._attempts, bool(server), address, signature))
+        label = label_of(address)
+        signature = self.node_key.sign(encode("knock", self._attempts, server, label))
+        data = KNOCK.encode(Knock(self.record, self._attempts, bool(server), label, signature))
         return (len(data).to_bytes(2) + data).ljust(KNOCK_BYTES, b"\0")
 
-    def check(self, knock: Knock) -> None:
-        """Raise `HandshakeRefused` unless a knock's key has made it for this network and this server."""
+    def routes(self, number: int, addresses: tuple[str, ...]) -> Routes:
+        """Sign the addresses of this node's sentries."""
+        unsigned = Routes(self.record, number, addresses)
+        return replace(unsigned, signature=self.node_key.sign(unsigned.statement()))
+
+    def check(self, knock: Knock, server: bytes) -> None:
+        """Raise `HandshakeRefused` unless a knock's key has made it for this network and for a server."""
         self._check_record(knock.record)
-        statement = encode("knock", knock.attempt, self.record.key if knock.is_addressed else b"", knock.address)
+        statement = encode("knock", knock.attempt, server if knock.is_addressed else b"", knock.address)
         if not verify(knock.record.node_key, statement, knock.signature):
             raise HandshakeRefused("its knock is forged, or is meant for a node with another key", "other-key")
 
@@ -162,7 +203,7 @@ class Identity:
         with budget:
             self._check_verdict(verdict)
             self._refuse_if_replaced(stream, record)
-        return Session(stream, record, is_outbound=True, is_direct=address == record.address)
+        return Session(stream, record, is_outbound=True, way=Way.of(address, record))
 
     async def accept(self, client: socket, budget: Budget, record: NodeRecord) -> Session:
         """Perform the server's steps, with a client whose knock has contained this record.
@@ -191,7 +232,7 @@ class Identity:
         verdict = await stream.receive()
         with budget:
             self._check_verdict(verdict)
-        return Session(stream, record, is_outbound=False, is_direct=address == self.record.address.encode())
+        return Session(stream, record, is_outbound=False, way=Way.of(address.decode("latin-1"), self.record))
 
     def _check_record(self, record: NodeRecord) -> None:
         if not record.is_signed(self.network):
@@ -220,6 +261,11 @@ class Identity:
             if not replacement.record.replaces(self.record):
                 raise HandshakeRefused("it refuses this node's record, but shows no newer one")
             raise Replaced(replacement)
+
+
+def decode_knock(data: bytes) -> Knock:
+    """Return the knock in a client's first bytes, or raise `MalformedMessage`."""
+    return KNOCK.decode(data[2 : 2 + int.from_bytes(data[:2])])
 
 
 def _check_protocol(peer: NodeRecord, number: int) -> None:

@@ -80,6 +80,10 @@ class Outboxes:
         """Return the connected peers that the default transport knows only because the node is public."""
         return frozenset(getattr(self._transport, "strangers", tuple)())
 
+    def sentries(self) -> tuple[bytes, ...]:
+        """List the peers through which the default transport reaches all others."""
+        return tuple(getattr(self._transport, "sentries", tuple)())
+
     def _outbox_of(self, peer: bytes) -> _Outbox:
         return self._outboxes.get(peer) or self._outboxes.setdefault(peer, _Outbox())
 

@@ -8,7 +8,7 @@ A validator's share follows its power, because keys with almost no power are che
 most of the time. No limit depends on an IP address: an attacker has many, and may share one with a validator.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from bftkit.chain.network.budget import Budget
@@ -17,17 +17,18 @@ from bftkit.chain.network.tls_stream import SHORT_READ_BYTES
 from bftkit.core.ids import MAX_MEMBERS
 
 SHARE: Final = 0.25
-"""The fraction of the event loop's time for each of three groups: strangers, listed keys and seeds, and borrowers.
+"""The fraction of the event loop's time for each of these groups: strangers; listed keys and seeds; wards; borrowers.
 
 A validator has its fraction of the power. A known peer that has spent its own time borrows, so all Byzantine validators
 together get less than a third of the time and this fraction, whatever their number.
 """
 
 FORMER_TICKS: Final = 20
-"""Number of ticks for which a former validator stays admitted, so that it gets the block that has removed it.
+"""Number of ticks for which a key stays admitted at least, so that it gets the block that has removed it."""
 
-It does not stay longer, because a key that was removed for a fault could go on reading.
-"""
+
+def _newest(entries: dict[bytes, int]) -> dict[bytes, int]:
+    return dict([*entries.items()][-MAX_MEMBERS:])
 
 
 class Roster:
@@ -35,52 +36,58 @@ class Roster:
 
     Args:
         own: This node's key.
-        allowed: The keys that its operator lists.
-        seeds: The addresses of its seeds.
         stranger_places: The number of strangers' sockets in each stage.
     """
 
-    def __init__(self, own: bytes, allowed: Iterable[bytes], seeds: Iterable[str], stranger_places: int) -> None:
+    def __init__(self, own: bytes, stranger_places: int) -> None:
         self._own = own
-        self._allowed = frozenset(allowed)
-        self._seeds = frozenset(seeds)
-        self._former: dict[bytes, int] = {}
-        """The tick until which each of the last `MAX_MEMBERS` former validators is admitted, oldest first."""
+        self.allowed: frozenset[bytes] = frozenset()
+        """The keys that the operator lists."""
+        self.wards: frozenset[bytes] = frozenset()
+        """The keys for which this node is a sentry."""
+        self.seeds: frozenset[str] = frozenset()
+        """The addresses of its seeds and sentries."""
+        self.former_s: int = 0
+        """How long a validator stays admitted after it has lost its power."""
+        self.former: dict[bytes, int] = {}
+        """When each of the last `MAX_MEMBERS` former validators has lost its power, in Unix seconds, oldest first."""
+        self._leaving: dict[bytes, int] = {}
+        """The tick until which each of the last `MAX_MEMBERS` former or once expected validators is admitted."""
         self.validators: dict[bytes, float] = {}
         """Each validator's fraction of the power."""
-        self.admitted: frozenset[bytes] = self._allowed
+        self.admitted: dict[bytes, None] = {}
+        """The admitted keys, the validators first."""
         self.budgets: dict[bytes | str, Budget] = {}
         """The budget of each known key and of each seed's dials, which outlasts their connections."""
         self.strangers: Budget = Budget(SHARE, stranger_places)
         self.lender: Budget = Budget(SHARE)
         """Lends to a known peer that has spent its own time, such as a light leader or a full node's only source."""
 
-    def set_validators(self, powers: Mapping[bytes, int], tick: int) -> None:
-        """Replace the validators. Those that have left stay admitted for a while."""
-        former = self._former | dict.fromkeys(self.validators, tick + FORMER_TICKS)
-        remaining = [(key, until) for key, until in former.items() if key not in powers]
-        self._former = dict(remaining[-MAX_MEMBERS:])
+    def set_validators(self, powers: Mapping[bytes, int], tick: int, changed_at: int) -> None:
+        """Replace the validators, as the chain has at a time in Unix seconds. Those that have left stay admitted."""
+        leaving = self._leaving | dict.fromkeys(self.validators, tick + FORMER_TICKS)
+        self._leaving = _newest({key: until for key, until in leaving.items() if key not in powers})
+        former = self.former | {key: changed_at for key, share in self.validators.items() if share}
+        self.former = _newest({key: lost_at for key, lost_at in former.items() if not powers.get(key)})
         total = sum(powers.values())
         self.validators = {key: power / total for key, power in powers.items()}
 
-    def set_allowed(self, keys: Iterable[bytes]) -> None:
-        """Replace the keys that the operator lists."""
-        self._allowed = frozenset(keys)
-
-    def review(self, tick: int, at_seeds: set[bytes]) -> None:
-        """Derive who is admitted and who is known, given the connected keys that have answered at seeds."""
-        self._former = {key: until for key, until in self._former.items() if until > tick}
-        self.admitted = self._allowed.union(self.validators, self._former, [self._own])
-        named = self._allowed | at_seeds
-        known = self.admitted | named
+    def review(self, tick: int, now: float, at_seeds: set[bytes]) -> None:
+        """Derive who is admitted and who is known, given the Unix time and the connected keys at seeds."""
+        self._leaving = {key: until for key, until in self._leaving.items() if until > tick}
+        self.former = {key: lost_at for key, lost_at in self.former.items() if lost_at + self.former_s > now}
+        listed = self.allowed | self.wards
+        self.admitted = dict.fromkeys([*self.validators, *self._leaving, *self.former, *listed, self._own])
+        named = listed | at_seeds
         old = self.budgets
         self.budgets = {}
-        for key in known:
+        for key in self.admitted.keys() | named:
             budget = self.budgets[key] = old.get(key) or Budget(0, 1, self.lender)
-            named_share = SHARE / len(named) if key in named else 0
-            budget.share = max(self.validators.get(key, 0), named_share)
-        for seed in self._seeds:
-            self.budgets[seed] = old.get(seed) or Budget(SHARE / len(self._seeds), 0, self.lender)
+            shares = [SHARE / len(group) for group in (named, self.wards) if key in group]
+            budget.share = max([self.validators.get(key, 0), *shares])
+        for seed in self.seeds:
+            budget = self.budgets[seed] = old.get(seed) or Budget(0, 0, self.lender)
+            budget.share = SHARE / len(self.seeds)
         for forgotten in old.keys() - self.budgets.keys():
             for place in list(old[forgotten].handshakes):
                 place.cancel()

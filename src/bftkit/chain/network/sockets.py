@@ -4,22 +4,52 @@ import errno
 import os
 import random
 import socket
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import ip_address
 from typing import Final
 
 import anyio
 
+from bftkit.addresses import is_wildcard, split_address
 from bftkit.chain.event_loop import asyncio_loop, callback_context, is_trio
+from bftkit.chain.forks import close_in_children, forget
 from bftkit.errors import ConfigurationError
-from bftkit.platform import open_file_limits, raise_open_file_limit
+from bftkit.platform import TCP_NOTSENT_LOWAT, open_file_limits, raise_open_file_limit
 
 BACKLOG: Final = 2_048
 """Number of connections that the kernel queues for a listener."""
 
-CONNECT_TIMEOUTS_S: Final = (2.0, *[0.2] * 20)
-"""Time limits of successive attempts. A full backlog drops most of them, and the kernel would retry too rarely."""
+CONNECT_TIMEOUT_S: Final = 2.0
+"""Time limit of the first attempt at each IP address of a host."""
+
+RETRY_TIMEOUTS_S: Final = (0.2,) * 20
+"""Time limits of the further attempts. A full backlog drops most of them, and the kernel would retry too rarely."""
+
+MAX_IPS: Final = 8
+"""Number of a name's IP addresses that one dial tries. The next dial draws others."""
+
+KERNEL_UNSENT_BYTES: Final = 16_384
+"""How much the kernel takes beyond what TCP has in flight. It would take megabytes, which a vote cannot overtake."""
+
+
+@contextmanager
+def owned(client: socket.socket) -> Iterator[None]:
+    """Close a socket at the end of the block, and meanwhile in every forked child."""
+    file = close_in_children(client.fileno())
+    try:
+        yield
+    finally:
+        client.close()
+        forget(file)
+
+
+def keep_queue_short(client: socket.socket) -> None:
+    """Let a socket send short messages at once, and take little more than it can send."""
+    client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if TCP_NOTSENT_LOWAT is not None:
+        client.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES)
 
 
 def require_file_descriptors(sockets: int) -> None:
@@ -63,33 +93,53 @@ def _family(ip: str) -> socket.AddressFamily:
 
 
 async def open_listener(host: str, port: int, backlog: int = BACKLOG) -> socket.socket:
-    """Listen on a host's first address, or on all interfaces if the host is "*"."""
-    is_dual = host == "*" and socket.has_dualstack_ipv6()
-    all_interfaces = "::" if is_dual else ""
-    ip = all_interfaces if host == "*" else (await resolve(host))[0]
+    """Listen on a host's first address. "*" and "::" stand for all interfaces, with IPv4 and IPv6."""
+    if host == "*":
+        host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+    ip = (await resolve(host))[0]
+    is_dual = ":" in ip and is_wildcard(ip) and socket.has_dualstack_ipv6()
     listener = socket.create_server((ip, port), family=_family(ip), backlog=backlog, dualstack_ipv6=is_dual)
     listener.setblocking(False)
     return listener
 
 
-async def connect(ips: list[str], port: int) -> tuple[socket.socket, str]:
-    """Connect to one of some IP addresses, and return the socket and that address. The list is consumed."""
-    for timeout_s in CONNECT_TIMEOUTS_S:
-        with anyio.move_on_after(timeout_s), ExitStack() as stack:
-            ip = random.choice(ips)
-            client = stack.enter_context(socket.socket(_family(ip)))
-            client.setblocking(False)
-            code = client.connect_ex((ip, port))
-            if code in (errno.EINPROGRESS, errno.EWOULDBLOCK):
-                await anyio.wait_writable(client)
-                code = client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if not code:
-                stack.pop_all()
-                return client, join_address(ip, port)
-            ips.remove(ip)
+async def connect(address: str, first_bytes: bytes = b"") -> socket.socket:
+    """Resolve "host:port" now, connect to one of its IP addresses, and send a few bytes.
+
+    Raises:
+        OSError: The address is invalid or unknown, or none of its IP addresses answers.
+    """
+    try:
+        host, port = split_address(address)
+        found = await resolve(host)
+    except (ConfigurationError, UnicodeError) as error:
+        raise OSError(f"the address is unusable: {error}") from error
+    ips = deque(random.sample(found, min(len(found), MAX_IPS)))
+    for timeout_s in (CONNECT_TIMEOUT_S,) * len(ips) + RETRY_TIMEOUTS_S:
+        ips.rotate()
+        try:
+            with anyio.move_on_after(timeout_s):
+                return await _connect_to(ips[0], port, first_bytes)
+        except OSError:
+            ips.popleft()
             if not ips:
-                raise OSError(code, os.strerror(code))
+                raise
     raise TimeoutError("timed out")
+
+
+async def _connect_to(ip: str, port: int, first_bytes: bytes) -> socket.socket:
+    with ExitStack() as stack:
+        client = stack.enter_context(socket.socket(_family(ip)))
+        client.setblocking(False)
+        code = client.connect_ex((ip, port))
+        if code in (errno.EINPROGRESS, errno.EWOULDBLOCK):
+            await anyio.wait_writable(client)
+            code = client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if code:
+            raise OSError(code, os.strerror(code))
+        client.sendall(first_bytes)
+        stack.pop_all()
+        return client
 
 
 async def while_readable(client: socket.socket, read: Callable[[], bool]) -> None:

@@ -1,7 +1,7 @@
 """The default transport: it accepts and dials, and keeps one connection to each peer.
 
 `Roster` says whom the node admits, `Dials` when it dials, and `AddressBook` where. Only a public node completes a
-handshake with a stranger. A node relays no messages, so all validators must reach each other.
+handshake with a stranger. A node relays no messages, but a `Sentry` forwards the sockets of a hidden node, its `Ward`.
 
 A node whose own record is refused signs a newer one, which takes the long-term key. It does not do so while a second
 node runs with that key, or the two would displace each other forever.
@@ -9,30 +9,43 @@ node runs with that key, or the two would displace each other forever.
 
 import random
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
-from ipaddress import ip_address
 from socket import socket
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 import anyio
 from anyio import CancelScope
 
-from bftkit.addresses import is_wildcard, split_address
 from bftkit.chain.config.settings import ValidatorConfig
 from bftkit.chain.event_loop import finish_in_thread
-from bftkit.chain.forks import close_in_children, forget
+from bftkit.chain.formats.validator_set import short
 from bftkit.chain.key_calls import wait_for_key
-from bftkit.chain.network.address_book import RECORD, AddressBook, NodeRecord, Replacement
-from bftkit.chain.network.budget import Budget, KnockNumber, SocketQuota
+from bftkit.chain.network.address_book import RECORD, ROUTES_CODEC, AddressBook, NodeRecord, Replacement, Routes
+from bftkit.chain.network.budget import Budget, Group, KnockNumber, SocketQuota
 from bftkit.chain.network.connection import WINDOW_BYTES, Connection, Inbox
 from bftkit.chain.network.dials import Dials, Target
-from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, KNOCK, Identity, Knock, Replaced, Session
-from bftkit.chain.network.listener import KNOCK_BACKLOG, accept_knocks
+from bftkit.chain.network.endpoint import check_addresses, local_address, open_port
+from bftkit.chain.network.handshake import (
+    HANDSHAKE_TIMEOUT_S,
+    SENTRY_LABEL,
+    Identity,
+    Knock,
+    Replaced,
+    Session,
+    Way,
+    decode_knock,
+    label_of,
+    ward_label,
+)
+from bftkit.chain.network.listener import accept_knocks
 from bftkit.chain.network.roster import Roster
-from bftkit.chain.network.sockets import connect, join_address, open_listener, resolve
-from bftkit.chain.network.tls_stream import ADDRESS, HANDSHAKE, MESSAGE, WANTED
+from bftkit.chain.network.sentry import Sentry
+from bftkit.chain.network.sentry_frames import FRAME, TICKET_PREFIX, Dial, Guests, Offer, SentryFrame, Visit
+from bftkit.chain.network.sockets import connect, owned
+from bftkit.chain.network.tls_stream import HANDSHAKE, MESSAGE, ROUTES, SENTRY, WANTED
+from bftkit.chain.network.ward import Ticket, Ward
 from bftkit.chain.protocol.health.trouble import Trouble, TroubleCode
 from bftkit.chain.storage.interface import Storage
 from bftkit.core.ids import LARGEST_NUMBER
@@ -74,38 +87,18 @@ KEY_RETRY_S: Final = 0.1
 ALONE_TICKS: Final = 5
 """Number of ticks after its start from which a node takes missing connections for a problem."""
 
-RESOLVE_TIMEOUT_S: Final = 60.0
-"""How long the start waits for the IP address of the advertised host, in seconds."""
-
 _SEED_HINT: Final = "; if the validators have changed while this node was down, add a current validator to seeds"
 
 _Report = Callable[[str, str], None]
 
 
-@contextmanager
-def _owned(owned: socket) -> Iterator[None]:
-    """Close a socket at the end of the block, and meanwhile in every forked child."""
-    file = close_in_children(owned.fileno())
-    try:
-        yield
-    finally:
-        owned.close()
-        forget(file)
+class _Hints(NamedTuple):
+    """How to speak of a target."""
 
-
-def _check_addresses(config: ValidatorConfig) -> None:
-    dialled = [*config.seeds, config.advertise] if config.advertise else config.seeds
-    for address in dialled:
-        host, port = split_address(address)
-        if is_wildcard(host) or not port:
-            raise ConfigurationError(f"no node can dial {address}: name a specific host and port")
-    if config.listen:
-        host, _ = split_address(config.listen)
-        if is_wildcard(host) and not config.advertise:
-            text = f"{config.listen} stands for all interfaces: set advertise to what other nodes dial"
-            raise ConfigurationError(text)
-    elif config.advertise:
-        raise ConfigurationError("a node that advertises an address must also listen")
+    name: str
+    refusal: str
+    """What it means if the target closes the connection."""
+    advice: str = ""
 
 
 class TlsTransport(anyio.AsyncContextManagerMixin):
@@ -123,13 +116,13 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         report: Is called with a code and a sentence for each problem. It must limit the rate of its log lines.
 
     Raises:
-        ConfigurationError: An address is invalid, or, on entry, the node cannot listen or resolve `advertise`.
+        ConfigurationError: An address is invalid, or, on entry, the node cannot listen.
     """
 
     def __init__(
         self, key: PrivateKey, config: ValidatorConfig, storage: Storage, directory: str, report: _Report
     ) -> None:
-        _check_addresses(config)
+        check_addresses(config)
         self.address: str | None = config.advertise or None
         """The advertised address, or None if the node does not listen. It is known once the transport has started."""
         self._key = key
@@ -139,8 +132,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._is_public = config.public
         self._report = report
         self._ticks = 0
-        self._seeds: dict[str, bytes | None] = dict.fromkeys(config.seeds)
-        """The key of the other node that has last answered at each seed."""
+        self._seeds: dict[str, bytes | None] = {}
+        """The key of the other node that has last answered at each seed and each sentry."""
         self._book = AddressBook(storage, directory, self._network, report)
         self._has_connected = False
         """Whether a peer has admitted this run."""
@@ -148,8 +141,10 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         with suppress(OSError, ValueError):  # a sandbox may forbid it
             raise_open_file_limit(OPEN_FILES)
         open_files, _ = open_file_limits()
-        self._roster = Roster(self._own, config.allowed_peers, config.seeds, min(MAX_STRANGERS, open_files // 8))
+        self._roster = Roster(self._own, min(MAX_STRANGERS, open_files // 8))
         self._sockets = SocketQuota(open_files // 2)
+        self._sentry = Sentry(self._roster, self._sockets)
+        self._ward = Ward(config.sentries)
         self._connections: dict[bytes, Connection] = {}
         """At most one connection for each key, in the order of `peers`."""
         self._dials = Dials()
@@ -159,22 +154,37 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._batch: dict[Connection, list[bytes]] | None = None
         self.inbox: Inbox = Inbox()
         """The received messages. A validator takes them from here, which saves the task that `receive` needs."""
+        self.configure(config)
 
-    def set_validators(self, powers: Mapping[bytes, int]) -> None:
+    def set_validators(self, powers: Mapping[bytes, int], age_s: float = 0) -> None:
         """Name the nodes that this node admits and dials. It may be called before the transport starts.
 
         Args:
             powers: The power of each current validator, and 0 for each key that is expected to get power.
+            age_s: How long ago the chain has made this change, which a node that catches up sees late.
         """
         is_appointed = self._own in powers and self._own not in self._roster.validators
-        self._roster.set_validators(powers, self._ticks)
+        self._roster.set_validators(powers, self._ticks, max(0, int(time.time() - max(0, age_s))))
         if is_appointed:
             self._dials.reset()  # the validators that have refused this node now admit it
         self._review()
 
-    def set_allowed_peers(self, keys: Iterable[bytes]) -> None:
-        """Name the other keys that this node admits, and disconnect those that it no longer admits."""
-        self._roster.set_allowed(keys)
+    def configure(self, config: ValidatorConfig) -> None:
+        """Take the settings that change without a restart, and disconnect the peers that then have no place.
+
+        Raises:
+            ConfigurationError: An address is invalid, or the node would begin or cease to hide.
+        """
+        check_addresses(config)
+        if bool(config.sentries) != bool(self._ward.sentries):
+            raise ConfigurationError("a node needs a restart to get its first sentry, or to give up its last one")
+        self._ward.sentries = tuple(config.sentries)
+        self._seeds = {address: self._seeds.get(address) for address in (*config.sentries, *config.seeds)}
+        roster = self._roster
+        roster.allowed = frozenset(config.allowed_peers)
+        roster.wards = frozenset(config.sentry_for)
+        roster.seeds = frozenset(self._seeds)
+        roster.former_s = config.former_validator_s
         self._review()
 
     def peers(self) -> list[bytes]:
@@ -189,11 +199,15 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """List the connected peers that are not known."""
         return [key for key in self._connections if not self._roster.is_known(key)]
 
+    def sentries(self) -> tuple[bytes, ...]:
+        """List the connected sentries that forward for this node."""
+        return self._ward.keys
+
     def troubles(self) -> list[Trouble]:
-        """List the needed validators and seeds at which the last dials have failed."""
+        """List the needed validators, seeds and sentries at which the last dials have failed."""
         if not self._has_started:
             return [] if self._key_trouble is None else [self._key_trouble]
-        return self._dials.troubles(self._targets(), self._ticks)
+        return self._dials.troubles(self._targets(), self._ticks) + self._ward.troubles(self._own)
 
     async def send(self, peer: bytes, data: bytes, /) -> None:
         """Send one message, or drop it if the peer is not connected."""
@@ -241,10 +255,14 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     @asynccontextmanager
     async def __asynccontextmanager__(self) -> AsyncIterator[Self]:
         with ExitStack() as stack, single_error():
-            listener, address = await self._open(self._listen, stack) if self._listen else (None, "")
-            least_serial = await self._book.load(self._own)
+            listener = None
+            if self._listen:
+                listener, self.address = await open_port(self._listen, self.address)
+                stack.enter_context(owned(listener))
+            least_serial, former = await self._book.load(self._own)
+            self._roster.former = former | self._roster.former
             self._review()
-            identify = self._identify(address, least_serial)
+            identify = self._identify(self.address or "", least_serial)
             identity = await finish_in_thread(identify) if type(self._key) is SigningKey else None
             async with anyio.create_task_group() as self._tasks:
                 if identity is None:
@@ -278,34 +296,17 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._identity = identity
         self._has_started = True
         if listener is not None:
+            self._sentry.start(self._tasks, {identity.record.address: local_address(listener)})
             self._tasks.start_soon(accept_knocks, listener, self._roster.strangers, self._on_knock, self._report)
         self._tasks.start_soon(self._maintain)
         self._tasks.start_soon(self._keep_saved)
-
-    async def _open(self, listen: str, stack: ExitStack) -> tuple[socket, str]:
-        """Return the listener, and the IP address and port for this node's record."""
-        try:
-            listener = await open_listener(*split_address(listen), KNOCK_BACKLOG)
-        except (OSError, UnicodeError) as error:
-            raise ConfigurationError(f"cannot listen on {listen}: {error}") from error
-        stack.enter_context(_owned(listener))
-        host, port = split_address(self.address) if self.address else listener.getsockname()[:2]
-        self.address = self.address or f"{listen.rpartition(':')[0]}:{port}"
-        with anyio.move_on_after(RESOLVE_TIMEOUT_S):
-            while True:  # the name of a new container may appear only after its start
-                try:
-                    return listener, join_address((await resolve(host))[0], port)
-                except (OSError, UnicodeError) as error:
-                    self._report("no-address", f"waiting for the advertised host {host} to resolve: {error!r}")
-                await anyio.sleep(TICK_S)
-        raise ConfigurationError(f"the advertised host {host} has not resolved for {RESOLVE_TIMEOUT_S:g} s")
 
     async def _keep_saved(self) -> None:
         while True:
             try:
                 await anyio.sleep(TICK_S)
             finally:  # also when the transport stops
-                await self._book.save(self._identity.record)
+                await self._book.save(self._identity.record, self._roster.former)
 
     async def _maintain(self) -> None:
         """Count ticks, and dial."""
@@ -317,8 +318,9 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 self._tick()
             for target in self._targets():
                 if (delay_s := self._dials.claim(target, now)) is not None:
-                    address = target if isinstance(target, str) else self._book.records[target].address
-                    self._tasks.start_soon(self._dial, target, address, delay_s)
+                    addresses = [target] if isinstance(target, str) else self._addresses_of(target)
+                    sentry, address = self._ward.way_for(self._dials.next_attempt(target), addresses)
+                    self._tasks.start_soon(self._dial, target, sentry, address, delay_s)
             await anyio.sleep(DIAL_INTERVAL_S)
 
     def _tick(self) -> None:
@@ -328,14 +330,18 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             self._ask_for_records(random.choice(known))
         for connection in self._connections.values():
             connection.tick()
+        self._sentry.tick()
 
     # --- Admission ---------------------------------------------------------------------------------------------------
 
     def _review(self) -> None:
         """Derive who is admitted and who is known, give each connection its budget, and close what has no place."""
         roster = self._roster
+        for key, connection in list(self._connections.items()):
+            if connection.session.sentry not in ("", *self._ward.sentries):
+                self._connections.pop(key).close()
         dialled = {key for key, connection in self._connections.items() if connection.session.is_outbound}
-        roster.review(self._ticks, at_seeds=dialled.intersection(self._seeds.values()))
+        roster.review(self._ticks, time.time(), at_seeds=dialled.intersection(self._seeds.values()))
         order = sorted(self._connections, key=lambda key: (key not in dialled, not roster.is_known(key)))
         self._connections = {key: self._connections[key] for key in order}
         for key, connection in self._connections.items():
@@ -348,33 +354,59 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         newest_first = self.strangers()[::-1]
         for key in newest_first[places:]:
             self._connections.pop(key).close()
+        self._sentry.review(self._connections)
+        self._review_sentries()
+
+    def _review_sentries(self) -> None:
+        """Tell this node's sentries whom it admits, and its peers where those sentries are."""
+        if not (self._ward.sentries and self._has_started):
+            return
+        self._ward.review(self._connections, self._roster.admitted)
+        last = self._book.routes.get(self._own)
+        addresses = self._ward.published
+        if (last is None and not addresses) or (
+            last and (last.record, last.addresses) == (self._identity.record, addresses)
+        ):
+            return
+        routes = self._book.routes[self._own] = self._identity.routes(last.number + 1 if last else 0, addresses)
+        for connection in self._connections.values():
+            connection.try_send(ROUTES, ROUTES_CODEC.encode(routes))
 
     def _on_knock(self, client: socket, host: str, data: bytes) -> bool:
-        """Start a handshake and return True, or return False to have the socket closed without a reply."""
-        with self._reporting(host, is_needed=False), suppress(MalformedMessage):  # a port scanner is not worth a line
-            knock = KNOCK.decode(data[2 : 2 + int.from_bytes(data[:2])])
-            for budget, is_direct in self._payers_of(knock):
-                if (place := budget.take_place(is_direct=is_direct)) is not None:
-                    self._tasks.start_soon(self._accept, client, host, knock.record, budget, place)
-                    return True
+        """Start a handshake or a circuit and return True, or return False to have the socket closed without a reply."""
+        if data.startswith(TICKET_PREFIX):
+            return self._sentry.on_ticket(client, data.removeprefix(TICKET_PREFIX))
+        with self._reporting(host), suppress(MalformedMessage):  # a port scanner is not worth a line
+            knock = decode_knock(data)
+            if knock.address.startswith(SENTRY_LABEL) and knock.address not in (SENTRY_LABEL, ward_label(self._own)):
+                return self._sentry.on_visit(client, knock, data, self._identity)
+            # Each of the key's seeds can pass on new knocks, so those for this node have a place of their own.
+            is_for_this_node = knock.is_addressed or knock.address in (SENTRY_LABEL, label_of(self.address or ""))
+            return self._admit(client, host, knock, group=is_for_this_node)
         return False
 
-    def _payers_of(self, knock: Knock) -> list[tuple[Budget, bool]]:
+    def _admit(self, arrival: socket | Ticket, host: str, knock: Knock, group: Group) -> bool:
+        """Start the handshake for a knock if it gets a place, and return whether it does."""
+        for budget, place_group in self._payers_of(knock, group):
+            if (place := budget.take_place(group=place_group)) is not None:
+                self._tasks.start_soon(self._accept, arrival, host, knock.record, budget, place)
+                return True
+        return False
+
+    def _payers_of(self, knock: Knock, group: Group) -> list[tuple[Budget, Group]]:
         """List the budgets in which a knock may take a place, best first, each with the group of that place.
 
         Raises:
             HandshakeRefused: The knock is forged, or this node's operator should hear of its refusal.
         """
         key = knock.record.key
-        as_stranger = (self._roster.strangers, False)
+        as_stranger: tuple[Budget, Group] = (self._roster.strangers, False)
         if key in self._roster.admitted:
-            self._identity.check(knock)
+            self._identity.check(knock, self._own)
             own = self._roster.budgets[key]
-            # Each of the key's seeds can pass on new knocks, so those for this node have a place of their own.
-            is_direct = knock.is_addressed or knock.address == self._identity.record.address
             number = KnockNumber(knock.record.serial, knock.attempt)
-            if self._replacement_of(knock.record) is None and own.note_knock(number, is_direct=is_direct):
-                return [(own, is_direct), as_stranger]
+            if self._replacement_of(knock.record) is None and own.note_knock(number, group=group):
+                return [(own, group), as_stranger]
             # A copied knock cannot take the key's own places. It may also be a late one, so it is not refused.
             return [as_stranger]
         if self._is_public:
@@ -383,88 +415,121 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         lacks_quorum = power <= 2 / 3 and self._ticks > ALONE_TICKS
         if knock.is_addressed and not lacks_quorum:  # every full node dials every validator, so that is normal
             return []
-        hint = _SEED_HINT if lacks_quorum else ""
-        raise HandshakeRefused(f"it claims the key {key.hex()}, not in allowed_peers{hint}", "unlisted-key")
+        setting = "sentry_for" if knock.address == SENTRY_LABEL else "allowed_peers"
+        hint = _SEED_HINT if lacks_quorum and self._own in self._roster.validators else ""
+        raise HandshakeRefused(f"it claims the key {key.hex()}, not in {setting}{hint}", "unlisted-key")
 
-    async def _accept(self, client: socket, host: str, peer: NodeRecord, budget: Budget, place: CancelScope) -> None:
-        with self._reporting(host, is_needed=False), _owned(client), place, ExitStack() as stack:
+    async def _accept(
+        self, arrival: socket | Ticket, host: str, peer: NodeRecord, budget: Budget, place: CancelScope
+    ) -> None:
+        with self._reporting(host), place, ExitStack() as stack:
             try:
+                sentry, client = (
+                    (arrival.sentry, await arrival.redeem()) if isinstance(arrival, Ticket) else ("", arrival)
+                )
+                stack.enter_context(owned(client))
                 stack.enter_context(self._sockets.place(place, budget))
                 with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
                     session = await self._identity.accept(client, budget, peer)
             finally:
                 budget.handshakes.pop(place, None)
-            await self._run(session, place)
+            await self._run(session._replace(sentry=sentry), place)
 
     # --- Dialling ----------------------------------------------------------------------------------------------------
 
     def _targets(self) -> Iterator[Target]:
         """List what is worth dialling. Both validators of a pair dial, because one of them may be unreachable."""
-        own = self._identity.record
         connected = self._connections
+        sentries = self._ward.sentries
+        for sentry in sentries:
+            peer = connected.get(self._seeds[sentry] or b"")
+            if peer is None or peer.session.way is not Way.TO_SENTRY:
+                yield sentry
+        if sentries and not self._ward.keys:
+            return
         validators = self._roster.validators
-        for key, record in self._book.records.items():
-            is_connected = key in connected and connected[key].session.is_direct
-            if key in validators and record.address and not is_connected:
+        for key in validators:
+            if (key not in connected or connected[key].session.way is Way.UNSIGNED) and self._addresses_of(key):
                 yield key
-        lacks_validators = own.key in validators and len(validators.keys() - connected) > 1
+        lacks_validators = self._own in validators and len(validators.keys() - connected) > 1
+        own_addresses = (self.address, *sentries, *self._ward.published)
         for seed, answer in self._seeds.items():
-            if seed == own.address:
-                continue
             peer = connected.get(answer or b"")
-            # Behind a name or a load balancer, another node may answer each time, and may know the missing validators.
+            # Behind a load balancer, another node may answer each time, and may know the missing validators.
             may_hide_others = peer is not None and seed != peer.session.record.address
-            if peer is None or (lacks_validators and may_hide_others):
+            if seed not in own_addresses and (peer is None or (lacks_validators and may_hide_others)):
                 yield seed
 
-    async def _dial(self, target: Target, address: str, delay_s: float) -> None:
+    def _addresses_of(self, key: bytes) -> list[str]:
+        """List where to dial a validator. A sentry does not dial its ward through itself."""
+        is_ward = key in self._roster.wards
+        return [each for each in self._book.addresses_of(key) if not (is_ward and each == self.address)]
+
+    async def _dial(self, target: Target, sentry: str, address: str, delay_s: float) -> None:
         expected = target if isinstance(target, bytes) else b""
         # It is normal that a full node is refused by the validators that do not list it.
         is_alone = not self._connections and self._ticks > ALONE_TICKS
         is_needed = not expected or self._own in self._roster.validators or is_alone
         if (budget := self._roster.budgets.get(target)) is None:
             return  # the key has lost its admission since this task was started
+        if target in self._ward.sentries:
+            sentry, label = address, SENTRY_LABEL
+        else:
+            is_hidden = expected in self._book.records and not self._book.records[expected].address
+            label = ward_label(expected) if is_hidden else address
+        hints = self._hints(expected, address, label)
 
         def is_optional() -> bool:
             return not is_needed and self._own not in self._roster.validators  # it may get power during the dial
 
-        with self._reporting(address, is_needed=is_needed), CancelScope() as scope, ExitStack() as stack:
+        with self._reporting(address, hints if is_needed else None), CancelScope() as scope, ExitStack() as stack:
             with (
                 self._dials.running(target, scope, delay_s, is_optional),
-                self._noting_failure(target, address, is_needed=is_needed),
+                self._noting_failure(target, hints if is_needed else None),
             ):
                 # Many seeds may be Byzantine, so their dials count for one budget.
-                stack.enter_context(self._sockets.place(scope, budget if expected else self._roster.lender))
-                host, port = split_address(address)
-                ips = [str(ip_address(host))] if expected else await resolve(host)
-                client, dialled = await connect(ips, port)
-                stack.enter_context(_owned(client))
+                is_trusted = bool(expected) or label == SENTRY_LABEL
+                stack.enter_context(self._sockets.place(scope, budget if is_trusted else self._roster.lender))
+                if self._ward.sentries and label != SENTRY_LABEL:
+                    client = await self._ward.connect(sentry, address, expected)
+                else:
+                    client = await connect(address)
+                stack.enter_context(owned(client))
                 with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
-                    session = await self._identity.connect(client, budget, dialled, expected)
+                    session = await self._identity.connect(client, budget, label, expected)
             if session.record.key != self._own:  # all nodes may share their seeds
-                if isinstance(target, str):
+                if isinstance(target, str) and target in self._seeds:
                     self._seeds[target] = session.record.key
-                await self._run(session, scope)
+                await self._run(session._replace(sentry=sentry), scope)
+
+    def _hints(self, key: bytes, address: str, label: str) -> _Hints:
+        refusal = "does not admit this key, or has another genesis"
+        if label == SENTRY_LABEL:
+            return _Hints(f"the sentry {address}", refusal, f"; add {self._own.hex()} to its sentry_for")
+        if label != address:
+            return _Hints(f"the sentry {address} of {short(key)}", "has lost that node, or that node refuses this key")
+        advice = f"; ask its operator to add {self._own.hex()} to allowed_peers"
+        if self._own in self._roster.validators:
+            advice += "; if all validators refuse this one, they have probably removed it while it was down"
+        return _Hints(f"the address {address} of {short(key)}" if key else f"the seed {address}", refusal, advice)
 
     @contextmanager
-    def _noting_failure(self, target: Target, address: str, *, is_needed: bool) -> Iterator[None]:
-        """Keep why a needed dial has failed, until another succeeds. An unusable address counts as unreachable."""
+    def _noting_failure(self, target: Target, needed: _Hints | None) -> Iterator[None]:
+        """Keep why a needed dial has failed, until another succeeds."""
         try:
             yield
-        except (OSError, ValueError, ConfigurationError, WireError) as error:
-            if is_needed:
-                self._dials.note_failure(target, address, error, self._ticks)
+        except (OSError, WireError) as error:
+            if needed:
+                self._dials.note_failure(target, needed.name, needed.refusal, error, self._ticks)
             else:
                 self._dials.forget_failure(target)
-            if isinstance(error, ValueError | ConfigurationError):
-                raise OSError(f"the address is unusable: {error}") from error
             raise
         self._dials.forget_failure(target)
 
     # --- Connections -------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _reporting(self, host: str, *, is_needed: bool) -> Iterator[None]:
+    def _reporting(self, host: str, needed: _Hints | None = None) -> Iterator[None]:
         """End the block at a fault of the peer. Report a lost connection only if this node needs the peer."""
         try:
             yield
@@ -475,12 +540,9 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         except WireError as error:
             self._report("peer-malformed", f"closed the connection to {host}: {error}")
         except OSError as error:
-            if is_needed and isinstance(error, ConnectionResetError | BrokenPipeError):
-                hint = f"ask its operator to add {self._own.hex()} to allowed_peers"
-                if self._own in self._roster.validators:
-                    hint += "; if all validators refuse this one, they have probably removed it while it was down"
-                self._report("not-admitted", f"{host} may not admit this key, or may have another genesis; {hint}")
-            elif is_needed:
+            if needed and isinstance(error, ConnectionResetError | BrokenPipeError):
+                self._report("not-admitted", f"{needed.name} {needed.refusal}{needed.advice}")
+            elif needed:
                 self._report("peer-unreachable", f"cannot connect to {host}: {str(error) or 'timed out'}")
 
     async def _run(self, session: Session, scope: CancelScope) -> None:
@@ -510,12 +572,14 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             connection.close()
             if self._connections.get(key) is connection:
                 del self._connections[key]
+                if session.way is Way.TO_SENTRY:
+                    self._review()
 
-    def _rank(self, session: Session) -> tuple[int, bool, bool]:
-        """Order a peer's connections as the peer does: by its run, a signed address, and the lower key's dial."""
+    def _rank(self, session: Session) -> tuple[int, Way, bool]:
+        """Order a peer's connections as the peer does: by its run, their ways, and the lower key's dial."""
         has_lower_key = self._own < session.record.key
         is_dialled_by_lower_key = session.is_outbound == has_lower_key
-        return session.record.serial, session.is_direct, is_dialled_by_lower_key
+        return session.record.serial, session.way, is_dialled_by_lower_key
 
     # --- Records -----------------------------------------------------------------------------------------------------
 
@@ -527,10 +591,35 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 connection.try_send(WANTED, self._book.request_for(keys))
 
     def _on_control(self, connection: Connection, kind: int, data: bytes) -> None:
-        if kind != WANTED:
+        if kind == WANTED:
+            for answer, payloads in self._book.answer(data, shared=self._roster.validators).items():
+                connection.try_send(answer, *payloads)
+        elif kind == SENTRY:
+            self._on_sentry_frame(connection, FRAME.decode(data))
+        elif kind == ROUTES:
+            self._learn_routes(ROUTES_CODEC.decode(data))
+        else:
             self._learn(RECORD.decode(data))
-        elif newer := self._book.answer(data, shared=self._roster.validators):
-            connection.try_send(ADDRESS, *newer)
+
+    def _on_sentry_frame(self, connection: Connection, frame: SentryFrame) -> None:
+        if isinstance(frame, Guests | Dial):
+            self._sentry.on_frame(connection, frame)
+            return
+        ticket = self._ward.on_frame(connection, frame)
+        if isinstance(frame, Offer):
+            self._review_sentries()
+        elif isinstance(frame, Visit) and ticket is not None:
+            host = f"the sentry {ticket.sentry}"
+            with self._reporting(host):
+                self._admit(ticket, host, decode_knock(frame.knock), group=ticket.sentry)
+
+    def _learn_routes(self, routes: Routes) -> None:
+        """Store a validator's newest routes, or raise `MalformedMessage` for a forgery."""
+        self._learn(routes.record)
+        if routes.record.key in self._roster.validators and self._book.are_news(routes):
+            if not routes.is_signed(self._network):
+                raise MalformedMessage("it has sent routes with an invalid signature")
+            self._book.routes[routes.record.key] = routes
 
     def _learn(self, record: NodeRecord) -> None:
         """Store a validator's newest record and disconnect its older one, or raise `MalformedMessage` for a forgery."""

@@ -10,18 +10,19 @@ from typing import Final
 import anyio
 
 from bftkit.chain.network.budget import Budget
+from bftkit.chain.network.sockets import keep_queue_short
 from bftkit.errors import FrameTooLarge, MalformedMessage
-from bftkit.platform import TCP_NOTSENT_LOWAT
 
 HEADER: Final = struct.Struct(">BI")
-MESSAGE, HANDSHAKE, ADDRESS, WANTED = range(4)
-"""The kinds of frames. `ADDRESS` has a node record, and `WANTED` has any number of `WANTED_RECORD`."""
+MESSAGE, HANDSHAKE, ADDRESS, WANTED, ROUTES, SENTRY = range(6)
+"""The kinds of frames. `ADDRESS` has a node record, `WANTED` any number of `WANTED_RECORD`, `ROUTES` the sentries of a
+hidden node, and `SENTRY` one of `sentry_frames.py`."""
 
-WANTED_RECORD: Final = struct.Struct(">32sQ")
-"""A key whose record the sender asks for, and the lowest serial that would be new to the sender."""
+WANTED_RECORD: Final = struct.Struct(">32sQQ")
+"""A key that the sender asks about, and the lowest serial and the lowest number of routes that would be new to it."""
 
-MAX_CONTROL_BYTES: Final = 2_048
-"""Maximum size of a payload that is not a message."""
+MAX_CONTROL_BYTES: Final = 2_560
+"""Maximum size of a payload that is neither a message nor for a sentry."""
 
 SHORT_READ_BYTES: Final = 4_096
 """Size of a read from a stranger or a light validator. As KeyUpdate records, it takes a few milliseconds."""
@@ -34,9 +35,6 @@ of 370 bytes takes about 0.2 s. So a step has room for only one, and a larger ce
 limit. No check can come earlier, because TLS 1.3 encrypts certificates, and in threads Byzantine servers would occupy
 either all cores or the threads that correct peers need.
 """
-
-KERNEL_UNSENT_BYTES: Final = 16_384
-"""How much the kernel takes beyond what TCP has in flight. It would take megabytes, which a vote cannot overtake."""
 
 _RECORD_BYTES: Final = 16_384  # RFC 8446 §5.1
 
@@ -52,9 +50,7 @@ class TlsStream:
     """
 
     def __init__(self, client: socket.socket, context: ssl.SSLContext, budget: Budget, knock: bytes = b"") -> None:
-        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if TCP_NOTSENT_LOWAT is not None:
-            client.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES)
+        keep_queue_short(client)
         self.socket: socket.socket = client
         self.budget: Budget = budget
         self.unsent: bytearray = bytearray(knock)
@@ -115,9 +111,9 @@ class TlsStream:
         if len(received) < HEADER.size:
             return None
         kind, size = HEADER.unpack_from(received)
-        if kind > WANTED:
+        if kind > SENTRY:
             raise MalformedMessage(f"unknown frame kind {kind}")
-        if size > (limit if kind == MESSAGE else MAX_CONTROL_BYTES):
+        if size > (limit if kind in (MESSAGE, SENTRY) else MAX_CONTROL_BYTES):
             raise FrameTooLarge(f"a frame of {size:,} bytes exceeds the limit")
         end = HEADER.size + size
         if len(received) < end:

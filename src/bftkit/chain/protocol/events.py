@@ -64,6 +64,8 @@ class Connected(msgspec.Struct, frozen=True):
     peers: tuple[bytes, ...]
     strangers: frozenset[bytes] = frozenset()
     """Those that neither the chain nor the operator has named. Their claims say nothing about this node's health."""
+    sentries: tuple[bytes, ...] = ()
+    """Those through which a hidden node reaches all others."""
 
 
 class Barrier(msgspec.Struct, frozen=True):

@@ -61,6 +61,8 @@ class Peers:
         """The peers to which the transport is connected."""
         self.named: frozenset[bytes] = frozenset()
         """Those that are not strangers."""
+        self.sentries: tuple[bytes, ...] = ()
+        """Those through which this node reaches all others, if it is hidden."""
         self._foreign: dict[bytes, None] = {}
         """The connected peers whose last status had another protocol number."""
         self.expected_height: int = 0

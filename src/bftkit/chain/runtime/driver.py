@@ -176,7 +176,7 @@ class Driver:
         if now < self._peers_at:
             return None
         self._peers_at = now + PEERS_INTERVAL_MS
-        return events.Connected(self._outboxes.peers(), self._outboxes.strangers())
+        return events.Connected(self._outboxes.peers(), self._outboxes.strangers(), self._outboxes.sentries())
 
     # --- Outputs -----------------------------------------------------------------------------------------------------
 

@@ -1,6 +1,5 @@
 """`bftkit config`: check and change the settings of nodes."""
 
-import re
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -18,7 +17,7 @@ lazy from bftkit.cli.applications import has_kind, kind_of
 lazy from bftkit.cli.applications.abci import setting_names
 lazy from bftkit.ops import Home, homes_at
 lazy from bftkit.ops.checking import ConfigProblem, check_homes
-lazy from bftkit.ops.identity import Identity
+lazy from bftkit.ops.identity import Identity, is_key
 lazy from bftkit.ops.peers import keep_peers
 
 
@@ -96,7 +95,7 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
     """Change node.toml of the node in PATH, or of all nodes in its subdirectories, unless that adds an error.
 
     A KEY in a table has dots, as in application.http.listen. VALUE is TOML or a plain string. A running node follows
-    `engine`, `engine_options` and `allowed_peers`, and needs a restart for any other key.
+    the keys for its engine and its peers. The command says if it needs a restart.
     """
     if not values and not unset:
         raise click.UsageError("Give KEY=VALUE or --unset.")
@@ -129,19 +128,23 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
 @click.argument("path", type=DIRECTORY)
 @click.argument("peers", metavar="PEER...", nargs=-1, required=True)
 @click.option("--remove", is_flag=True, help="Take the peers off the list instead, which disconnects them.")
+@click.option(
+    "--as-sentry", is_flag=True, help="Change `sentry_for` instead, so that this node forwards for the peers."
+)
 @json_option
-def allow(path: Path, peers: tuple[str, ...], remove: bool, as_json: bool) -> None:
+def allow(path: Path, peers: tuple[str, ...], remove: bool, as_sentry: bool, as_json: bool) -> None:
     """Admit full nodes or future validators at the node in PATH, or at all nodes in its subdirectories.
 
     PEER is a node's public.toml, or its public key in hexadecimal. It is added to `allowed_peers`, which needs no
     restart. An admitted node can read all blocks.
     """
-    files = {each: Identity.verified(each) for each in peers if not re.fullmatch(r"[0-9a-fA-F]{64}", each)}
+    files = {each: Identity.verified(each) for each in peers if not is_key(each)}
     keys = [files[each].key if each in files else each.lower() for each in peers]
+    setting = "sentry_for" if as_sentry else "allowed_peers"
 
     def changes(home: Home) -> dict[str, Any]:
-        listed = [key.lower() for key in home.strings("allowed_peers")]
-        return {"allowed_peers": [key for key in dict.fromkeys(listed + keys) if not (remove and key in keys)]}
+        listed = [key.lower() for key in home.strings(setting)]
+        return {setting: [key for key in dict.fromkeys(listed + keys) if not (remove and key in keys)]}
 
     edit_all(homes := homes_at(path), changes)
     for home in () if remove else homes:

@@ -12,7 +12,7 @@ from bftkit.cli.options import Integer, emit, json_option
 lazy from bftkit.cli.applications import has_kind, kind_for
 lazy from bftkit.ops import Home
 lazy from bftkit.ops.founding import create_home, create_testnet, founding_risks
-lazy from bftkit.ops.identity import NAME, Identity
+lazy from bftkit.ops.identity import NAME, Identity, key_of
 
 
 def described(homes: Sequence[Home]) -> tuple[list[dict[str, Any]], list[str]]:
@@ -20,6 +20,8 @@ def described(homes: Sequence[Home]) -> tuple[list[dict[str, Any]], list[str]]:
     nodes, lines = [], []
     for home in homes:
         addresses = {"peers": home.settings().get("listen"), "monitor": home.monitor_url()}
+        if sentries := home.strings("sentries"):
+            addresses = {"sentries": " and ".join(sentries)} | addresses
         addresses |= kind_for(home.application()).addresses(home)
         nodes.append({"name": home.name, "home": str(home.path), **addresses})
         lines.append(f"{home.name}: " + ", ".join(f"{name} {value}" for name, value in addresses.items() if value))
@@ -37,9 +39,33 @@ def described(homes: Sequence[Home]) -> tuple[list[dict[str, Any]], list[str]]:
     help="Where the other nodes reach this one. The node's local servers take the next three ports.",
 )
 @click.option("--listen", metavar="HOST:PORT", help="Where to accept peers, if not on the port of --address.")
+@click.option(
+    "--sentry",
+    "sentries",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="Hide this node behind the full node at this public address. May be repeated. The node then accepts no "
+    "connections, and --address only numbers its local ports.",
+)
+@click.option(
+    "--sentry-for",
+    "wards",
+    multiple=True,
+    metavar="PUBLIC.toml",
+    help="Make this node a sentry for the node with this public file or key. May be repeated.",
+)
 @application_options
 @json_option
-def init(directory: Path, name: str | None, address: str, listen: str | None, as_json: bool, **options: Any) -> None:
+def init(
+    directory: Path,
+    name: str | None,
+    address: str,
+    listen: str | None,
+    sentries: tuple[str, ...],
+    wards: tuple[str, ...],
+    as_json: bool,
+    **options: Any,
+) -> None:
     """Create a node's home: its keys, node.toml, and public.toml for the other organizations.
 
     A node.key that is already in HOME, such as a reference to a key in an HSM, is used instead of a new key.
@@ -48,11 +74,17 @@ def init(directory: Path, name: str | None, address: str, listen: str | None, as
     default = home.path.name.removeprefix(".")  # a home such as ~/.cometbft
     if name is None and not NAME.fullmatch(default):
         raise click.UsageError("Give --name, because a node's name has only lowercase letters, digits and hyphens.")
-    kind = kind_for(application)
+    if sentries and (listen or wards):
+        raise click.UsageError("A node with --sentry accepts no connections, so it has no --listen or --sentry-for.")
+    kind, keys = kind_for(application), [key_of(each) for each in wards]
     step = f"send {directory / 'public.toml'} to the other organizations"
+    if wards:
+        step = f"once the chain has a genesis, run `bftkit genesis join {directory} GENESIS.toml`"
     if kind.writes_genesis(home):  # the home has come with its chain, so there is none to found
         step = f"set seeds with `bftkit config set`, start the application, and run `bftkit node run {directory}`"
-    identity = create_home(home, kind, application, name or default, address, listen)
+    identity = create_home(
+        home, kind, application, name or default, address, listen, sentries=sentries, sentry_for=keys
+    )
     nodes, lines = described([home])
     lines += [f"public key: {identity.key}", f"next: {step}"]
     emit(nodes[0] | {"key": identity.key, "public_file": home.public_file}, "\n".join(lines), as_json=as_json)
@@ -68,6 +100,7 @@ def testnet() -> None:
 @application_options
 @click.option("--validators", type=Integer(min=1, max=256), default=4, show_default=True, help="Number of validators.")
 @click.option("--full-nodes", type=Integer(min=0, max=256), default=0, help="Number of further nodes without power.")
+@click.option("--sentries", type=Integer(min=0, max=8), default=0, help="Number of each validator's sentries.")
 @click.option(
     "--base-port",
     type=Integer(min=1, max=65_535),
@@ -77,13 +110,15 @@ def testnet() -> None:
 )
 @genesis_options
 @json_option
-def new(directory: Path, validators: int, full_nodes: int, base_port: int, as_json: bool, **options: Any) -> None:
-    """Create the homes DIR/n0, DIR/n1 and so on, with their keys and their genesis.
+def new(
+    directory: Path, validators: int, full_nodes: int, sentries: int, base_port: int, as_json: bool, **options: Any
+) -> None:
+    """Create the homes DIR/n0, DIR/n1 and so on, with their keys and their genesis. Sentries are s0, s1 and so on.
 
     Each node of a class serves HTTP, and keeps a token with all rights in its file tokens.secret.
     """
     application = application_table(options)
-    sizes = {"validators": validators, "full_nodes": full_nodes, "first_port": base_port}
+    sizes = {"validators": validators, "full_nodes": full_nodes, "sentries": sentries, "first_port": base_port}
     homes = create_testnet(directory, kind_for(application), application, **sizes, **genesis_values(options))
     nodes, lines = described(homes)
     founders = [Identity.read(home.public_file) for home in homes]

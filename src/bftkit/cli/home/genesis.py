@@ -111,9 +111,8 @@ def new(path: Path, files: tuple[Path, ...], expect: str | None, replace: bool, 
     "--seed",
     "seeds",
     multiple=True,
-    required=True,
     metavar="HOST:PORT",
-    help="A node that admits this one. May be repeated.",
+    help="A node that admits this one. May be repeated. A sentry needs none.",
 )
 @click.option(
     "--peer",
@@ -148,6 +147,8 @@ def join(
     if (trusted["trusted_height"] is None) != (trusted["trusted_hash"] is None):
         raise click.UsageError("Give --trusted-height and --trusted-hash together.")
     home, given, addresses = one_home(path), read_genesis(file), [str(dialable_address(seed)) for seed in seeds]
+    if not (seeds or home.strings("sentry_for") or home.strings("sentries")):
+        raise click.UsageError("Missing option '--seed'.")
     _require_hash(given, expect)
     check_engines(given)
     members = [*map(Identity.verified, peers)]

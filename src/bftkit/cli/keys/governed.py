@@ -73,7 +73,7 @@ def rotate_call_key(home: Home, key: PrivateKey | None) -> bytes:
     old = bytes.fromhex(old_file.read_text(encoding="ascii"))
     new = read_private_key(next_file if next_file.exists() else home.call_key_file)
     current = Identity.read(home.public_file)
-    identity = Identity.signed(current.name, current.address, home.key(), new)
+    identity = Identity.signed(current.name, current.address, home.key(), new, current.sentries)
     with client_of(home) as opened:
         client = opened.within(TIMEOUT_S)
         try:

@@ -85,16 +85,15 @@ def _homes(target: Target) -> list[Home]:
 
 def _follow_up(target: Target, leaving: Sequence[Identity], joining: Sequence[Identity]) -> None:
     """Keep the public files of a change that the operator has approved, and name the seeds that it makes obsolete."""
-    gone = {each.address for each in leaving} - {each.address for each in joining}
+    coming = [seed for each in joining for seed in each.seeds]
+    gone = {seed for each in leaving for seed in each.seeds}.difference(coming)
     for home in _homes(target):
         try:
             keep_peers(home, joining)
             if gone.intersection(seeds := home.strings("seeds")):
-                seeds = [
-                    each for each in dict.fromkeys([*seeds, *(new.address for new in joining)]) if each not in gone
-                ]
+                seeds = [each for each in dict.fromkeys([*seeds, *coming]) if each not in gone]
                 words = "bftkit", "config", "set", str(home.path), f"seeds={json.dumps(seeds)}"
-                print_progress(f"once the change is in effect, drop the old seed and restart: {shlex.join(words)}")
+                print_progress(f"once the change is in effect, drop the old seed: {shlex.join(words)}")
         except (ConfigurationError, OSError) as error:  # the approval stands
             print_progress(f"warning: {error}")
 
@@ -326,7 +325,7 @@ def _create_sibling(path: Path, address: str | None) -> None:
     others = [each for each in homes_at(home.path.parent) if each.path != home.path]
     peers, model = [Identity.verified(each.path) for each in others], others[0]
     if not home.config_file.exists():
-        port = max(Address.parse(each.address).port for each in peers) + len(Ports._fields)
+        port = max(Address.parse(seed).port for each in peers for seed in each.seeds) + len(Ports._fields)
         table = {name: value for name, value in model.application().items() if name not in ("account", "http")}
         create_home(home, kind_of(model), table, home.path.name, address or f"127.0.0.1:{port}")
     adopt_genesis(home, model.config().genesis, peers)

@@ -34,23 +34,33 @@ def chart_values(nodes: Sequence[tuple[Home, Kind]]) -> dict[str, Any]:
             raise ConfigurationError(f"Kubernetes needs a name of up to 40 of a-z, 0-9 and '-', not {each.name!r:.80}")
         if sum(each.name == other.name or each.key == other.key for other in identities) > 1:
             raise ConfigurationError(f"another home has the name or the key of {each.name}")
-    addresses = [str(home.config().advertise or home.config().listen or "localhost:0") for home, _ in nodes]
+    configs = {home.name: home.config() for home, _ in nodes}
+    own = {name: each.advertise or each.listen or "localhost:0" for name, each in configs.items() if not each.sentries}
     moved = {
-        each.name: f"bftkit-{each.name}:{PORTS.peers}" if Address.parse(address).is_loopback else address
-        for each, address in zip(identities, addresses, strict=True)
+        name: f"bftkit-{name}:{PORTS.peers}" if Address.parse(address).is_loopback else address
+        for name, address in own.items()
     }
-    return {"nodes": {home.name: _node(home, kind, moved) for home, kind in nodes}}
+    services = {name: f"bftkit-{name}:{Address.parse(address).port}" for name, address in moved.items()}
+    inside = {own[name]: service for name, service in services.items()}
+    return {"nodes": {home.name: _node(home, kind, moved.get(home.name), services, inside) for home, kind in nodes}}
 
 
-def _node(home: Home, kind: Kind, addresses: Mapping[str, str]) -> dict[str, Any]:
-    config, address = home.config(), addresses[home.name]
+def _node(
+    home: Home, kind: Kind, address: str | None, services: Mapping[str, str], inside: Mapping[str, str]
+) -> dict[str, Any]:
+    """Describe a node, given its address unless it is hidden, and the others' Services by name and by address."""
+    config = home.config()
     is_validator = home.public_key() in config.genesis.validators
     # A seed is trusted with blocks, and all these nodes have one operator.
-    seeds = [seed for seed in config.seeds if not Address.parse(seed).is_loopback and seed not in addresses.values()]
-    seeds += [f"bftkit-{name}:{Address.parse(each).port}" for name, each in addresses.items() if name != home.name]
-    settings = {name: value for name, value in home.settings().items() if name not in ("data_dir", "genesis")} | {
-        "listen": f"0.0.0.0:{PORTS.peers}",
-        "advertise": address,
+    seeds = [seed for seed in config.seeds if not Address.parse(seed).is_loopback and seed not in inside]
+    seeds += [service for name, service in services.items() if name != home.name]
+    network: dict[str, Any] = {"listen": f"0.0.0.0:{PORTS.peers}", "advertise": address}
+    if address is None:
+        network = {"sentries": [inside.get(each, each) for each in config.sentries]}
+        if local := [each for each in network["sentries"] if Address.parse(each).is_loopback]:
+            raise ConfigurationError(f"{home.name} has the sentry {local[0]}, which no pod can reach; add its home")
+    settings = {name: value for name, value in home.settings().items() if name not in ("data_dir", "genesis")}
+    settings |= network | {
         "seeds": seeds,
         "monitor": f"0.0.0.0:{PORTS.monitor}",
         "application": kind.in_container(home, PORTS)[0],
@@ -61,8 +71,9 @@ def _node(home: Home, kind: Kind, addresses: Mapping[str, str]) -> dict[str, Any
         "genesis.toml": home.genesis_file.read_text(encoding="utf-8"),
         "public.toml": home.public_file.read_text(encoding="utf-8"),
     }
-    port, has_sidecar = Address.parse(address).port, "abci" in kind.addresses(home)
-    return {"validator": is_validator, "port": port, "sidecar": has_sidecar, "files": files}
+    port, has_sidecar = Address.parse(address).port if address else PORTS.peers, "abci" in kind.addresses(home)
+    values = {"validator": is_validator, "port": port, "sidecar": has_sidecar, "files": files}
+    return values | ({"ward": min(config.sentry_for).hex()[:32]} if config.sentry_for else {})
 
 
 def secrets_script(nodes: Sequence[tuple[Home, Kind]]) -> str:

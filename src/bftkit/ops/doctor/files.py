@@ -59,7 +59,7 @@ def membership(node: ExaminedNode) -> Iterator[Finding]:
         yield Finding("WARN", "the genesis excludes this key, so it never votes", "Give the node a new key.")
     elif node.has_power:
         yield Finding("PASS", "the key is a validator's")
-    elif node.config.seeds or not node.config.listen:
+    elif node.config.seeds or node.config.sentry_for or not node.config.listen:
         yield Finding("PASS", "the key has no power, so this is a full node")
     else:
         advice = "For a validator, compare node.key and genesis.toml with those that you have published. For a full "

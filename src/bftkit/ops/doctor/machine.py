@@ -5,7 +5,7 @@ import socket
 import statistics
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 
@@ -129,6 +129,9 @@ def ports(node: ExaminedNode) -> Iterator[Finding]:
 def seeds(node: ExaminedNode) -> Iterator[Finding]:
     """The node can find its peers: the seeds answer, and its own address is one that they can dial."""
     config = node.config
+    if config.sentries:
+        yield from _sentries(node)
+        return
     own = config.advertise or config.listen
     others = [each for each in config.seeds if each not in (own, config.listen)]
     try:
@@ -145,11 +148,26 @@ def seeds(node: ExaminedNode) -> Iterator[Finding]:
     if node.is_local:
         yield Finding("PASS", f"all {len(others)} seeds are on this machine")
         return
+    yield _dial_all("seeds", others)
+
+
+def _sentries(node: ExaminedNode) -> Iterator[Finding]:
+    """Dial only the sentries. A seed would learn this machine's address."""
+    sentries = node.config.sentries
+    if len(sentries) == 1:
+        yield Finding("WARN", "the node is cut off whenever its only sentry is down", "Add a second one to sentries.")
+    if node.is_local:
+        yield Finding("PASS", f"all {len(sentries)} sentries are on this machine")
+    else:
+        yield _dial_all("sentries", sentries)
+
+
+def _dial_all(setting: str, addresses: Sequence[str]) -> Finding:
     with ThreadPoolExecutor(16) as pool:
-        problems = [f"{seed}: {text}" for seed, text in zip(others, pool.map(dial, others), strict=True) if text]
-    text = f"{len(others) - len(problems)} of {len(others)} seeds accept a connection"
-    advice = "Start those nodes, open their ports in the firewall, or correct seeds in node.toml."
-    yield Finding("WARN" if problems else "PASS", "; ".join([text, *problems]), advice)
+        problems = [f"{each}: {text}" for each, text in zip(addresses, pool.map(dial, addresses), strict=True) if text]
+    text = f"{len(addresses) - len(problems)} of {len(addresses)} {setting} accept a connection"
+    advice = f"Start those nodes, open their ports in the firewall, or correct {setting} in node.toml."
+    return Finding("WARN" if problems else "PASS", "; ".join([text, *problems]), advice)
 
 
 def signer_address(node: ExaminedNode) -> Iterator[Finding]:

@@ -99,7 +99,7 @@ class ExaminedNode:
     def is_local(self) -> bool:
         """Whether the node listens on, and dials, only this machine."""
         config = self.config
-        addresses = [each for each in (config.listen, config.advertise, *config.seeds) if each]
+        addresses = [each for each in (config.listen, config.advertise, *config.seeds, *config.sentries) if each]
         with suppress(ConfigurationError):
             return bool(addresses) and all(address_of(each).is_loopback for each in addresses)
         return False

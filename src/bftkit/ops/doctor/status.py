@@ -24,6 +24,8 @@ ADVICE: Mapping[str, Mapping[TroubleCode, str]] = {
     "links": {
         _T.SILENT: "Start that validator, or repair the network between the two.",
         _T.ONE_WAY: "Check the firewalls in both directions, and that peer's load.",
+        _T.MISSING_LINK: "Open a port between those validators, or give one of them sentries.",
+        _T.SHARED_SENTRY: "Give each validator two sentries of its own, or start those that are down.",
         _T.SLOW_LINK: "Repair the link or relieve that peer, or raise leader_timeout_ms on all validators.",
         _T.SATURATED: "The chain is at the capacity of its links. For more throughput, give that machine a faster one.",
         _T.UNREACHABLE: "Start that node, open its port in the firewall, or correct its address.",
@@ -111,10 +113,12 @@ def margin(node: ExaminedNode) -> Iterator[Finding]:
         raise CannotCheck("a full node need not hear the validators")
     missing = ", ".join(each.key[:12] for each in status.nodes if each.power and not each.is_voting)
     text = f"{status.voting_power:,} of {sum(status.validators.values()):,} of the power can vote"
-    advice = f"Bring back {missing}, before you restart or upgrade another validator."
+    repair = f"Bring back {missing}" if missing else "Repair what the check `links` names"
+    advice = f"{repair}, before you restart or upgrade another validator."
     if status.crash_margin < 0:
         is_lasting = any(each.code in (_T.NO_QUORUM, _T.CUT_OFF) for each in status.troubles)
-        yield Finding("FAIL" if is_lasting else "WARN", f"{text}, which is too little to commit", advice)
+        reason = "which is too little to commit" if missing else "but too few of them hear each other"
+        yield Finding("FAIL" if is_lasting else "WARN", f"{text}, {reason}", advice)
     else:
         severity: Severity = "WARN" if status.crash_margin < status.tolerated_crashes else "PASS"
         yield Finding(severity, f"{text}; validators that may still crash: {status.crash_margin}", advice)

@@ -6,7 +6,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -155,12 +155,9 @@ def started(layout: Layout, home: Path | None = None) -> Iterator[Nodes]:
             nodes.kill(*nodes.running)
 
 
-async def connect_as(index: int, ips: list[str], port: int):
+async def connect_as(index: int, address: str):
     """Connect to a proxy, and send it this node's index. All nodes have one IP address, and TLS hides their keys."""
-    client, address = await sockets.connect(ips, port)
-    with suppress(OSError):  # the handshake will report it
-        client.send(bytes([index]))
-    return client, address
+    return await sockets.connect(address, bytes([index]))
 
 
 async def run_node(home: str, layout: Layout, index: int, port: int, version: int) -> None:

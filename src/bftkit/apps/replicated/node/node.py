@@ -179,7 +179,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         )
         served.mempool = Mempool(served.check, served.admit, split=decode_payload)
         self.validator: Validator = Validator(
-            config, key, served, transport=transport, mempool=served.mempool, clock=clock
+            config, key, served, transport=transport, mempool=served.mempool, clock=clock, admits_former=False
         )
         self._meter = CallMeter(self.validator, lambda: self.procedures)
         served.validator = self.validator

@@ -69,6 +69,7 @@ def _has_missed_something(node: Parts, status: Status) -> bool:
 def on_connected(node: Parts, event: Connected) -> None:
     """Greet the peers that are new."""
     new_peers = node.peers.on_connected(event.peers, event.strangers)
+    node.peers.sentries = event.sentries
     node.fetcher.forget(new_peers)
     send_status(node, new_peers)
     node.abstention.inquiry.ask(node.state, new_peers)

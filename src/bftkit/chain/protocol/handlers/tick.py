@@ -52,8 +52,11 @@ def _send_status(node: Parts) -> bool:
     is_stuck = node.collector.is_overdue or node.watchdog.is_stalled
     is_absent = node.abstention.first_epoch(node.state) > 0 or node.health.cannot_lead  # all must know that
     receivers = None if is_stuck or is_absent else node.peers.status_receivers()
+    before = node.health.vitals
     node.health.tick(node.observe(), receivers)
-    node.context.outputs.append(Send(receivers, CODEC.encode(own_status(node))))
+    vitals = node.health.vitals
+    has_other_links = (vitals.unheard, vitals.sentries) != (before.unheard, before.sentries)  # every margin needs them
+    node.context.outputs.append(Send(None if has_other_links else receivers, CODEC.encode(own_status(node))))
     return receivers is None
 
 

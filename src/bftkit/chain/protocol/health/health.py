@@ -18,7 +18,7 @@ from bftkit.chain.protocol import events
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.epoch.ordering import Ordering
 from bftkit.chain.protocol.epoch.proposals import Proposals
-from bftkit.chain.protocol.health import symptoms
+from bftkit.chain.protocol.health import margin, symptoms
 from bftkit.chain.protocol.health.saturation import Saturation
 from bftkit.chain.protocol.health.trouble import BlockSummary, Trouble, TroubleCode
 from bftkit.chain.protocol.leader.watchdog import Watchdog
@@ -175,7 +175,15 @@ class Health:
             handicap=handicap,
             lags=tuple(islice(lags, MAX_LAGS)),
             lacks_code=not self._settings.can_code,
+            unheard=self._unheard(node.state, heard),
+            sentries=tuple(key[:KEY_PREFIX_BYTES] for key in self._peers.sentries),
         )
+
+    def _unheard(self, state: ChainState, heard: dict[bytes, Peer]) -> tuple[bytes, ...]:
+        if self._settings.key not in state.validators:
+            return ()
+        silent = {each.peer for each in self.troubles if each.code is TroubleCode.SILENT}
+        return tuple(key[:KEY_PREFIX_BYTES] for key in state.validators.keys if key in silent and key not in heard)
 
     def _count_tick(self, node: Observation) -> None:
         self._call_ticks = self._call_ticks + 1 if node.call is self._call else 0
@@ -318,20 +326,26 @@ class Health:
         # In a large set only the collector gets the votes, and only a pause lets the late ones into a block.
         is_large = settings.is_large(validators)
         sees_votes = not is_large or node.state.parameters.block_interval_ms > 0
+        failing: set[bytes] = set()
         for key, peer in heard.items():
             found = list(symptoms.of_peer(settings, key, peer, validators))
             yield from found
             if key not in validators or any(each.costs_votes for each in found):
+                failing.add(key)
                 self._voted[key] = self._blocks_seen
                 continue
             missed = self._blocks_seen - self._voted[key]
             is_cut_off = peer.status is not None and peer.status.vitals.handicap is Handicap.CUT_OFF
             if is_cut_off and distance == 0:
                 text = f"{short(key)} is heard, but is not in contact with a quorum"
+                failing.add(key)
                 yield Trouble(TroubleCode.CUT_OFF, text, key, costs_votes=True)
             elif sees_votes and missed > RECENT_BLOCKS:
                 text = f"{short(key)} has not voted for the last {missed:,} blocks"
                 yield Trouble(TroubleCode.MISSES_VOTES, text, key, costs_votes=not is_large)
+        if settings.key in validators:
+            able = {key: peer for key, peer in heard.items() if key in validators and key not in failing}
+            yield from margin.of_links(able)
         if saturated := self._saturation.tick(validators, self._watchdog.timeout_ms):
             yield saturated  # the round trips then only measure the queues
         else:

@@ -1,11 +1,11 @@
 """A validator's report about itself, its chain, and what it is waiting for."""
 
-from bisect import bisect_left
-from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from bftkit.chain.formats.block import BlockParameters, BlockResult, EngineChoice, SwapRequest
 from bftkit.chain.formats.validator_set import ValidatorSet
+from bftkit.chain.protocol.health import margin
 from bftkit.chain.protocol.health.symptoms import link_of
 from bftkit.chain.protocol.health.trouble import BlockSummary, PeerStatus, Trouble, TroubleCode
 from bftkit.chain.protocol.health.waiting import what_is_missing
@@ -64,9 +64,9 @@ class ValidatorStatus:
             lacks a few.
         heard_power: The power of the validators that this node hears, with its own.
         voting_power: The part of that power whose validators keep up and can vote.
-        crash_margin: How many more validators may crash, whichever they are, or -1 if the rest are too few already.
+        crash_margin: How many more validators or sentries may crash, whichever they are, or -1 if too few are left.
 
-            It is None on a full node, which need not hear the validators.
+            Only validators that all hear each other count. It is None on a full node, which need not hear them.
         power_margin: How much more power may fail. It is negative if that much is lacking, and None on a full node.
         nodes: All validators, and then the full nodes other than strangers, by public key. This node is among them.
         recent_blocks: The last 16 final blocks, oldest first. Those of earlier runs are read only if `monitor` is set.
@@ -110,12 +110,6 @@ class ValidatorStatus:
     recent_blocks: tuple[BlockSummary, ...]
 
 
-def tolerated_crashes(validators: ValidatorSet, running: Iterable[bytes]) -> int:
-    """Return how many of the heaviest running validators can be down while the rest make certificates, or -1."""
-    keys = sorted(running, key=validators.powers.__getitem__, reverse=True)
-    return bisect_left(range(len(keys)), True, key=lambda down: not validators.is_quorum(keys[down:])) - 1
-
-
 def status_of(machine: Machine) -> ValidatorStatus:
     """Report the node's progress, the swap requests and the fault tolerance."""
     own = machine.context.settings.key
@@ -136,12 +130,9 @@ def status_of(machine: Machine) -> ValidatorStatus:
 
     voting = [key for key, each in nodes.items() if each.is_voting]
     voting_power = sum(powers[key] for key in voting)
-    needed_power = sum(powers.values()) - validators.quorum.faults
-    crashes = tolerated_crashes(validators, validators.keys)
-    margin = tolerated_crashes(validators, voting)
-    has_lost_votes = any(each.costs_votes for each in health.troubles.values())  # a start is not a loss
-    if own in powers and margin < min(1, crashes) and has_lost_votes:
-        troubles.append(_lack_of_power(validators, voting_power, margin))
+    crashes = margin.tolerated_crashes(validators, validators.keys)
+    left = _margin(machine, voting, crashes) if own in powers else None
+    troubles += left.troubles if left else ()
     if machine.votes.next.is_split:
         text = f"the chain is halted: the validators have different results for block {state.height + 1}"
         troubles.append(Trouble(TroubleCode.SPLIT_RESULTS, text, prevents_readiness=True))
@@ -152,8 +143,8 @@ def status_of(machine: Machine) -> ValidatorStatus:
         blocks_behind=max(0, chain_height - execution.height),
         heard_power=sum(power for key, power in powers.items() if nodes[key].is_heard),
         voting_power=voting_power,
-        crash_margin=margin if own in powers else None,
-        power_margin=voting_power - needed_power if own in powers else None,
+        crash_margin=left.crashes if left else None,
+        power_margin=left.power if left else None,
         nodes=nodes,
         recent_blocks=tuple(health.blocks),
         height=execution.height,
@@ -190,8 +181,39 @@ def status_of(machine: Machine) -> ValidatorStatus:
     )
 
 
-def _lack_of_power(validators: ValidatorSet, voting_power: int, crash_margin: int) -> Trouble:
-    share = f"validators with {voting_power:,} of the power {sum(validators.powers.values()):,} can vote"
+class _Margin(NamedTuple):
+    crashes: int
+    power: int
+    troubles: list[Trouble]
+
+
+def _margin(machine: Machine, voting: list[bytes], tolerated: int) -> _Margin:
+    """Return what may still fail, and the trouble if that is less than the chain was set up for."""
+    validators = machine.state.validators
+    lasting = machine.health.troubles
+    peers = {key: peer for key in voting if (peer := machine.peers.get(key))}
+    reported = {topic.peer for topic in lasting if topic.code is TroubleCode.MISSING_LINK}
+    missing = {key: others for key, others in margin.missing_links(peers).items() if key in reported}
+    running = margin.linked(validators, voting, missing)
+    sentries = {key: peer.status.vitals.sentries for key, peer in peers.items() if peer.status}
+    sentries[machine.context.settings.key] = machine.health.vitals.sentries
+    crashes = margin.tolerated_crashes(validators, running, sentries)
+    power = margin.spare_power(validators, running)
+    troubles = []
+    if any(sentries.values()) and crashes < margin.tolerated_crashes(validators, running):
+        troubles.append(margin.of_sentries(running, sentries))
+    if crashes < 0 and validators.is_quorum(voting) and not machine.watchdog.is_stalled:
+        crashes = power = 0  # some engines get by without all links
+    is_loss = bool(troubles or missing) or any(each.costs_votes for each in lasting.values())  # a start is not a loss
+    if is_loss and crashes < min(1, tolerated):
+        troubles.append(_lack_of_power(validators, running, crashes, lacks_links=bool(missing)))
+    return _Margin(crashes, power, troubles)
+
+
+def _lack_of_power(validators: ValidatorSet, running: list[bytes], crash_margin: int, *, lacks_links: bool) -> Trouble:
+    powers = validators.powers
+    share = f"validators with {sum(powers[key] for key in running):,} of the power {sum(powers.values()):,} can vote"
+    share += " and hear each other" if lacks_links else ""
     if crash_margin == 0:
         return Trouble(TroubleCode.NO_MARGIN, f"the chain is one crash from a halt: {share}")
     return Trouble(TroubleCode.NO_QUORUM, f"the chain is halted, or this node is cut off: {share}")

@@ -15,11 +15,13 @@ class TroubleCode(StrEnum):
         BEHIND: The application lacks a block that has been final for a leader timeout, or needs a snapshot.
         SILENT: A validator is disconnected, or sends nothing.
         ONE_WAY: This node hears a peer, but the peer does not hear this node.
+        MISSING_LINK: This node hears two validators, but one of them does not hear the other.
+        SHARED_SENTRY: Validators depend on the same sentries, so fewer crashes can halt the chain.
         SLOW_LINK: The round trip to a peer takes more than half of the leader timeout.
         SATURATED: Blocks or transactions take more than half of `leader_timeout_ms` to arrive, because a link is full.
         CLOCK: A clock differs from the others by more than `clock_drift_ms`.
         OTHER_TIMEOUT: A validator has another `leader_timeout_ms` than this one.
-        UNREACHABLE: Nothing answers at the address of a validator or a seed.
+        UNREACHABLE: Nothing answers at the address of a validator, a seed or a sentry.
         REFUSED: The node at such an address does not admit this key, has another genesis, or fails the handshake.
         MISSES_VOTES: A validator has not voted for any of the recent blocks.
         CANNOT_SIGN: A validator's key has failed, and has not signed since.
@@ -30,7 +32,7 @@ class TroubleCode(StrEnum):
         SLOW_DISK: A sync of this node's disk takes more than half of the leader timeout.
         SLOW_APPLICATION: A call of the application takes longer than the leader timeout.
         BACKED_OFF: Leaders have failed, so this validator or its engine waits much longer than configured.
-        NO_MARGIN: Validators are missing, so one more crash can halt the chain.
+        NO_MARGIN: Validators or links are missing, so one more crash can halt the chain.
         NO_QUORUM: The validators that are heard, keep up and can vote are too few for a certificate.
         SPLIT_RESULTS: The validators' results for the next block differ so much that none can get a certificate.
         STALLED: This node has work, but has not committed a block for ten seconds.
@@ -41,6 +43,8 @@ class TroubleCode(StrEnum):
     BEHIND = "behind"
     SILENT = "silent"
     ONE_WAY = "one-way"
+    MISSING_LINK = "missing-link"
+    SHARED_SENTRY = "shared-sentry"
     SLOW_LINK = "slow-link"
     SATURATED = "saturated"
     CLOCK = "clock"

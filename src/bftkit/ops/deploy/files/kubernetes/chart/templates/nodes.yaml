@@ -59,6 +59,9 @@ spec:
         app.kubernetes.io/name: bftkit
         app.kubernetes.io/component: {{ ternary "validator" "full-node" $node.validator }}
         bftkit/node: {{ quote $name }}
+        {{- with $node.ward }}
+        bftkit/sentry-for: {{ quote . }}
+        {{- end }}
       annotations: {kubectl.kubernetes.io/default-container: node}
     spec:
       automountServiceAccountToken: false
@@ -86,6 +89,14 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {{- include "bftkit.role" "validator" | nindent 12 }}
+      {{- else if and $node.ward $.Values.spreadBy }}
+      # The sentries of one validator must not fail together.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: {{ quote $.Values.spreadBy }}
+              labelSelector:
+                matchLabels: {bftkit/sentry-for: {{ quote $node.ward }}}
       {{- end }}
       {{- if $node.sidecar }}
       {{- $_ := required "an ABCI node needs application.image" $.Values.application.image }}
