@@ -76,3 +76,17 @@ def test_init_refuses_what_cannot_be_a_sentry(tmp_path):
     ):
         assert problem in bftkit("init", tmp_path / "new", *FACTORY, *words, code=2)["error"]
         assert not (tmp_path / "new").exists()
+
+
+def test_a_node_that_begins_to_hide_publishes_its_address_no_more_and_rotates_in_two_steps(tmp_path):
+    bftkit("init", (home := Home(tmp_path / "acme")).path, *CLASS, "--address=192.0.2.1:26656")
+    bftkit("genesis", "new", home.path, home.public_file)
+    home.edit(sentries=[SENTRIES[0]], listen=None, advertise=None)
+    assert "still has the address" in bftkit("config", "check", home.path)["problems"][0]["text"]
+    assert bftkit("keys", "rotate", home.path)["state"] == "prepared"  # it has asked no node to approve
+    assert "192.0.2.1" not in (home.path / "next.toml").read_text()
+    for sentries in SENTRIES, SENTRIES[1:]:
+        bftkit("config", "set", home.path, f"sentries={json.dumps(sentries)}")
+        assert (Identity.verified(home.path).address, Identity.verified(home.path).sentries) == ("", sentries)
+    bftkit("config", "set", home.path, "listen=192.0.2.2:26656", "--unset=sentries")
+    assert Identity.verified(home.path).seeds == ("192.0.2.2:26656",)

@@ -191,6 +191,9 @@ class _Inspection:
                 self.key = home.key().public_key
                 if identity and identity.public_key != self.key:
                     self.add("error", f"{home.public_file} names another key than the one in {home.key_file.name}")
+        if identity and identity.address and self.settings.get("sentries"):
+            advice = "set sentries again with `bftkit config set`, which replaces the file"
+            self.add("warning", f"{home.public_file} still has the address of this hidden node; {advice}")
         if identity and identity.call_key:
             with self._noting():
                 if read_private_key(home.call_key_file).public_key.hex() != identity.call_key:

@@ -24,7 +24,7 @@ from bftkit.ops.home import Home
 from bftkit.ops.identity import Identity, check_name, dialable_address
 from bftkit.ops.kind import Kind
 from bftkit.ops.peers import keep_peers
-from bftkit.plain_file import create_file
+from bftkit.plain_file import create_file, replace_file
 from bftkit.platform import sync_directory
 from bftkit.signatures import SigningKey
 
@@ -84,6 +84,29 @@ def create_home(
         create_file(home.public_file, identity.text().encode(), 0o644)
         create_file(home.config_file, (heading + tomlkit.dumps(settings | {"application": table})).encode(), 0o644)
     return identity
+
+
+def follow_sentries(home: Home, before: Sequence[str]) -> bool:
+    """Sign public.toml again after an edit of `sentries`, given their earlier value, and return whether it was needed.
+
+    A file that names other sentries than the settings did has their public addresses, and stays.
+
+    Raises:
+        ConfigurationError: A file is invalid.
+        KeyUnavailable: The key cannot sign now.
+    """
+    if not home.public_file.exists():
+        return False
+    current, settings, sentries = Identity.read(home.public_file), home.settings(), tuple(home.strings("sentries"))
+    address = "" if sentries else str(settings.get("advertise") or settings.get("listen") or "")
+    has_public_addresses = bool(sentries) and current.sentries not in ((), tuple(before))
+    if sentries == current.sentries or has_public_addresses or not (address or sentries):
+        return False
+    call_key = read_private_key(home.call_key_file) if current.call_key else None
+    replace_file(
+        home.public_file, Identity.signed(current.name, address, home.key(), call_key, sentries).text().encode()
+    )
+    return True
 
 
 @contextmanager

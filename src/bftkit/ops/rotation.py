@@ -73,11 +73,14 @@ def _new_key(home: Home) -> PrivateKey:
 
 
 def _name_and_addresses(home: Home) -> tuple[str, str, Sequence[str]]:
+    """Return what the next public file says. A node that has begun to hide must not publish its old address again."""
+    sentries = home.strings("sentries")
     if home.public_file.exists():
-        return (current := Identity.read(home.public_file)).name, current.address, current.sentries
+        current = Identity.read(home.public_file)
+        return current.name, "" if sentries else current.address, current.sentries or sentries
     config = home.config()  # a program with its own transport has no address
-    address = "" if config.sentries else config.advertise or config.listen or "unknown.invalid:1"
-    return home.name if NAME.fullmatch(home.name) else "node", address, config.sentries
+    address = "" if sentries else config.advertise or config.listen or "unknown.invalid:1"
+    return home.name if NAME.fullmatch(home.name) else "node", address, sentries
 
 
 def is_due(powers: Mapping[bytes, int], key: bytes, next_key: bytes) -> bool:

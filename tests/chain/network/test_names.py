@@ -130,7 +130,12 @@ async def test_a_node_does_not_listen_where_only_its_own_machine_finds_its_name(
 
 @pytest.mark.parametrize(
     ("listen", "advertise"),
-    [("0.0.0.0:7", "[2001:db8::1]:7"), ("127.0.0.2:7", "127.0.0.1:7"), ("[::1]:7", "127.0.0.1:7")],
+    [
+        ("0.0.0.0:7", "[2001:db8::1]:7"),
+        ("127.0.0.2:7", "127.0.0.1:7"),
+        ("[::1]:7", "127.0.0.1:7"),
+        ("127.0.0.1:7", "192.0.2.1:7"),
+    ],
 )
 def test_an_advertised_address_that_misses_the_listener_is_refused(listen, advertise):
     with pytest.raises(ConfigurationError, match="does not accept connections to"):

@@ -19,7 +19,7 @@ from tests.chain.lone import OTHER, Lone
 from tests.chain.network.peers import PUBLIC, Node, until
 from tests.chain.network.test_tls import hurry, patched
 
-SCHEMAS = {2: "53b1725aa5ae64c6"}
+SCHEMAS = {2: "59724527a43e332d"}
 """The digest of all messages under each protocol number."""
 
 

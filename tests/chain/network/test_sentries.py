@@ -15,11 +15,11 @@ from bftkit.chain.network import budget, circuit, roster, sockets, tls, ward
 from bftkit.chain.network.address_book import ROUTES_CODEC
 from bftkit.chain.network.budget import Budget
 from bftkit.chain.network.handshake import KNOCK_BYTES, SENTRY_LABEL, ward_label
-from bftkit.chain.network.sentry_frames import FRAME, Dial, Guests, Offer, Visit
+from bftkit.chain.network.sentry_frames import FRAME, Dial, Guests, Visit
 from bftkit.chain.network.tls_stream import HANDSHAKE, MESSAGE, ROUTES, SENTRY
 from bftkit.errors import ConfigurationError
 from bftkit.testing import check_transport
-from tests.chain.inside import circuits_of, connections_of, roster_of, routes_of
+from tests.chain.inside import circuits_of, connections_of, roster_of, routes_of, sentry_of, ward_of
 from tests.chain.network.attacks import CLIENT_HELLO
 from tests.chain.network.peers import (
     KEYS,
@@ -27,6 +27,7 @@ from tests.chain.network.peers import (
     Node,
     dial,
     equal,
+    forwarder,
     identity,
     is_answered,
     is_mesh,
@@ -146,12 +147,42 @@ def test_successive_dials_change_both_sentries_and_try_every_pair():
 
 async def test_a_sentry_forwards_only_while_it_lists_the_key():
     async with sentry(4) as s, hidden(0, [s]) as a, Node(1, s) as b:
-        await until(a.troubles)
-        assert f"add {PUBLIC[0].hex()} to its sentry_for" in a.troubles()[0].text
+        await until(lambda: a.troubles() and s.reports)
+        assert "does not have this key in sentry_for" in a.troubles()[0].text
+        assert f"{PUBLIC[0].hex()}, not in sentry_for" in s.reports["unlisted-key"]
         s.edit(sentry_for=[PUBLIC[0]])
         await until(lambda: is_mesh([a, b]) and not a.troubles())
         s.edit(sentry_for=[])
-        await until(lambda: not circuits_of(s) and a.peers() == [PUBLIC[4]] and not routes_of(b)[PUBLIC[0]].addresses)
+        await until(lambda: not circuits_of(s) and not a.peers())
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+async def test_a_sentry_that_passes_the_dial_on_to_the_other_does_not_keep_its_place(is_private):
+    async def first_only():
+        passed.append(1)
+        return await anyio.sleep_forever() if len(passed) > 1 else s
+
+    passed = []
+    async with sentry(4, 0) as s, forwarder(first_only) as hostile, hidden(0, [hostile]) as a:
+        await until(a.sentries)
+        a.edit(sentries=[hostile.address, s.address.replace("127.0.0.1", "localhost") if is_private else s.address])
+        async with Node(1, s, listen=None) as b:
+            await until(lambda: is_mesh([a, b]))
+
+
+async def test_a_dial_that_one_sentry_leaves_unanswered_goes_through_the_other(monkeypatch):
+    monkeypatch.setattr(ward, "NEXT_SENTRY_S", 0.02)
+    monkeypatch.setattr(ward, "DIAL_TIMEOUT_S", math.inf)
+    async with sentry(4, 0) as mute, sentry(5, 0) as t, hidden(0, [mute, t]) as a, Node(1) as b:
+        sentry_of(mute).on_frame = lambda *_: None
+        await until(lambda: len(a.sentries()) == 2)
+        ticket = await ward_of(a).dial(mute.address, b.address, PUBLIC[1])
+        assert ticket.sentry == t.address
+
+
+async def test_a_key_that_a_hidden_validator_allows_finds_it_at_a_sentry_that_is_behind():
+    async with sentry(4, 0, validators=0) as s, hidden(0, [s], allowed=[7]), Node(7, s, listen=None) as full:
+        await until(lambda: PUBLIC[0] in full.peers())
 
 
 async def test_a_sentry_that_is_struck_off_loses_its_circuits_and_a_node_cannot_stop_hiding_while_it_runs():
@@ -163,19 +194,19 @@ async def test_a_sentry_that_is_struck_off_loses_its_circuits_and_a_node_cannot_
             a.edit(sentries=[])
 
 
-@pytest.mark.parametrize("label", [SENTRY_LABEL, ""])
-async def test_an_unlisted_peer_gets_no_circuit(label, stack):
+async def test_an_unlisted_peer_gets_no_circuit(stack):
     target = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     target.setblocking(False)
     async with sentry(4, 0, public=True) as s:
-        stream = (await identity(1).connect(dial(stack, s), Budget(1, 0), label)).stream
+        stream = (await identity(1).connect(dial(stack, s), Budget(1, 0), "")).stream
         stream.write(HANDSHAKE, b"")
-        stream.write(SENTRY, FRAME.encode(Guests((PUBLIC[2],))), FRAME.encode(Offer(is_listed=True)))
+        stream.write(SENTRY, FRAME.encode(Guests((PUBLIC[2],))))
         stream.write(SENTRY, FRAME.encode(Dial(1, sockets.join_address(*target.getsockname()), None)))
         stream.write(SENTRY, FRAME.encode(Visit(bytes(16), identity(2).knock(PUBLIC[4]))))
         stream.write(MESSAGE, b"")
         await s.receive()
         assert not await is_answered(dial(stack, s, identity(2).knock(PUBLIC[1], ward_label(PUBLIC[1]))))
+        assert not await is_answered(dial(stack, s, identity(1).knock(b"", SENTRY_LABEL) + CLIENT_HELLO))
         assert (s.sentries(), circuits_of(s)) == ((), set())
         with pytest.raises(BlockingIOError):
             target.accept()

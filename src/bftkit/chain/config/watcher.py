@@ -69,6 +69,8 @@ class ConfigWatcher:
         values = _values(edited)
         changed = [name for name in values | self._known if values.get(name) != self._known.get(name)]
         groups = [group for group in LIVE_SETTINGS if any(name in changed for name in group)]
+        if bool(values.get("sentries")) != bool(self._known.get("sentries")):  # it hides, or not, from its start
+            groups.remove(("sentries",))
         live = [name for group in groups for name in group]
         if live:
             known = self._known | {name: values.get(name) for name in live}

@@ -82,6 +82,7 @@ class Connection:
         self._on_control = on_frame
         self._lifetime = anyio.CancelScope()
         self.unread_bytes: int = 0
+        self.age_ticks: int = 0
         self._silent_ticks = 0
         self._is_closed = False
         self._error: Exception | None = None
@@ -127,6 +128,7 @@ class Connection:
 
         Time is counted in ticks, and only while the socket is read, so a pause of this node makes no peer look dead.
         """
+        self.age_ticks += 1
         self.try_send(WANTED, b"")
         is_reading = not self.messages and not self.stream.budget.queue.locked()
         if is_reading:

@@ -51,8 +51,11 @@ def _check_served(listen: str, advertise: str) -> None:
     bound, advertised = _ip_of(bound_host), _ip_of(host)
     if bound is None or advertised is None or port != bound_port or bound == advertised:
         return
-    is_other_family = bound.version == 4 and advertised.version == 6
-    is_served = not is_other_family if bound.is_unspecified else not _is_own(advertised)  # a router may own any other
+    if bound.is_unspecified:
+        is_served = bound.version == 6 or advertised.version == 4
+    else:  # a router may own any other address, but cannot reach the loopback interface
+        is_served = not bound.is_loopback
+        is_served &= not _is_own(advertised)
     if not is_served:
         text = f"listen = {listen!r} does not accept connections to {advertise}, which the node advertises"
         raise ConfigurationError(f"{text}; listen there, or at '*:{port}'")
@@ -89,7 +92,7 @@ async def open_port(listen: str, advertise: str | None) -> tuple[socket.socket, 
     ip, port = listener.getsockname()[:2]
     address = advertise or join_address(host, port)
     is_shared_name = _ip_of(host) is None and not f".{host}".lower().rstrip(".").endswith(".localhost")
-    if is_shared_name and split_address(address)[0] == host and ip_address(ip).is_loopback:
+    if is_shared_name and split_address(address)[1] == port and ip_address(ip).is_loopback:
         listener.close()  # Debian, for one, maps a machine's own name to 127.0.1.1
         raise ConfigurationError(
             f"on this machine, {host} means {ip}, which no other machine can reach: set listen = '*:{port}' and "

@@ -96,7 +96,7 @@ class Way(IntEnum):
     SIGNED = 1
     """At the address in the server's record, or through one of its sentries."""
     TO_SENTRY = 2
-    """At an address in the client's setting `sentries`."""
+    """At an address in the client's setting `sentries`. Only a server that lists the client answers there."""
 
     @classmethod
     def of(cls, dialled: str, server: NodeRecord) -> Way:

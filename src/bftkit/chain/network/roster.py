@@ -8,7 +8,7 @@ A validator's share follows its power, because keys with almost no power are che
 most of the time. No limit depends on an IP address: an attacker has many, and may share one with a validator.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from bftkit.chain.network.budget import Budget
@@ -45,6 +45,8 @@ class Roster:
         """The keys that the operator lists."""
         self.wards: frozenset[bytes] = frozenset()
         """The keys for which this node is a sentry."""
+        self.guests: dict[bytes, Collection[bytes]] = {}
+        """The keys that each of those admits. They learn here where its sentries are."""
         self.seeds: frozenset[str] = frozenset()
         """The addresses of its seeds and sentries."""
         self.former_s: int = 0
@@ -57,6 +59,8 @@ class Roster:
         """Each validator's fraction of the power."""
         self.admitted: dict[bytes, None] = {}
         """The admitted keys, the validators first."""
+        self.located: frozenset[bytes] = frozenset()
+        """The keys whose records and routes are passed on. A sentry that is behind may not know its ward's power."""
         self.budgets: dict[bytes | str, Budget] = {}
         """The budget of each known key and of each seed's dials, which outlasts their connections."""
         self.strangers: Budget = Budget(SHARE, stranger_places)
@@ -77,7 +81,10 @@ class Roster:
         self._leaving = {key: until for key, until in self._leaving.items() if until > tick}
         self.former = {key: lost_at for key, lost_at in self.former.items() if lost_at + self.former_s > now}
         listed = self.allowed | self.wards
-        self.admitted = dict.fromkeys([*self.validators, *self._leaving, *self.former, *listed, self._own])
+        self.guests = {ward: keys for ward, keys in self.guests.items() if ward in self.wards}
+        guests = [key for keys in self.guests.values() for key in keys]
+        self.admitted = dict.fromkeys([*self.validators, *self._leaving, *self.former, *listed, *guests, self._own])
+        self.located = self.wards.union(self.validators)
         named = listed | at_seeds
         old = self.budgets
         self.budgets = {}

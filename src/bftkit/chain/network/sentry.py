@@ -22,7 +22,7 @@ from bftkit.chain.network.circuit import Circuit
 from bftkit.chain.network.connection import Connection
 from bftkit.chain.network.handshake import HANDSHAKE_TIMEOUT_S, Identity, Knock, Way, ward_label
 from bftkit.chain.network.roster import Roster
-from bftkit.chain.network.sentry_frames import FRAME, TICKET_BYTES, Dial, Dialled, Guests, Offer, SentryFrame, Visit
+from bftkit.chain.network.sentry_frames import FRAME, TICKET_BYTES, Dial, Dialled, Guests, SentryFrame, Visit
 from bftkit.chain.network.sockets import connect, owned
 from bftkit.chain.network.tls_stream import SENTRY
 from bftkit.core.bounds import MAX_NAME, clipped
@@ -38,7 +38,7 @@ class _Ward:
 
     connection: Connection
     guests: dict[bytes, Budget] = field(default_factory=dict)
-    """The keys that it admits, each with its places. A guest that the sentry does not know also borrows with these."""
+    """The keys that it admits, each with the places for its visits."""
 
     def tell(self, frame: SentryFrame) -> None:
         self.connection.send_control(SENTRY, FRAME.encode(frame))
@@ -63,8 +63,6 @@ class Sentry:
     def __init__(self, roster: Roster, quota: SocketQuota) -> None:
         self._roster = roster
         self._quota = quota
-        self._offers: dict[Connection, bool] = {}
-        """What each node that takes this one for its sentry was last told."""
         self._wards: dict[str, _Ward] = {}
         """The wards, by the label in their guests' knocks."""
         self._dials: Counter[bytes] = Counter()
@@ -79,17 +77,14 @@ class Sentry:
         self._shortcuts = shortcuts
 
     def review(self, connections: Mapping[bytes, Connection]) -> None:
-        """Tell the nodes that ask for this sentry whether they are listed, and stop forwarding for any other."""
+        """Take up the wards that have connected, and stop forwarding for a key that is no longer listed."""
         listed = self._roster.wards
-        asking = [each for each in connections.values() if each.session.way is Way.TO_SENTRY]
-        offers = {each: each.key in listed for each in asking if not each.session.is_outbound}
-        self._wards = {label: each for label, each in self._wards.items() if offers.get(each.connection)}
-        for connection, is_listed in offers.items():
-            if self._offers.get(connection) != is_listed:
-                connection.send_control(SENTRY, FRAME.encode(Offer(is_listed)))
-                if is_listed:
-                    self._wards[ward_label(connection.key)] = _Ward(connection)
-        self._offers = offers
+        before, self._wards = self._wards, {}
+        for key in listed & connections.keys():
+            connection, label = connections[key], ward_label(key)
+            if connection.session.way is Way.TO_SENTRY and not connection.session.is_outbound:
+                is_same = label in before and before[label].connection is connection
+                self._wards[label] = before[label] if is_same else _Ward(connection)
         for scope, key in self._scopes.items():
             if key not in listed:
                 scope.cancel()
@@ -105,7 +100,8 @@ class Sentry:
         if ward is None or ward.connection is not connection:
             return
         if isinstance(frame, Guests):
-            ward.guests = {key: ward.guests.get(key) or Budget(0, 1, self._roster.lender) for key in frame.keys}
+            ward.guests = {key: ward.guests.get(key) or Budget(0, 1) for key in frame.keys}
+            self._roster.guests[connection.key] = frame.keys
         elif self._dials[connection.key] < MAX_DIALS:
             self._dials[connection.key] += 1
             self._tasks.start_soon(self._dial, ward, frame)
@@ -126,7 +122,7 @@ class Sentry:
         is_new = guest.note_knock(KnockNumber(knock.record.serial, knock.attempt), group=True)
         if (place := guest.take_place(group=is_new)) is None:
             return False
-        budget = self._roster.budgets.get(knock.record.key, guest) if is_new else self._roster.strangers
+        budget = self._roster.budget_of(knock.record.key) if is_new else self._roster.strangers
         self._tasks.start_soon(self._visit, ward, client, data, budget, place)
         return True
 
@@ -145,8 +141,7 @@ class Sentry:
             await self._forward(ward, client, budget, partial(Visit, knock=knock), place)
 
     async def _dial(self, ward: _Ward, dial: Dial) -> None:
-        guest = ward.guests.get(dial.key or b"") or Budget(0, 0, self._roster.lender)
-        budget = self._roster.budgets.get(dial.key or b"", guest)
+        budget = self._roster.budgets.get(dial.key or b"") or Budget(0, 0, self._roster.lender)
         with suppress(OSError), ExitStack() as stack:
             try:
                 stack.enter_context(self._counted(ward, budget))

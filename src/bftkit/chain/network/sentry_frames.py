@@ -25,26 +25,20 @@ TICKET_PREFIX: Final = bytes(2)
 Secret = Annotated[bytes, Meta(min_length=TICKET_BYTES, max_length=TICKET_BYTES)]
 
 
-class Offer(WireStruct, frozen=True, tag=1):
-    """The sentry says whether it forwards for this key. It does so at first, and after each change."""
-
-    is_listed: bool
-
-
-class Guests(WireStruct, frozen=True, tag=2):
-    """The ward names the keys that it admits. The sentry refuses all others, so they cost the ward nothing."""
+class Guests(WireStruct, frozen=True, tag=1):
+    """The ward names the keys that it admits. The sentry admits them too, and forwards for no other."""
 
     keys: Annotated[tuple[PublicKey, ...], Meta(max_length=MAX_GUESTS)]
 
 
-class Visit(WireStruct, frozen=True, tag=3):
+class Visit(WireStruct, frozen=True, tag=2):
     """A guest has knocked at the sentry."""
 
     ticket: Secret
     knock: Annotated[bytes, Meta(max_length=KNOCK_BYTES)]
 
 
-class Dial(WireStruct, frozen=True, tag=4):
+class Dial(WireStruct, frozen=True, tag=3):
     """The ward asks for a circuit to an address, which the sentry resolves."""
 
     number: Number
@@ -53,7 +47,7 @@ class Dial(WireStruct, frozen=True, tag=4):
     """The peer that pays for the bytes from there, or None at a seed."""
 
 
-class Dialled(WireStruct, frozen=True, tag=5):
+class Dialled(WireStruct, frozen=True, tag=4):
     """The answer to a `Dial`: a ticket, or else why the sentry has no connection."""
 
     number: Number
@@ -61,5 +55,5 @@ class Dialled(WireStruct, frozen=True, tag=5):
     problem: Name = ""
 
 
-SentryFrame = Offer | Guests | Visit | Dial | Dialled
+SentryFrame = Guests | Visit | Dial | Dialled
 FRAME: Final[Codec[SentryFrame]] = Codec(SentryFrame)

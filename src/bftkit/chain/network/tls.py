@@ -42,7 +42,7 @@ from bftkit.chain.network.handshake import (
 from bftkit.chain.network.listener import accept_knocks
 from bftkit.chain.network.roster import Roster
 from bftkit.chain.network.sentry import Sentry
-from bftkit.chain.network.sentry_frames import FRAME, TICKET_PREFIX, Dial, Guests, Offer, SentryFrame, Visit
+from bftkit.chain.network.sentry_frames import FRAME, TICKET_PREFIX, Dial, Guests, SentryFrame, Visit
 from bftkit.chain.network.sockets import connect, owned
 from bftkit.chain.network.tls_stream import HANDSHAKE, MESSAGE, ROUTES, SENTRY, WANTED
 from bftkit.chain.network.ward import Ticket, Ward
@@ -86,6 +86,9 @@ KEY_RETRY_S: Final = 0.1
 
 ALONE_TICKS: Final = 5
 """Number of ticks after its start from which a node takes missing connections for a problem."""
+
+TWIN_SENTRY_TICKS: Final = 5
+"""Number of ticks after which a sentry that answers at two addresses is used at the other one."""
 
 _SEED_HINT: Final = "; if the validators have changed while this node was down, add a current validator to seeds"
 
@@ -207,7 +210,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """List the needed validators, seeds and sentries at which the last dials have failed."""
         if not self._has_started:
             return [] if self._key_trouble is None else [self._key_trouble]
-        return self._dials.troubles(self._targets(), self._ticks) + self._ward.troubles(self._own)
+        return self._dials.troubles(self._targets(), self._ticks)
 
     async def send(self, peer: bytes, data: bytes, /) -> None:
         """Send one message, or drop it if the peer is not connected."""
@@ -338,7 +341,9 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """Derive who is admitted and who is known, give each connection its budget, and close what has no place."""
         roster = self._roster
         for key, connection in list(self._connections.items()):
-            if connection.session.sentry not in ("", *self._ward.sentries):
+            session = connection.session
+            is_struck_off = session.way is Way.TO_SENTRY and not session.is_outbound and key not in roster.wards
+            if is_struck_off or session.sentry not in ("", *self._ward.sentries):
                 self._connections.pop(key).close()
         dialled = {key for key, connection in self._connections.items() if connection.session.is_outbound}
         roster.review(self._ticks, time.time(), at_seeds=dialled.intersection(self._seeds.values()))
@@ -401,6 +406,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """
         key = knock.record.key
         as_stranger: tuple[Budget, Group] = (self._roster.strangers, False)
+        if knock.address == SENTRY_LABEL and key not in self._roster.wards:
+            raise HandshakeRefused(f"it claims the key {key.hex()}, not in sentry_for", "unlisted-key")
         if key in self._roster.admitted:
             self._identity.check(knock, self._own)
             own = self._roster.budgets[key]
@@ -415,9 +422,8 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         lacks_quorum = power <= 2 / 3 and self._ticks > ALONE_TICKS
         if knock.is_addressed and not lacks_quorum:  # every full node dials every validator, so that is normal
             return []
-        setting = "sentry_for" if knock.address == SENTRY_LABEL else "allowed_peers"
         hint = _SEED_HINT if lacks_quorum and self._own in self._roster.validators else ""
-        raise HandshakeRefused(f"it claims the key {key.hex()}, not in {setting}{hint}", "unlisted-key")
+        raise HandshakeRefused(f"it claims the key {key.hex()}, not in allowed_peers{hint}", "unlisted-key")
 
     async def _accept(
         self, arrival: socket | Ticket, host: str, peer: NodeRecord, budget: Budget, place: CancelScope
@@ -441,10 +447,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         """List what is worth dialling. Both validators of a pair dial, because one of them may be unreachable."""
         connected = self._connections
         sentries = self._ward.sentries
-        for sentry in sentries:
-            peer = connected.get(self._seeds[sentry] or b"")
-            if peer is None or peer.session.way is not Way.TO_SENTRY:
-                yield sentry
+        yield from (each for each in sentries if not self._ward.is_linked(each))
         if sentries and not self._ward.keys:
             return
         validators = self._roster.validators
@@ -472,11 +475,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         is_needed = not expected or self._own in self._roster.validators or is_alone
         if (budget := self._roster.budgets.get(target)) is None:
             return  # the key has lost its admission since this task was started
-        if target in self._ward.sentries:
-            sentry, label = address, SENTRY_LABEL
-        else:
-            is_hidden = expected in self._book.records and not self._book.records[expected].address
-            label = ward_label(expected) if is_hidden else address
+        label = self._label(target, address)
         hints = self._hints(expected, address, label)
 
         def is_optional() -> bool:
@@ -490,23 +489,56 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
                 # Many seeds may be Byzantine, so their dials count for one budget.
                 is_trusted = bool(expected) or label == SENTRY_LABEL
                 stack.enter_context(self._sockets.place(scope, budget if is_trusted else self._roster.lender))
-                if self._ward.sentries and label != SENTRY_LABEL:
-                    client = await self._ward.connect(sentry, address, expected)
+                if label == SENTRY_LABEL:
+                    sentry, client = address, await connect(address)
+                elif self._ward.sentries:
+                    ticket = await self._ward.dial(sentry, address, expected)
+                    sentry, client = ticket.sentry, await ticket.redeem()
                 else:
                     client = await connect(address)
                 stack.enter_context(owned(client))
                 with anyio.fail_after(HANDSHAKE_TIMEOUT_S):
                     session = await self._identity.connect(client, budget, label, expected)
+                if label == SENTRY_LABEL:
+                    self._settle_twin_sentries(session.record, address)
             if session.record.key != self._own:  # all nodes may share their seeds
                 if isinstance(target, str) and target in self._seeds:
                     self._seeds[target] = session.record.key
                 await self._run(session._replace(sentry=sentry), scope)
 
+    def _label(self, target: Target, address: str) -> str:
+        """Return what to tell a server that this node has dialled, from which both derive the connection's `Way`."""
+        if target in self._ward.sentries:
+            return SENTRY_LABEL
+        if isinstance(target, str):
+            # A sentry cannot know who pays at a seed, so a validator there is dialled again by its key.
+            return "" if self._ward.sentries else address
+        record = self._book.records.get(target)
+        return ward_label(target) if record is not None and not record.address else address
+
+    def _settle_twin_sentries(self, record: NodeRecord, address: str) -> None:
+        """Choose between two addresses at which one sentry answers, or raise `HandshakeRefused` to keep the other.
+
+        A hostile sentry can pass a dial on to a correct one, and so take its place. The address that the sentry has
+        signed wins. Without one, they take turns, and the circuits of the correct one outlast its turn.
+        """
+        rival = self._connections.get(record.key)
+        if rival is None or rival.session.way is not Way.TO_SENTRY or rival.session.record != record:
+            return
+        has_had_its_turn = rival.session.sentry != record.address and rival.age_ticks >= TWIN_SENTRY_TICKS
+        if address != record.address and not has_had_its_turn:
+            raise HandshakeRefused(f"the same node answers at the sentry {rival.session.sentry}", "twin-sentries")
+        self._connections.pop(record.key).close()
+
     def _hints(self, key: bytes, address: str, label: str) -> _Hints:
         refusal = "does not admit this key, or has another genesis"
         if label == SENTRY_LABEL:
-            return _Hints(f"the sentry {address}", refusal, f"; add {self._own.hex()} to its sentry_for")
-        if label != address:
+            return _Hints(
+                f"the sentry {address}",
+                "does not have this key in sentry_for, or has another genesis",
+                f"; run `bftkit config allow HOME {self._own.hex()} --as-sentry` there",
+            )
+        if key and label != address:
             return _Hints(f"the sentry {address} of {short(key)}", "has lost that node, or that node refuses this key")
         advice = f"; ask its operator to add {self._own.hex()} to allowed_peers"
         if self._own in self._roster.validators:
@@ -592,7 +624,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     def _on_control(self, connection: Connection, kind: int, data: bytes) -> None:
         if kind == WANTED:
-            for answer, payloads in self._book.answer(data, shared=self._roster.validators).items():
+            for answer, payloads in self._book.answer(data, shared=self._roster.located).items():
                 connection.try_send(answer, *payloads)
         elif kind == SENTRY:
             self._on_sentry_frame(connection, FRAME.decode(data))
@@ -604,11 +636,9 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     def _on_sentry_frame(self, connection: Connection, frame: SentryFrame) -> None:
         if isinstance(frame, Guests | Dial):
             self._sentry.on_frame(connection, frame)
-            return
-        ticket = self._ward.on_frame(connection, frame)
-        if isinstance(frame, Offer):
-            self._review_sentries()
-        elif isinstance(frame, Visit) and ticket is not None:
+            if isinstance(frame, Guests) and connection.key in self._roster.wards:
+                self._review()
+        elif (ticket := self._ward.on_frame(connection, frame)) is not None and isinstance(frame, Visit):
             host = f"the sentry {ticket.sentry}"
             with self._reporting(host):
                 self._admit(ticket, host, decode_knock(frame.knock), group=ticket.sentry)
@@ -616,7 +646,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
     def _learn_routes(self, routes: Routes) -> None:
         """Store a validator's newest routes, or raise `MalformedMessage` for a forgery."""
         self._learn(routes.record)
-        if routes.record.key in self._roster.validators and self._book.are_news(routes):
+        if routes.record.key in self._roster.located and self._book.are_news(routes):
             if not routes.is_signed(self._network):
                 raise MalformedMessage("it has sent routes with an invalid signature")
             self._book.routes[routes.record.key] = routes

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from itertools import count
 from socket import socket
@@ -11,13 +12,16 @@ import anyio
 
 from bftkit.chain.network.connection import Connection
 from bftkit.chain.network.handshake import KNOCK_BYTES, Way
-from bftkit.chain.network.sentry_frames import FRAME, MAX_GUESTS, TICKET_PREFIX, Dial, Dialled, Guests, Offer, Visit
+from bftkit.chain.network.sentry_frames import FRAME, MAX_GUESTS, TICKET_PREFIX, Dial, Dialled, Guests, Visit
 from bftkit.chain.network.sockets import connect, join_address
 from bftkit.chain.network.tls_stream import SENTRY
-from bftkit.chain.protocol.health.trouble import Trouble, TroubleCode
 
 DIAL_TIMEOUT_S: Final = 30.0
 """How long a sentry may take to resolve a name and to reach one of its addresses, in seconds."""
+
+
+NEXT_SENTRY_S: Final = 2.0
+"""How long a dial waits for one sentry before it asks the next one too, in seconds."""
 
 
 class Ticket(NamedTuple):
@@ -36,10 +40,16 @@ class Ticket(NamedTuple):
 
 @dataclass
 class _Request:
-    """A dial that waits for its sentry."""
+    """A dial that waits for its sentries."""
 
     answered: anyio.Event = field(default_factory=anyio.Event)
-    answer: Dialled = field(default=Dialled(0, None, "the connection to that sentry is lost"))
+    outcome: Ticket | str = "timed out"
+    """The first ticket, or else the last problem."""
+
+    def answer(self, outcome: Ticket | str) -> None:
+        if not isinstance(self.outcome, Ticket):
+            self.outcome = outcome
+        self.answered.set()
 
 
 @dataclass
@@ -65,9 +75,6 @@ class Ward:
         self._links: dict[str, _Link] = {}
         self._published: dict[str, str] = {}
         """The address that each sentry advertises. It is kept while the sentry is down."""
-        self._refusing: dict[str, Connection] = {}
-        """The connected sentries that do not list this node."""
-        self._guests: tuple[bytes, ...] = ()
         self._numbers = count()
 
     @property
@@ -80,53 +87,44 @@ class Ward:
         """The addresses at which peers reach this node."""
         return tuple(sorted(set(self._published.values())))
 
+    def is_linked(self, sentry: str) -> bool:
+        """Return whether a sentry has answered at an address, and is still connected."""
+        return sentry in self._links
+
     def review(self, connections: Mapping[bytes, Connection], guests: Collection[bytes]) -> None:
-        """Forget the sentries that have gone, and tell the others whom this node admits, most important first."""
-        self._guests = tuple(sorted([*guests][:MAX_GUESTS]))
-        self._published = {sentry: each for sentry, each in self._published.items() if sentry in self.sentries}
-        self._refusing = {sentry: each for sentry, each in self._refusing.items() if connections.get(each.key) is each}
+        """Note which sentries are connected, and tell them whom this node admits, given the most important first."""
+        to_sentries = [each for each in connections.values() if each.session.way is Way.TO_SENTRY]
+        current = {each.session.sentry: each for each in to_sentries if each.session.is_outbound}
         for sentry, link in list(self._links.items()):
-            if connections.get(link.connection.key) is not link.connection:
-                self._drop(sentry)
-            elif link.guests != self._guests:
-                link.guests = self._guests
-                link.connection.send_control(SENTRY, FRAME.encode(Guests(self._guests)))
+            if current.get(sentry) is not link.connection:
+                for request in self._links.pop(sentry).requests.values():
+                    request.answer(f"the connection to the sentry {sentry} is lost")
+        for sentry in current.keys() - self._links.keys():
+            self._add(sentry, current[sentry])
+        self._published = {sentry: each for sentry, each in self._published.items() if sentry in self.sentries}
+        listed = tuple(sorted([*guests][:MAX_GUESTS]))
+        for link in self._links.values():
+            if link.guests != listed:
+                link.guests = listed
+                link.connection.send_control(SENTRY, FRAME.encode(Guests(listed)))
 
-    def _drop(self, sentry: str) -> None:
-        if link := self._links.pop(sentry, None):
-            for request in link.requests.values():
-                request.answered.set()
-
-    def troubles(self, own: bytes) -> list[Trouble]:
-        """List the sentries that are connected, but do not forward."""
-        text = f"does not forward for this node; add {own.hex()} to its sentry_for"
-        return [Trouble(TroubleCode.REFUSED, f"the sentry {sentry} {text}") for sentry in self._refusing]
-
-    def on_frame(self, connection: Connection, frame: Offer | Visit | Dialled) -> Ticket | None:
-        """Note what a sentry says, and return the ticket of a visit. No other peer is heard."""
-        session = connection.session
-        if session.way is not Way.TO_SENTRY or not session.is_outbound:
-            return None
-        sentry = session.sentry
-        if isinstance(frame, Offer):
-            self._on_offer(sentry, connection, is_listed=frame.is_listed)
-        elif (link := self._links.get(sentry)) is not None:
-            if isinstance(frame, Visit):
-                return Ticket(sentry, link.dialled, frame.ticket)
-            if request := link.requests.get(frame.number):
-                request.answer = frame
-                request.answered.set()
-        return None
-
-    def _on_offer(self, sentry: str, connection: Connection, *, is_listed: bool) -> None:
-        self._drop(sentry)
-        self._refusing.pop(sentry, None)
-        if is_listed:
+    def _add(self, sentry: str, connection: Connection) -> None:
+        with suppress(OSError):  # the connection is lost, and is about to end
             self._links[sentry] = _Link(connection, join_address(*connection.stream.socket.getpeername()[:2]))
             self._published[sentry] = connection.session.record.address
-        else:
-            self._published.pop(sentry, None)
-            self._refusing[sentry] = connection
+
+    def on_frame(self, connection: Connection, frame: Visit | Dialled) -> Ticket | None:
+        """Note what a sentry says, and return the ticket of a visit. No other peer is heard."""
+        sentry = connection.session.sentry
+        link = self._links.get(sentry)
+        if link is None or link.connection is not connection:
+            return None
+        ticket = None if frame.ticket is None else Ticket(sentry, link.dialled, frame.ticket)
+        if isinstance(frame, Visit):
+            return ticket
+        if request := link.requests.get(frame.number):
+            request.answer(ticket or f"{frame.problem} (through the sentry {sentry})")
+        return None
 
     def way_for(self, attempt: int, addresses: Sequence[str]) -> tuple[str, str]:
         """Return the sentry, if any, and the address for a dial. Attempts differ in both, and reach all pairs."""
@@ -134,18 +132,20 @@ class Ward:
         shift = attempt // math.lcm(len(sentries), len(addresses))
         return sentries[attempt % len(sentries)], addresses[(attempt + shift) % len(addresses)]
 
-    async def connect(self, sentry: str, address: str, key: bytes) -> socket:
-        """Return a socket that leads through a sentry to an address, or raise `OSError`."""
-        if (link := self._links.get(sentry)) is None:
-            raise OSError("no sentry is connected")
-        number = next(self._numbers)
-        request = link.requests[number] = _Request()
-        try:
-            link.connection.send_control(SENTRY, FRAME.encode(Dial(number, address, key or None)))
-            with anyio.fail_after(DIAL_TIMEOUT_S):
+    async def dial(self, first: str, address: str, key: bytes) -> Ticket:
+        """Have a sentry, or the next one if that is slow, connect to an address, or raise `OSError`."""
+        number, request = next(self._numbers), _Request()
+        frame = FRAME.encode(Dial(number, address, key or None))
+        with ExitStack() as asked, anyio.move_on_after(DIAL_TIMEOUT_S):
+            for sentry in dict.fromkeys([first, *self._links]):
+                if not request.answered.is_set() and (link := self._links.get(sentry)):
+                    link.requests[number] = request
+                    asked.callback(link.requests.pop, number)
+                    link.connection.send_control(SENTRY, frame)
+                    with anyio.move_on_after(NEXT_SENTRY_S):
+                        await request.answered.wait()
+            if any(number in link.requests for link in self._links.values()):
                 await request.answered.wait()
-        finally:
-            del link.requests[number]
-        if request.answer.ticket is None:
-            raise OSError(f"{request.answer.problem} (through the sentry {sentry})")
-        return await Ticket(sentry, link.dialled, request.answer.ticket).redeem()
+        if isinstance(request.outcome, str):
+            raise OSError(request.outcome)
+        return request.outcome

@@ -17,6 +17,7 @@ lazy from bftkit.cli.applications import has_kind, kind_of
 lazy from bftkit.cli.applications.abci import setting_names
 lazy from bftkit.ops import Home, homes_at
 lazy from bftkit.ops.checking import ConfigProblem, check_homes
+lazy from bftkit.ops.founding import follow_sentries
 lazy from bftkit.ops.identity import Identity, is_key
 lazy from bftkit.ops.peers import keep_peers
 
@@ -115,10 +116,17 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
                 table.pop(last, None)
         return dict.fromkeys(home.settings()) | dict(settings)
 
-    edit_all(homes := homes_at(path), changes)
+    homes = homes_at(path)
+    before = {home: home.settings().get("sentries") or [] for home in homes}
+    edit_all(homes, changes)
     files, names = [str(home.config_file) for home in homes], {*values, *(each.partition(".")[0] for each in unset)}
     unfollowed = sorted(names.difference(*LIVE_SETTINGS))
     lines = [f"edited {file}" for file in files]
+    for home in homes if "sentries" in names else ():
+        if bool(before[home]) != bool(home.strings("sentries")) and "sentries" not in unfollowed:
+            unfollowed.append("sentries")
+        if follow_sentries(home, before[home]):
+            lines.append(f"signed {home.public_file} again; tell the other operators to update their seeds")
     if running := [home.name for home in homes if unfollowed and home.is_running()]:
         lines.append(f"restart {', '.join(running)} to apply {', '.join(unfollowed)}")
     emit({"edited": files, "needs_restart": running}, "\n".join(lines), as_json=as_json)

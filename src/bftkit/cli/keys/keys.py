@@ -71,6 +71,7 @@ def rotate(path: Path, to: Path | None, call: bool, wait: float | None, as_json:
 
     It prepares the next key, and prints it. For a class, it also approves the change for the node's account. Any other
     application must give the key the power itself. `bftkit node run` then changes over without this command.
+    On a node behind sentries, the first run only prints the key, which they must list.
     """
     home, key = one_home(path), None if to is None else read_private_key(to)
     if call:
@@ -84,7 +85,12 @@ def rotate(path: Path, to: Path | None, call: bool, wait: float | None, as_json:
         _require_unused(home, key.public_key)
     if is_class := "class" in home.application():
         require_own_call_key(home)
+    must_list_key = bool(home.strings("sentries")) and rotation.next_identity(home) is None
     next_key = rotation.prepare(home, key).public_key
+    if must_list_key:  # the sentries would refuse the node once it has changed over
+        step = f"at each sentry, run: bftkit config allow HOME {next_key.hex()} --as-sentry"
+        text = f"the next key is {next_key.hex()}\n{step}\nonly then repeat this command, and give the key any power"
+        return emit({"state": "prepared", "next_key": next_key}, text, as_json=as_json)
     if _has_changed_over(home, next_key):
         return _report_done(home, as_json=as_json)
     document: dict[str, Any] = {"state": "prepared"}

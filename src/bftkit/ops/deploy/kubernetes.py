@@ -41,8 +41,13 @@ def chart_values(nodes: Sequence[tuple[Home, Kind]]) -> dict[str, Any]:
         for name, address in own.items()
     }
     services = {name: f"bftkit-{name}:{Address.parse(address).port}" for name, address in moved.items()}
-    inside = {own[name]: service for name, service in services.items()}
+    inside = {_canonical(own[name]): service for name, service in services.items()}
     return {"nodes": {home.name: _node(home, kind, moved.get(home.name), services, inside) for home, kind in nodes}}
+
+
+def _canonical(address: str) -> str:
+    parsed = Address.parse(address)
+    return str(parsed._replace(host="localhost") if parsed.is_loopback else parsed)
 
 
 def _node(
@@ -52,11 +57,11 @@ def _node(
     config = home.config()
     is_validator = home.public_key() in config.genesis.validators
     # A seed is trusted with blocks, and all these nodes have one operator.
-    seeds = [seed for seed in config.seeds if not Address.parse(seed).is_loopback and seed not in inside]
+    seeds = [seed for seed in config.seeds if not Address.parse(seed).is_loopback and _canonical(seed) not in inside]
     seeds += [service for name, service in services.items() if name != home.name]
     network: dict[str, Any] = {"listen": f"0.0.0.0:{PORTS.peers}", "advertise": address}
     if address is None:
-        network = {"sentries": [inside.get(each, each) for each in config.sentries]}
+        network = {"sentries": [inside.get(_canonical(each), each) for each in config.sentries]}
         if local := [each for each in network["sentries"] if Address.parse(each).is_loopback]:
             raise ConfigurationError(f"{home.name} has the sentry {local[0]}, which no pod can reach; add its home")
     settings = {name: value for name, value in home.settings().items() if name not in ("data_dir", "genesis")}

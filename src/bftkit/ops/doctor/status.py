@@ -9,6 +9,7 @@ from bftkit.ops.doctor.findings import CannotCheck, Finding, Severity
 from bftkit.ops.doctor.node import Check, ExaminedNode
 
 _T = TroubleCode
+_SENTRIES_ADVICE = "This node reaches none of its sentries. Start them, or repair the way to them."
 
 ADVICE: Mapping[str, Mapping[TroubleCode, str]] = {
     "ready": {
@@ -28,8 +29,8 @@ ADVICE: Mapping[str, Mapping[TroubleCode, str]] = {
         _T.SHARED_SENTRY: "Give each validator two sentries of its own, or start those that are down.",
         _T.SLOW_LINK: "Repair the link or relieve that peer, or raise leader_timeout_ms on all validators.",
         _T.SATURATED: "The chain is at the capacity of its links. For more throughput, give that machine a faster one.",
-        _T.UNREACHABLE: "Start that node, open its port in the firewall, or correct its address.",
-        _T.REFUSED: "Compare the releases and the genesis hashes, and list a full node in the peer's allowed_peers.",
+        _T.UNREACHABLE: "Start that node or open its port. If it has moved or hides now, correct seeds or sentries.",
+        _T.REFUSED: "Compare the releases and genesis hashes, and run `config allow` there; at a sentry, --as-sentry.",
     },
     "peer-clocks": {_T.CLOCK: "Run a time service such as chrony on that machine."},
     "peer-timeouts": {_T.OTHER_TIMEOUT: "Set the same leader_timeout_ms on all validators, and restart them in turn."},
@@ -55,7 +56,13 @@ def _troubles(node: ExaminedNode, check: str) -> Iterator[Finding]:
         if advice := ADVICE[check].get(each.code):
             is_own = each.peer in (None, status.key)
             is_fault = each.code in (_T.CANNOT_SIGN, _T.NO_ENGINE, _T.SPLIT_RESULTS)
+            if each.code in (_T.SILENT, _T.CUT_OFF) and _has_lost_its_sentries(node):
+                advice = _SENTRIES_ADVICE
             yield Finding("FAIL" if is_own and is_fault else "WARN", each.text, advice)
+
+
+def _has_lost_its_sentries(node: ExaminedNode) -> bool:
+    return bool(node.config.sentries) and sum(each.is_heard for each in node.status.nodes) == 1
 
 
 def of_troubles(check: str, passing: str) -> Check:
@@ -115,6 +122,8 @@ def margin(node: ExaminedNode) -> Iterator[Finding]:
     text = f"{status.voting_power:,} of {sum(status.validators.values()):,} of the power can vote"
     repair = f"Bring back {missing}" if missing else "Repair what the check `links` names"
     advice = f"{repair}, before you restart or upgrade another validator."
+    if _has_lost_its_sentries(node):
+        advice = _SENTRIES_ADVICE
     if status.crash_margin < 0:
         is_lasting = any(each.code in (_T.NO_QUORUM, _T.CUT_OFF) for each in status.troubles)
         reason = "which is too little to commit" if missing else "but too few of them hear each other"

@@ -39,6 +39,14 @@ def test_a_chain_that_a_missing_link_has_halted_has_no_quorum():
     assert status(world).crash_margin == -1
 
 
+def test_an_idle_chain_without_a_linked_quorum_promises_nothing():
+    world = settled()
+    link(world, 0, 2)
+    link(world, 1, 3)
+    world.run(3 * SETTLED_MS)
+    assert status(world).crash_margin == -1
+
+
 def test_in_a_large_set_all_learn_of_a_link_that_fails_and_returns():
     world = settled((1,) * 10, collect_above=3)
     link(world, 8, 9)

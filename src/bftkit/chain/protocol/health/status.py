@@ -6,6 +6,7 @@ from typing import NamedTuple
 from bftkit.chain.formats.block import BlockParameters, BlockResult, EngineChoice, SwapRequest
 from bftkit.chain.formats.validator_set import ValidatorSet
 from bftkit.chain.protocol.health import margin
+from bftkit.chain.protocol.health.health import REPEATS
 from bftkit.chain.protocol.health.symptoms import link_of
 from bftkit.chain.protocol.health.trouble import BlockSummary, PeerStatus, Trouble, TroubleCode
 from bftkit.chain.protocol.health.waiting import what_is_missing
@@ -202,7 +203,8 @@ def _margin(machine: Machine, voting: list[bytes], tolerated: int) -> _Margin:
     troubles = []
     if any(sentries.values()) and crashes < margin.tolerated_crashes(validators, running):
         troubles.append(margin.of_sentries(running, sentries))
-    if crashes < 0 and validators.is_quorum(voting) and not machine.watchdog.is_stalled:
+    has_new_block = machine.context.clock.now < machine.demand.committed_at + REPEATS * machine.watchdog.timeout_ms
+    if crashes < 0 and validators.is_quorum(voting) and has_new_block and not machine.watchdog.is_stalled:
         crashes = power = 0  # some engines get by without all links
     is_loss = bool(troubles or missing) or any(each.costs_votes for each in lasting.values())  # a start is not a loss
     if is_loss and crashes < min(1, tolerated):
