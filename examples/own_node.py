@@ -29,7 +29,7 @@ from websockets.asyncio.connection import Connection
 from websockets.asyncio.server import ServerConnection, broadcast, serve
 from websockets.exceptions import WebSocketException
 
-from bftkit.chain import Block, Certificate, Executed, ProposalContext, Validator
+from bftkit.chain import Block, Certificate, Executed, ProposalContext, Validator, sign_labelled, verify_labelled
 from bftkit.ops import Home, homes_at
 
 FEE, FIRST_BALANCE = 1, 1_000
@@ -242,16 +242,16 @@ class Peers:
 
     async def handshake(self, connection: Connection) -> bytes:
         """Exchange keys and random challenges, and return the key that the peer has proved."""
-        # The prefix keeps a peer from passing off a transaction or a vote as its challenge. The signature covers both
+        # The label keeps a peer from passing off a transaction or a vote as its challenge. The signature covers both
         # keys, in the order signer, verifier, so it cannot be reflected or shown to a third node.
-        prefix, ours = f"own-node/handshake/{self.network.id}/".encode(), self.key.public_key + os.urandom(32)
+        label, ours = f"own-node/handshake/{self.network.id}", self.key.public_key + os.urandom(32)
         await connection.send(ours)
         theirs = await connection.recv(decode=False)
         peer = theirs[:32]
         if len(theirs) != len(ours) or peer.hex() not in self.network.stakes or peer == self.key.public_key:
             raise ConnectionError("unknown peer")
-        await connection.send(self.key.sign(prefix + ours + theirs))
-        if not is_signed(peer, prefix + theirs + ours, await connection.recv(decode=False)):
+        await connection.send(await asyncio.to_thread(sign_labelled, self.key, label, ours + theirs))
+        if not verify_labelled(peer, label, theirs + ours, await connection.recv(decode=False)):
             raise ConnectionError("the peer has not proved its key")
         return peer
 

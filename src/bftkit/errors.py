@@ -188,6 +188,10 @@ class InvalidHeader(BftkitError):
     """A chain's header is not proven final by its certificate and the headers before it."""
 
 
+class InvalidExtensions(BftkitError):
+    """A payload's vote extensions are malformed, forged, too few, or meant for another block."""
+
+
 class InvalidBackup(BftkitError):
     """A backup is damaged, truncated or forged, or belongs to another chain."""
 

@@ -131,6 +131,10 @@ def test_each_worker_verifies_a_part_of_the_block(tmp_path: Path) -> None:
     assert printed.count("worker ") == 3
 
 
+def test_the_oracle_ignores_the_liar(tmp_path: Path) -> None:
+    assert run(tmp_path, "python", example("oracle.py", tmp_path).name) == "the certified price is 100\n"
+
+
 def test_the_auction_ends(tmp_path: Path) -> None:
     *lines, winner = run(tmp_path, "python", example("auction.py", tmp_path).name).splitlines()
     assert any(line.startswith("hotstuff runs") for line in lines)

@@ -23,7 +23,12 @@ machine. `validator.py` drives it with a transport and a store.
 
 from bftkit.exports import export_lazy_imports
 
-lazy from .application import Application as Application, ProposalContext as ProposalContext, Snapshots as Snapshots
+lazy from .application import (
+    Application as Application,
+    ProposalContext as ProposalContext,
+    Snapshots as Snapshots,
+    VoteExtensions as VoteExtensions,
+)
 lazy from .config.files import read_config as read_config, read_genesis as read_genesis, write_genesis as write_genesis
 lazy from .config.settings import ValidatorConfig as ValidatorConfig
 lazy from .deferred import DeferredExecution as DeferredExecution, FinalizingApplication as FinalizingApplication
@@ -38,6 +43,12 @@ lazy from .formats.block import (
     SwapRequest as SwapRequest,
 )
 lazy from .formats.executed import Executed as Executed
+lazy from .formats.extensions import (
+    MAX_EXTENSION_BYTES as MAX_EXTENSION_BYTES,
+    Extension as Extension,
+    ExtensionRules as ExtensionRules,
+    Extensions as Extensions,
+)
 lazy from .formats.genesis import Genesis as Genesis, ScheduledSwap as ScheduledSwap
 lazy from .formats.light_client import TrustedHeader as TrustedHeader
 lazy from .formats.messages import MAX_SENTRIES as MAX_SENTRIES
@@ -86,6 +97,11 @@ lazy from .tools.inspection import (
 lazy from .tools.restart import check_genesis as check_genesis, restart_genesis as restart_genesis
 lazy from .tools.staging import stage_backup as stage_backup
 lazy from .validator import Validator as Validator
-lazy from .verification import verify_headers as verify_headers
+lazy from .verification import (
+    sign_labelled as sign_labelled,
+    verify_extensions as verify_extensions,
+    verify_headers as verify_headers,
+    verify_labelled as verify_labelled,
+)
 
 export_lazy_imports(globals())

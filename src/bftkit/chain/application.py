@@ -6,6 +6,7 @@ from typing import BinaryIO, Protocol
 
 from bftkit.chain.formats.block import MAX_PAYLOAD_BYTES, Block, Certificate, Evidence
 from bftkit.chain.formats.executed import Executed
+from bftkit.chain.formats.extensions import Extension, ExtensionRules, Extensions
 
 
 @dataclass(frozen=True)
@@ -33,6 +34,9 @@ class ProposalContext:
             Stop adding transactions when the payload has reached it, but always take the first. A longer payload is
             valid, but on slow links it costs latency, and a few timeouts until the validators have learned its time.
         leads: Whether this validator is the leader. Otherwise the call only asks whether a block is due.
+        extensions: If the application has `VoteExtensions`, those of a quorum for the block of `last_certificate`.
+
+            It is None for the chain's first block, in a call that only asks, and if too many validators have none.
     """
 
     height: int
@@ -47,6 +51,7 @@ class ProposalContext:
     needs_block: Callable[[Executed], bool] = field(default_factory=lambda: lambda _: False, repr=False, compare=False)
     leads: bool = True
     wanted_payload_bytes: int = MAX_PAYLOAD_BYTES
+    extensions: Extensions | None = field(default=None, repr=False)
 
 
 class Application(Protocol):
@@ -139,6 +144,53 @@ class Application(Protocol):
             Nothing that is used.
         """
         ...
+
+
+class VoteExtensions(Protocol):
+    """Two optional methods of an application, with which each validator adds data to its vote for the next `propose`.
+
+    They are called like the other five. An exception in either is logged, and does not stop the validator.
+    """
+
+    def extend(self, block: Block, /) -> bytes | Awaitable[bytes]:
+        """Return this validator's data for a block, which may differ between validators, such as a price.
+
+        The call comes between the block's `execute` and `commit`, and the validator's vote waits for it. The validator
+        keeps the data across a crash, and never signs other data for that height. While it catches up, it skips the
+        blocks that already have a final successor.
+
+        A coroutine is cancelled after twice the leader timeout. After that, an exception or an unusable value, the
+        extension is empty.
+
+        Args:
+            block: The block.
+
+        Returns:
+            At most 32 KiB.
+        """
+        ...
+
+    def validate_extension(self, extension: Extension, /) -> bool | Awaitable[bool]:
+        """Decide whether a leader's `propose` may get an extension, without changing the state.
+
+        The data may be hostile. The leader calls this for each validator's, also for its own, after `execute` of its
+        block. An exception counts as a refusal. A validator whose data takes more than a quarter of the leader
+        timeout, and twice as long as the leader's own, is left out for ten minutes unless the quorum needs it.
+
+        Args:
+            extension: An extension whose signature is valid.
+
+        Returns:
+            True to accept it, or False to leave it out. Accept whatever a correct `extend` returns.
+        """
+        ...
+
+
+def extension_rules_of(application: object) -> ExtensionRules | None:
+    """Return how an application uses extensions, or None. A method `extend` alone may mean anything else."""
+    if not hasattr(application, "validate_extension"):
+        return None
+    return getattr(application, "extension_rules", ExtensionRules())
 
 
 Export = tuple[int, BinaryIO] | tuple[int, BinaryIO, Sequence[int]]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from bftkit.chain.application import ProposalContext
 from bftkit.chain.formats.block import Block, Certificate
 from bftkit.chain.formats.executed import DeferredResult, Executed
+from bftkit.chain.formats.extensions import ExtensionRules
 from bftkit.errors import ApplicationError, ConfigurationError
 
 
@@ -71,7 +72,8 @@ class DeferredExecution:
     submits them again.
 
     Args:
-        application: The application. Its `export` and `restore` are passed on if it has them.
+        application: The application. Its methods for snapshots and extensions are passed on if it has them. `extend`
+            then comes before the block's `finalize`.
 
     Raises:
         ConfigurationError: The application lacks a method.
@@ -88,6 +90,7 @@ class DeferredExecution:
         if missing := [name for name in ("tip", "propose", "validate", "finalize") if not hasattr(application, name)]:
             raise ConfigurationError(f"the application, a {type(application).__name__}, lacks {', '.join(missing)}")
         self._application: Any = application
+        self.extension_rules: ExtensionRules = getattr(application, "extension_rules", ExtensionRules())
         self._last = Executed(0)
         self._open: tuple[Block, ...] = ()
         """The block between `execute` and `commit`, which is still pending for the application."""
@@ -98,6 +101,8 @@ class DeferredExecution:
             ("execute", self._execute, "finalize"),
             ("commit", self._commit, "finalize"),
             ("export", getattr(application, "export", None), "export"),
+            ("extend", getattr(application, "extend", None), "extend"),
+            ("validate_extension", getattr(application, "validate_extension", None), "validate_extension"),
             ("restore", self._restore, "restore"),
         ):
             if step is not None and hasattr(application, model):

@@ -18,7 +18,7 @@ lazy from opentelemetry.trace import TracerProvider
 lazy from prometheus_client import REGISTRY, CollectorRegistry
 lazy from prometheus_client.registry import Collector
 
-from bftkit.chain.application import Application
+from bftkit.chain.application import Application, extension_rules_of
 from bftkit.chain.config.settings import ADDRESS_LISTS, KEY_LISTS, LIVE_SETTINGS, ValidatorConfig
 from bftkit.chain.event_loop import Signal, callback_context, finish_in_thread, thread_safe_caller
 from bftkit.chain.formats.block import Block, Certificate, EngineChoice, FinalBlock, Header
@@ -106,6 +106,8 @@ def _check_arguments(
             raise ConfigurationError(f"the {role}, a {type(given).__name__}, lacks {', '.join(missing)}{hint}")
     if config.state_sync is not None and not hasattr(application, "restore"):
         raise ConfigurationError("state_sync needs an application with the method `restore`")
+    if hasattr(application, "validate_extension") and not hasattr(application, "extend"):
+        raise ConfigurationError("an application with `validate_extension` needs the method `extend`")
     if inspect.iscoroutinefunction(getattr(key, "sign", None)):
         raise ConfigurationError("the key's `sign` must be a plain method, not a coroutine function")
     if transport is not None and inspect.iscoroutinefunction(transport.peers):
@@ -797,6 +799,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             can_export=hasattr(self._application, "export"),
             can_restore=hasattr(self._application, "restore"),
             expects_peers=expects_peers,
+            extensions=extension_rules_of(self._application),
         )
 
     def _sign_here(self, data: bytes) -> bytes | None:

@@ -1,13 +1,18 @@
-"""The public entry point of the light client, which adds the clock and Ed25519 to the pure rules."""
+"""Check headers, extensions and an application's own signatures, with real cryptography and outside a validator."""
 
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 
-from bftkit.chain.formats.block import Certificate, Header
+from bftkit.chain.formats.block import Block, BlockResult, Certificate, Header
+from bftkit.chain.formats.encoding import labelled_bytes
+from bftkit.chain.formats.extensions import Extensions, checked_extensions
 from bftkit.chain.formats.genesis import Genesis
 from bftkit.chain.formats.light_client import TrustedHeader, follow_headers
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError
 from bftkit.signatures import verify
+lazy from bftkit.chain.key_calls import checked_signature
 
 
 def verify_headers(
@@ -54,3 +59,60 @@ def verify_headers(
     elif not isinstance(trusted, Genesis):
         raise ConfigurationError("a trusted header needs a trust_period, shorter than the time that stake stays bonded")
     return follow_headers(trusted, headers, expired_ms, verify, allow_majority=allow_majority)
+
+
+def verify_extensions(data: bytes, block: Block) -> Extensions:
+    """Check the extensions that a block's payload carries. The result depends only on the arguments.
+
+    Args:
+        data: What `Extensions.encode` has returned to the block's proposer. It may be hostile.
+        block: The block, as `validate` or `execute` gets it.
+
+    Returns:
+        The extensions that a quorum of validators has signed for the block of `block.last_certificate`. Only the
+        proposer has judged their data, so a Byzantine one may include any data of Byzantine validators.
+
+    Raises:
+        InvalidExtensions: The data is no such set.
+    """
+    return _checked_once(bytes(data), block.last_certificate.result)
+
+
+@lru_cache(maxsize=4)  # `execute` repeats the check of `validate`
+def _checked_once(data: bytes, result: BlockResult) -> Extensions:
+    return checked_extensions(data, result, verify)
+
+
+def sign_labelled(key: PrivateKey, label: str, data: bytes) -> bytes:
+    """Sign for the application with a validator's key, which may be in a file, an HSM or a signer.
+
+    No such signature can pass for a vote, or for one under another label, so a peer may choose the data. The call
+    blocks while an HSM or a signer works, so make it in a thread.
+
+    Args:
+        key: The key.
+        label: What the signature is for, such as "my-node/handshake". Add the chain if the key may serve several.
+        data: Bytes of any length.
+
+    Returns:
+        The 64-byte signature, for `verify_labelled`.
+
+    Raises:
+        KeyUnavailable: The key does not sign now.
+    """
+    return checked_signature(key, labelled_bytes(label, data))
+
+
+def verify_labelled(public_key: bytes, label: str, data: bytes, signature: bytes) -> bool:
+    """Check a signature of `sign_labelled`.
+
+    Args:
+        public_key: The signer's 32-byte key.
+        label: The label.
+        data: The data.
+        signature: The signature, which may be hostile.
+
+    Returns:
+        Whether the key has signed this data under this label.
+    """
+    return verify(public_key, labelled_bytes(label, data), signature)

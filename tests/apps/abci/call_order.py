@@ -1,6 +1,6 @@
 """A model of what an application of ABCI 2.0 relies on: CometBFT's grammar, and the Cosmos SDK's optimistic execution.
 
-The grammar is that of `spec/abci/abci++_comet_expected_behavior.md`, without vote extensions. The execution follows
+The grammar is that of `spec/abci/abci++_comet_expected_behavior.md`. The execution follows
 `baseapp/abci.go` of the SDK 0.54, in which `PrepareProposal` also cancels it.
 """
 
@@ -16,15 +16,17 @@ _LETTERS = {
     "apply_snapshot_chunk": "A",
     "prepare_proposal": "P",
     "process_proposal": "V",
+    "extend_vote": "E",
+    "verify_vote_extension": "X",
     "finalize_block": "F",
     "commit": "C",
 }
 """The calls in the grammar. The others may come at any time."""
 
 _SNAPSHOT = "I?(?:OA*I?)*OA+I"
-_HEIGHTS = "(?:[PV]*FC)*[PV]*F?"
+_HEIGHTS = "(?:[PVEX]*FC)*[PVEX]*F?"
 _RUN = re.compile(f"(?:IG?|{_SNAPSHOT}){_HEIGHTS}|(?:I?OA*)*I?")
-"""The calls of one run of a node, which may end anywhere. Any order of P and V is a sequence of rounds."""
+"""The calls of one run of a node, which may end anywhere. Any order of P, V, E and X is a sequence of rounds."""
 
 
 class Call(NamedTuple):
@@ -50,7 +52,13 @@ def _wrong_heights(calls: list[Call]) -> list[str]:
             committed = response["last_block_height"]
         elif method == "commit":
             committed = finalized
-        elif method in ("prepare_proposal", "process_proposal", "finalize_block"):
+        elif method in (
+            "prepare_proposal",
+            "process_proposal",
+            "extend_vote",
+            "verify_vote_extension",
+            "finalize_block",
+        ):
             if request.height != committed + 1:
                 found.append(f"{method} has the height {request.height} after block {committed}")
             if method == "finalize_block":

@@ -58,6 +58,12 @@ class Recorded(example.KeyValueStore):  # type: ignore[misc]
         without_votes = Request(finalize_block={"height": request.height, "txs": request.txs}).finalize_block
         return super().finalize_block(request if self.counts_absences else without_votes)
 
+    def extend_vote(self, request):
+        return {"vote_extension": b"%d %d" % (request.height, len(self.requests))}
+
+    def verify_vote_extension(self, request):
+        return {"status": 1 if request.vote_extension.startswith(b"%d " % request.height) else 2}
+
     def begin_block(self, request):
         self._block = Request(finalize_block={"height": request.header.height}).finalize_block
         return {"events": [{"type": b"begin", "attributes": [{"key": b"k", "value": b"v"}]}]}

@@ -24,10 +24,6 @@ SECP256K1 = b"\x02" * 33
 KEYS = [SigningKey(number.to_bytes(32)).public_key for number in range(1, 301)]
 
 
-def extensions(height):
-    return {"consensus_param_updates": {"abci": {"vote_extensions_enable_height": height}}}
-
-
 def powers(listed):
     kinds = {32: "ed25519", 33: "secp256k1"}
     return {"validator_updates": [{"pub_key": {kinds[len(key)]: key}, "power": each} for key, each in listed.items()]}
@@ -48,15 +44,17 @@ def last_height(node):
 
 
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
-async def test_vote_extensions_stop_the_chain_at_their_height_until_the_operators_go_on(tmp_path, caplog, engine):
+async def test_an_unsupported_validator_stops_the_chain_at_its_height_until_the_operators_go_on(
+    tmp_path, caplog, engine
+):
     async with members(tmp_path, 2, empty_blocks=True) as nodes:
         for node in nodes:
             node.edit_genesis(bftkit={"engine": engine, "block_interval_ms": 20})
             node.edit_config('engine = "pbft"', "")
-            answer(node, {2: extensions(6)})
+            answer(node, {4: powers({SECP256K1: 1})})
             await node.start()
         for node in nodes:
-            assert "vote extensions are not supported, but block 6 needs them" in await node.failure()
+            assert "are not supported, but block 6 needs them" in await node.failure()
             assert (last_height(node), len(node.application.calls("commit"))) == (5, 5)
         assert caplog.text.count("needs them from block 6") == 2
         for node in nodes:
@@ -69,7 +67,7 @@ async def test_vote_extensions_stop_the_chain_at_their_height_until_the_operator
         assert "goes on without them" in finding.text and "ignore_unsupported" not in finding.text + finding.advice
 
 
-@pytest.mark.parametrize("cause", ["vote extensions", "closed the connection", "pruning"])
+@pytest.mark.parametrize("cause", ["are not supported", "closed the connection", "pruning"])
 async def test_the_doctor_fails_after_an_error_in_the_background(tmp_path, monkeypatch, cause):
     def prune(_):
         raise StorageError("pruning has failed")
@@ -81,9 +79,9 @@ async def test_the_doctor_fails_after_an_error_in_the_background(tmp_path, monke
 
     monkeypatch.setattr(parts, "open_node", operated)
     async with members(tmp_path) as [node]:
-        answer(node, {1: extensions(2)})
+        answer(node, {1: powers({SECP256K1: 1})})
         await node.start()
-        if cause == "vote extensions":
+        if cause == "are not supported":
             await node.rpc("broadcast_tx_sync", tx=b"a=1")
         elif cause == "pruning":
             monkeypatch.setattr(Database, "prune", prune)
@@ -107,25 +105,19 @@ async def test_the_call_that_waits_at_the_halt_height_is_not_logged_as_slow(tmp_
         assert not [each for each in caplog.messages if each.startswith(name) and "not returned" in each]
 
 
-async def test_vote_extensions_are_reported_until_they_are_withdrawn(tmp_path, caplog):
+async def test_what_is_unsupported_is_reported_across_a_restart_before_it_is_needed(tmp_path, caplog):
     async with members(tmp_path) as [node]:
-        node.edit_genesis(consensus_params={"abci": {"vote_extensions_enable_height": "4"}})
-        answer(node, {3: extensions(0)})
+        answer(node, {1: {"consensus_param_updates": {"validator": {"pub_key_types": ["secp256k1"]}}}})
         await node.start()
-        assert node.application.calls("init_chain")[0].consensus_params.abci.vote_extensions_enable_height == 4
         await node.commit(b"a=1")
         await node.stop()
         caplog.clear()
         await node.start()
         [warning] = (await node.rpc("status"))["bftkit"]["warnings"]
-        assert "from block 4" in warning and "ignore_unsupported" in warning and warning in caplog.text
+        assert "ignore_unsupported" in warning and warning in caplog.text
         with (home := Home(node.home.path)).claim():
             finding = await anyio.to_thread.run_sync(next, abci_parameters(ExaminedNode(home)))
         assert (finding.severity, finding.text) == ("WARN", warning)
-        parameters = (await node.rpc("consensus_params"))["consensus_params"]
-        assert parameters["abci"] == {"vote_extensions_enable_height": "4"}
-        assert await node.commit(b"a=2") == 3
-        assert (await node.rpc("status"))["bftkit"]["warnings"] == []
 
 
 @pytest.mark.parametrize(("added", "count"), [([SECP256K1], 1), (KEYS, 256)], ids=["secp256k1", "too many"])

@@ -12,8 +12,9 @@ import pytest
 
 from bftkit.apps.replicated import Call
 from bftkit.apps.replicated.node.transaction import Transaction, sign
-from bftkit.chain import EngineChoice
+from bftkit.chain import EngineChoice, sign_labelled
 from bftkit.chain.formats import erasure
+from bftkit.chain.formats.extensions import extension_bytes
 from bftkit.chain.keys.signer import guard
 from bftkit.chain.network.handshake import Identity
 from bftkit.ops import identity
@@ -30,6 +31,7 @@ SIGNING_MODULES = {
     "bftkit.chain.network.handshake",
     "bftkit.chain.protocol.epoch.checkpoints",
     "bftkit.chain.protocol.epoch.outbox",
+    "bftkit.chain.protocol.extensions.own",
     "bftkit.chain.protocol.leader.proposer",
     "bftkit.chain.protocol.finality.votes",
     "bftkit.chain.protocol.spreading.deliveries",
@@ -113,8 +115,10 @@ def test_the_table_has_exactly_the_kinds_that_a_key_signs(recording):
     Identity(key, world.genesis.hash, "localhost:1", 7)
     assert (parsed[-1].key, parsed[-1].serial, parsed[-1].address) == (key.public_key, 7, "localhost:1")
     sign(Transaction(key.public_key, "acme", (Call("", "lane", 1, 1, b"command"),)), key, world.genesis.hash)
-    assert {each.kind for each in parsed} == set(table()) - (set() if erasure.IS_AVAILABLE else {"shards"})
+    record(extension_bytes(world.genesis.hash, 1, bytes(32), b"price"))
     assert {each.genesis for each in parsed} == {world.genesis.hash}
+    sign_labelled(key, "label", b"data")
+    assert {each.kind for each in parsed} == set(table()) - (set() if erasure.IS_AVAILABLE else {"shards"})
 
 
 def test_a_signer_knows_exactly_the_kinds_in_the_table():

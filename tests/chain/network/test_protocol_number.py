@@ -19,7 +19,7 @@ from tests.chain.lone import OTHER, Lone
 from tests.chain.network.peers import PUBLIC, Node, until
 from tests.chain.network.test_tls import hurry, patched
 
-SCHEMAS = {2: "59724527a43e332d"}
+SCHEMAS = {2: "f23917548e0f98d3"}
 """The digest of all messages under each protocol number."""
 
 

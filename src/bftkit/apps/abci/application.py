@@ -23,7 +23,7 @@ from bftkit.apps.abci.messages import Message, Request, Transactions, text, time
 from bftkit.apps.abci.rounds import Rounds
 from bftkit.apps.abci.state import MAX_BLOCK_TRANSACTIONS, State, address_of, in_order
 from bftkit.apps.abci.store import Database, Execution
-from bftkit.chain import Block, Certificate, Executed, Genesis, Mempool, ProposalContext
+from bftkit.chain import Block, Certificate, Executed, Extension, Genesis, Mempool, ProposalContext
 
 _logger = logging.getLogger("bftkit.abci")
 
@@ -254,7 +254,7 @@ class AbciApplication:
         return context.height == self.genesis.initial_height
 
     async def _prepare(self, context: ProposalContext, transactions: list[bytes]) -> list[bytes]:
-        request = await self._describe(context) | {"local_last_commit": self._commit_info(context.last_certificate)}
+        request = await self._describe(context) | {"local_last_commit": self._extended_commit_info(context)}
         limit = self._state.max_transaction_bytes
         returned = await self._rounds.prepare(request | {"max_tx_bytes": limit, "txs": transactions})
         # ABCI cannot tell the application about the limit on the number, so exceeding it is not a fault. The
@@ -278,6 +278,27 @@ class AbciApplication:
         if self.version == "0.34":
             return True
         return await self._rounds.process(await self._describe_block(block, transactions, "proposed_last_commit"))
+
+    def has_extensions(self, height: int) -> bool:
+        """Return whether the votes for a block have extensions. A node asks for none after its halt height."""
+        first = self.known.parameters.vote_extensions_enable_height if self.known and self.version == "0.38" else 0
+        return 0 < first <= height and not 0 < self._halt_height < height and not self.is_blocked.is_set()
+
+    async def extend(self, block: Block) -> bytes:
+        """Call `ExtendVote`."""
+        request = await self._describe_block(block, _split(block.payload), "proposed_last_commit")
+        return bytes((await self.connections.consensus.call("extend_vote", **request)).vote_extension)
+
+    async def validate_extension(self, extension: Extension) -> bool:
+        """Call `VerifyVoteExtension`."""
+        response = await self.connections.consensus.call(
+            "verify_vote_extension",
+            hash=extension.block_hash,
+            validator_address=address_of(extension.validator),
+            height=extension.height,
+            vote_extension=extension.data,
+        )
+        return bool(response.status == messages.ACCEPT)
 
     async def finalize(self, block: Block, _: Certificate) -> Executed:
         """Execute a block, store its results, and then let the application commit it."""
@@ -371,6 +392,25 @@ class AbciApplication:
             flag = messages.COMMIT if key in signers else messages.ABSENT
             signed = {"signed_last_block": key in signers} if self.version == "0.34" else {"block_id_flag": flag}
             votes.append({"validator": {"address": address, "power": power}, **signed})
+        return {"votes": votes}
+
+    def _extended_commit_info(self, context: ProposalContext) -> dict[str, object]:
+        """List the parent's validators. Where votes have extensions, one without its extension counts as absent."""
+        if context.extensions is None:
+            return self._commit_info(context.last_certificate)
+        extensions, votes = {each.validator: each for each in context.extensions}, []
+        for key, address, power in in_order(self._state.last_validators):
+            vote: dict[str, object] = {
+                "validator": {"address": address, "power": power},
+                "block_id_flag": messages.ABSENT,
+            }
+            if (found := extensions.get(key)) is not None:
+                vote |= {
+                    "block_id_flag": messages.COMMIT,
+                    "vote_extension": found.data,
+                    "extension_signature": found.signature,
+                }
+            votes.append(vote)
         return {"votes": votes}
 
     async def _misbehavior(self, block: Block | ProposalContext) -> list[dict[str, object]]:

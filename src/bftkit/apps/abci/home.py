@@ -35,7 +35,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     halt_height: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The block after which the node exits, or 0."""
     ignore_unsupported: bool = False
-    """Whether to go on without vote extensions, and without the validators that a validator set cannot hold."""
+    """Whether to go on without unknown parameters, and without the validators that a validator set cannot hold."""
 
     def __post_init__(self) -> None:
         self.arguments()

@@ -27,7 +27,8 @@ SCHEMA = {
     "Validator": "1 address bytes, 3 power int64",
     "VoteInfo": "1 validator Validator, 2 signed_last_block bool, 3 block_id_flag int32",
     "CommitInfo": "2 votes VoteInfo[]",
-    "ExtendedVoteInfo": "1 validator Validator, 5 block_id_flag int32",
+    "ExtendedVoteInfo": "1 validator Validator, 3 vote_extension bytes, 4 extension_signature bytes, "
+    "5 block_id_flag int32",
     "ExtendedCommitInfo": "2 votes ExtendedVoteInfo[]",
     "Misbehavior": "1 type int32, 2 validator Validator, 3 height int64, 4 time Time, 5 total_voting_power int64",
     # Consensus parameters
@@ -73,12 +74,16 @@ SCHEMA = {
     "RequestPrepareProposal": "1 max_tx_bytes int64, 2 txs bytes[], 3 local_last_commit ExtendedCommitInfo, "
     "4 misbehavior Misbehavior[], 5 height int64, 6 time Time, 7 next_validators_hash bytes, 8 proposer_address bytes",
     "RequestProcessProposal": f"1 txs bytes[], 2 proposed_last_commit CommitInfo, {_BLOCK}, 8 proposer_address bytes",
+    "RequestExtendVote": "1 hash bytes, 2 height int64, 3 time Time, 4 txs bytes[], 5 proposed_last_commit CommitInfo, "
+    "6 misbehavior Misbehavior[], 7 next_validators_hash bytes, 8 proposer_address bytes",
+    "RequestVerifyVoteExtension": "1 hash bytes, 2 validator_address bytes, 3 height int64, 4 vote_extension bytes",
     "RequestFinalizeBlock": f"1 txs bytes[], 2 decided_last_commit CommitInfo, {_BLOCK}, 8 proposer_address bytes",
     "Request": "2 flush Empty, 3 info RequestInfo, 5 init_chain RequestInitChain, 6 query RequestQuery, "
     "7 begin_block RequestBeginBlock, 8 check_tx RequestCheckTx, 9 deliver_tx RequestDeliverTx, "
     "10 end_block RequestEndBlock, 11 commit Empty, 12 list_snapshots Empty, 13 offer_snapshot RequestOfferSnapshot, "
     "14 load_snapshot_chunk RequestLoadSnapshotChunk, 15 apply_snapshot_chunk RequestApplySnapshotChunk, "
     "16 prepare_proposal RequestPrepareProposal, 17 process_proposal RequestProcessProposal, "
+    "18 extend_vote RequestExtendVote, 19 verify_vote_extension RequestVerifyVoteExtension, "
     "20 finalize_block RequestFinalizeBlock",
     # Responses
     "ResponseException": "1 error bytes",
@@ -96,6 +101,8 @@ SCHEMA = {
     "ResponseLoadSnapshotChunk": "1 chunk bytes",
     "ResponseApplySnapshotChunk": "1 result int32, 2 refetch_chunks uint32[], 3 reject_senders bytes[]",
     "ResponseProcessProposal": "1 status int32",
+    "ResponseExtendVote": "1 vote_extension bytes",
+    "ResponseVerifyVoteExtension": "1 status int32",
     "ResponseFinalizeBlock": "1 events Event[], 2 tx_results TxResult[], 3 validator_updates ValidatorUpdate[], "
     "4 consensus_param_updates ConsensusParams, 5 app_hash bytes",
     "Response": "1 exception ResponseException, 3 flush Empty, 4 info ResponseInfo, 6 init_chain ResponseInitChain, "
@@ -103,12 +110,13 @@ SCHEMA = {
     "11 end_block ResponseEndBlock, 12 commit ResponseCommit, 13 list_snapshots ResponseListSnapshots, "
     "14 offer_snapshot ResponseOfferSnapshot, 15 load_snapshot_chunk ResponseLoadSnapshotChunk, "
     "16 apply_snapshot_chunk ResponseApplySnapshotChunk, 17 prepare_proposal Transactions, "
-    "18 process_proposal ResponseProcessProposal, 21 finalize_block ResponseFinalizeBlock",
+    "18 process_proposal ResponseProcessProposal, 19 extend_vote ResponseExtendVote, "
+    "20 verify_vote_extension ResponseVerifyVoteExtension, 21 finalize_block ResponseFinalizeBlock",
 }
 """The number, name and type of each message's fields. `[]` marks a repeated field. Enumerations are `int32`."""
 
 ACCEPT = 1
-"""The positive verdict on a proposal, a snapshot or a chunk."""
+"""The positive verdict on a proposal, an extension, a snapshot or a chunk."""
 REJECT_PROPOSAL = 2
 REJECT_OFFER, REJECT_FORMAT = 3, 4
 RETRY_CHUNK, RETRY_SNAPSHOT = 3, 4

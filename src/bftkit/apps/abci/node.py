@@ -22,6 +22,7 @@ from bftkit.apps.abci.store import Database, Reader, locked
 from bftkit.chain import (
     DeferredExecution,
     Executed,
+    ExtensionRules,
     HostGuard,
     StateSync,
     StoredBlocks,
@@ -41,11 +42,13 @@ _logger = logging.getLogger("bftkit.abci")
 
 
 class _WithSnapshots:
-    """The six methods that the validator calls through `DeferredExecution`."""
+    """The methods that the validator calls through `DeferredExecution`."""
 
     def __init__(self, application: AbciApplication, exporter: Exporter, importer: Importer) -> None:
         self.tip, self.propose = application.tip, application.propose
         self.validate, self.finalize = application.validate, application.finalize
+        self.extend, self.validate_extension = application.extend, application.validate_extension
+        self.extension_rules = ExtensionRules(application.has_extensions, as_cometbft=True)
         self.export, self._importer = exporter.export, importer
         self.validator: Validator | None = None
 

@@ -146,8 +146,6 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     def unsupported(self) -> list[tuple[int, str]]:
         """List what the application has set and a node cannot do, each with the first block that needs it."""
         found = []
-        if (height := self.parameters.vote_extensions_enable_height) > 0:
-            found.append((height, "vote extensions"))
         if self.lacks_validators or self.named:
             feature = f"more than {MAX_MEMBERS} validators, or validators without an ed25519 key,"
             found.append((self.height + (1 if self.lacks_validators else 2), feature))

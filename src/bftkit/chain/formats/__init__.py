@@ -6,6 +6,7 @@ Start with `block.py`, and then `state.py`. Stored and hashed values are stable 
 * `state.py`: the consensus state after a block, and the rules for the next block, its epoch and its term.
 * `genesis.py`, `validator_set.py`, `handoff.py`: the start of a chain; the powers; the start of an epoch.
 * `executed.py`: what the application returns for a block.
+* `extensions.py`: what validators add to their votes, and a set of those in a payload.
 * `messages.py`, `protocol_number.py`: what nodes send each other; the number of that protocol.
 * `slices.py`, `shards.py`, `erasure.py`: the parts of a long message; the coded parts of a proposal; their code.
 * `records.py`, `watermark.py`: what a validator logs; how far its key has signed.

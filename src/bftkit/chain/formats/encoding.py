@@ -25,6 +25,11 @@ def hash_of(label: str, *values: Any) -> bytes:
     return sha256(encode(label, *values)).digest()
 
 
+def labelled_bytes(label: str, data: bytes) -> bytes:
+    """Return what a validator's key signs for its application. It has a fixed length, which any signer takes."""
+    return encode("application", sha256(label.encode()).digest(), sha256(data).digest())
+
+
 def optional(value: Any) -> tuple[Any, ...]:
     """Return a value that may be None as a tuple of at most one item, which can be encoded."""
     return () if value is None else (value,)

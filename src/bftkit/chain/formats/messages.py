@@ -17,6 +17,7 @@ from bftkit.chain.formats.block import (
     Signature,
     SwapRequest,
 )
+from bftkit.chain.formats.extensions import ExtensionData
 from bftkit.chain.formats.protocol_number import PROTOCOL_NUMBER
 from bftkit.chain.formats.shards import Shard
 from bftkit.chain.formats.validator_set import ValidatorSet
@@ -349,6 +350,20 @@ class LastVote(WireStruct, frozen=True, tag=28):
     """The latest vote of the receiver's key that the sender has."""
 
 
+class Extended(WireStruct, frozen=True, tag=31):
+    """The sender's extension of its vote for a block."""
+
+    height: Number
+    signed: tuple[ExtensionData, Signature] | None
+    """The data and the signature, or None if the sender has no extension for that block, and will make none."""
+
+
+class FetchExtension(WireStruct, frozen=True, tag=32):
+    """A request for the receiver's extension, and for the vote that it extends."""
+
+    height: Number
+
+
 Reply = Blocks | Piece | Changes | Missing
 """The answers to those requests, besides a `Proposal`."""
 
@@ -361,8 +376,10 @@ EpochMessage = EngineMessage | CheckpointVote | FetchLog | EngineLog
 ProposalMessage = Proposal | Shard | FetchProposal | FetchVoucher | Voucher
 """The messages about blocks that are not final."""
 
-Message = (Status | ProposalMessage | Vote | Certified | Accusation | EpochMessage | FetchHeight | SignedHeight) | (
-    Granted | Transactions | Acknowledgement | Fetch | Reply | SnapshotOffer | FetchLastVote | LastVote
+Message = (
+    (Status | ProposalMessage | Vote | Certified | Accusation | EpochMessage | FetchHeight | SignedHeight)
+    | (Granted | Transactions | Acknowledgement | Fetch | Reply | SnapshotOffer | FetchLastVote | LastVote)
+    | (Extended | FetchExtension)
 )
 """All messages."""
 

@@ -78,7 +78,17 @@ class Dropped(msgspec.Struct, frozen=True, array_like=True, tag=108):
     block_hashes: tuple[bytes, ...]
 
 
-Record = Proposal | Vote | Preference | Step | Decision | Stable | LostLog | AcceptedRisk | Session | Dropped
+class Extending(msgspec.Struct, frozen=True, array_like=True, tag=109):
+    """What the application has returned as this validator's one extension for a block. It is signed later."""
+
+    height: int
+    block_hash: bytes
+    data: bytes
+
+
+Record = (
+    Proposal | Vote | Preference | Step | Decision | Stable | LostLog | AcceptedRisk | Session | Dropped | Extending
+)
 """All records. A `Proposal` is one that the validator has accepted, and a `Vote` is the validator's own."""
 
 
@@ -92,6 +102,7 @@ class LiveRecords:
     proposals: dict[bytes, Proposal] = field(default_factory=dict)
     """The accepted blocks that are neither final nor dropped, in the order of their acceptance."""
     vote: Vote | None = None
+    extending: Extending | None = None
     preference: Preference | None = None
     lost: LostLog | None = None
     accepted: AcceptedRisk | None = None
@@ -110,6 +121,8 @@ class LiveRecords:
             self.proposals = {key: each for key, each in self.proposals.items() if key not in record.block_hashes}
         elif isinstance(record, Vote):
             self.vote = record
+        elif isinstance(record, Extending):
+            self.extending = record
         elif isinstance(record, Preference):
             self.preference = record
         elif isinstance(record, LostLog):
@@ -167,7 +180,7 @@ class LiveRecords:
         return Watermark(height, state.epoch, max(self.steps, default=0) if self.epoch == state.epoch else 0)
 
     def __iter__(self) -> Iterator[Record]:
-        singles = self.lost, self.accepted, self.session, self.preference, self.vote, self.stable
+        singles = self.lost, self.accepted, self.session, self.preference, self.vote, self.extending, self.stable
         yield from (each for each in singles if each is not None)
         yield from self.proposals.values()
         yield from self.steps.values()

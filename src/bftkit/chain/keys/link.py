@@ -20,7 +20,7 @@ from msgspec import Meta
 from bftkit.addresses import split_address
 from bftkit.chain.network.handshake import KNOCK_BYTES, mutual_context
 from bftkit.chain.protocol.events import Claim, Occupant, Signed
-from bftkit.chain.protocol.key.signing import MAX_BATCH
+from bftkit.chain.protocol.key.signing import MAX_BATCH, MAX_BATCH_BYTES
 from bftkit.core.bounds import Digest, Number, Text, WireStruct
 from bftkit.core.codec import Codec
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES
@@ -41,7 +41,7 @@ class Request(WireStruct, frozen=True):
     """The bytes to sign, and the genesis whose last height the node wants to know and whose seat it claims."""
 
     genesis_hash: Digest
-    statements: Annotated[tuple[Annotated[bytes, Meta(max_length=4_096)], ...], Meta(max_length=MAX_BATCH)]
+    statements: Annotated[tuple[Annotated[bytes, Meta(max_length=MAX_BATCH_BYTES)], ...], Meta(max_length=MAX_BATCH)]
     claim: Claim | None
 
 

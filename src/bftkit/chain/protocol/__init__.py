@@ -19,6 +19,7 @@ The parts, in the order of a block's life:
 * `epoch/`: the engine, and the blocks that are not final.
 * `execution.py`, `calls.py`: `execute` and `commit`; the limit for any call of the application.
 * `finality/`: votes on results, certificates and evidence.
+* `extensions/`: the data that validators add to their votes, if the application wants that.
 
 The other parts:
 

@@ -55,8 +55,7 @@ class Calls:
         request = self.current
         self.current = None
         if (kind := type(request)) in self._needed_ms:
-            took_ms = self._clock.now - self._began_at
-            self._needed_ms[kind] = max(took_ms, self._needed_ms[kind]) if self.was_cancelled else took_ms
+            self._needed_ms[kind] = max(self.took_ms, self._needed_ms[kind] if self.was_cancelled else 0)
         if isinstance(request, events.Export):
             self.exports += 1
         return request
@@ -67,6 +66,11 @@ class Calls:
         self.was_cancelled = True
         self._timers.cancel(Timer.SLOW_CALL)
         self._outputs.append(events.Cancel())
+
+    @property
+    def took_ms(self) -> int:
+        """How long ago the last call has begun."""
+        return self._clock.now - self._began_at
 
     def own_limit_ms(self) -> int:
         """Return what the call needs at this node, which may be slower than the leaders: twice the last one's time."""
@@ -87,7 +91,7 @@ class Calls:
         text = f"{call.__struct_config__.tag} has not returned in {limit_ms:,} ms"
         self._outputs.report("slow-call", f"{text}, and the node can neither vote nor commit meanwhile")
         match call:
-            case events.Validate():
+            case events.Validate() | events.Extend() | events.ValidateExtension():
                 self.was_cancelled = True
                 self._outputs.append(events.Cancel(answer=False))
             case events.Admit():

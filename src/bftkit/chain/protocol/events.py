@@ -10,6 +10,7 @@ import msgspec
 
 from bftkit.chain.application import ProposalContext
 from bftkit.chain.formats.block import Block, Certificate, EngineChoice, FinalBlock, Header
+from bftkit.chain.formats.extensions import Extension
 from bftkit.chain.formats.messages import Fetch, Piece
 from bftkit.chain.formats.records import Record
 from bftkit.chain.formats.state import ChainState
@@ -334,6 +335,18 @@ class Commit(msgspec.Struct, frozen=True, tag="commit"):
     certificate: Certificate
 
 
+class Extend(msgspec.Struct, frozen=True, tag="extend"):
+    """Call `VoteExtensions.extend`."""
+
+    block: Block
+
+
+class ValidateExtension(msgspec.Struct, frozen=True, tag="validate_extension"):
+    """Call `VoteExtensions.validate_extension`."""
+
+    extension: Extension
+
+
 class Admit(msgspec.Struct, frozen=True, tag="admit"):
     """Run the mempool's stateful check on each value, and return an `Admission`, a refusal or an error.
 
@@ -380,7 +393,7 @@ class Halt(msgspec.Struct, frozen=True):
     error: BftkitError
 
 
-Call = Propose | Validate | Execute | Commit | Admit | Export | Restore
+Call = Propose | Validate | Execute | Commit | Extend | ValidateExtension | Admit | Export | Restore
 """The calls of the application. The tag of each is the method's name, and its fields are the arguments."""
 
 Downloaded = KeepTrusted | KeepChunk | DropChunks | MarkVoid | Install

@@ -75,6 +75,8 @@ class Execution:
         """The stored blocks after it, as far as they are in memory: little more than one reply of a peer."""
         self.result: BlockResult | None = None
         """The result of the block that is executed, but not committed."""
+        self.block: Block | None = None
+        """That block."""
         self.is_closing: bool = False
         """Whether that block ends its epoch."""
         self.first_block: int = first_block
@@ -127,6 +129,7 @@ class Execution:
         if not isinstance(value, Executed) or value.height != block.height:
             raise ApplicationError(f"execute must return Executed({block.height}, ...), not {value!r:.200}")
         self.result = self.state.result_of(block, value, self._genesis)
+        self.block = block
         self.is_closing = ends_epoch(block, self.result)
         self._retain_height = value.retain_height
         return self.result
@@ -135,7 +138,7 @@ class Execution:
         """Move on to the next block, given the state after the last final one."""
         final = self.backlog.popleft()
         self.height = final.block.height
-        self.result = None
+        self.result = self.block = None
         self.is_closing = False
         self.state = newest if newest.height == self.height else self.state.after(final, self._genesis)
 
@@ -151,7 +154,7 @@ class Execution:
         self.height = state.height
         self.state = state
         self.backlog.clear()
-        self.result = None
+        self.result = self.block = None
         self.is_closing = False
         self.is_restoring = False
         self.first_block = state.height + 1

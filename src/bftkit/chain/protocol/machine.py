@@ -15,6 +15,7 @@ Invariants, each with its check in `bftkit.testing.simulator.checks`:
 * `signs_accepted`: a key votes only for its own application's result, and only for a block that a correct application
   has accepted.
 * `one_certificate`: at most one result has a certificate at each height. This follows from `one_signature`.
+* `one_extension`: a key signs at most one extension for each height, also across restarts.
 * `certified`: every block in `state` has a certificate from the validators that its parent's epoch names.
 * `in_order`: `execute` gets the block after the last committed one, and `commit` then gets that block, once it is
   durable with a certificate for the application's result. No call concerns a block more than `depth` above the
@@ -32,7 +33,18 @@ from bftkit.chain.formats.messages import EngineMessage, Vote
 from bftkit.chain.formats.shards import Shard
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.handlers import application, blocks, epochs, key, messages, reads, statuses, tick, transfers
+from bftkit.chain.protocol.handlers import (
+    application,
+    blocks,
+    epochs,
+    extensions,
+    key,
+    messages,
+    reads,
+    statuses,
+    tick,
+    transfers,
+)
 from bftkit.chain.protocol.parts import Parts, Recovered
 from bftkit.chain.protocol.timers import Timer
 from bftkit.errors import BftkitError, EngineError
@@ -63,6 +75,7 @@ RULES: tuple[Callable[[Parts], bool], ...] = (
     reads.pass_barriers,
     epochs.watch_leader,
     application.call_application,
+    extensions.ask_for_missing,
 )
 """What a node does when a condition holds, most urgent first. A rule returns True if an earlier one may apply again.
 

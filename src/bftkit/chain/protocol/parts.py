@@ -17,6 +17,7 @@ from bftkit.chain.protocol.epoch.epoch import Epochs
 from bftkit.chain.protocol.epoch.ordering import Ordering
 from bftkit.chain.protocol.epoch.proposals import Proposals
 from bftkit.chain.protocol.execution import Execution
+from bftkit.chain.protocol.extensions.parts import ExtensionParts, extension_parts
 from bftkit.chain.protocol.finality.collector import Collector
 from bftkit.chain.protocol.finality.evidence import EvidencePool
 from bftkit.chain.protocol.finality.votes import Votes
@@ -99,6 +100,9 @@ class Parts:
         self.evidence: EvidencePool = EvidencePool(context, state)
         self.votes: Votes = Votes(context, state, self.evidence, records.vote)
         self.collector: Collector = Collector(context.settings, self.peers)
+        self.extensions: ExtensionParts | None = extension_parts(
+            context, state, records.extending, self.peers, self.votes
+        )
         self.abstention: Abstention = Abstention(
             context, state, records, self.barriers, self.votes, recovered.watermark, is_restored=recovered.is_restored
         )
@@ -119,6 +123,7 @@ class Parts:
             self.watchdog,
             self.deliveries,
             self.mempool,
+            None if self.extensions is None else self.extensions.gathering,
         )
         self.health: Health = Health(context, self.peers, self.arrivals, self.watchdog, state)
 
@@ -134,6 +139,9 @@ class Parts:
         self.state = state
         self.evidence.advance(state)
         self.votes.advance(state)
+        if self.extensions is not None:
+            self.extensions.pool.advance(state)
+            self.extensions.gathering.advance()
 
     @property
     def ordering(self) -> Ordering | None:

@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import Any
 
 from bftkit.chain.formats import erasure
+from bftkit.chain.formats.extensions import ExtensionRules
 from bftkit.chain.formats.genesis import Genesis, check_ranges
 from bftkit.chain.formats.messages import INLINE_BYTES
 from bftkit.chain.formats.validator_set import ValidatorSet
@@ -102,6 +103,8 @@ class Settings:
     can_export: bool = False
     """Whether the application exports snapshots."""
     can_restore: bool = False
+    extensions: ExtensionRules | None = None
+    """How the application extends its votes, if it does."""
     expects_peers: bool = False
     """Whether the node may have peers even while it is the only validator."""
     can_code: bool = erasure.IS_AVAILABLE

@@ -47,6 +47,8 @@ class Timer(StrEnum):
     """The interval of empty blocks has passed (`Proposer`)."""
     END_TERM = auto()
     """An idle leader ends its term, so that a validator that abstains can return (`Proposer`)."""
+    EXTENSIONS = auto()
+    """The validators are asked again for their extensions, or the wait for those ends (`Gathering`)."""
     SLOW_CALL = auto()
     """The application's call has taken too long (`Calls`)."""
     KEY = auto()

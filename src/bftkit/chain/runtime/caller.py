@@ -20,13 +20,14 @@ STOP_TIMEOUT_S = 10.0
 """How long a stop waits for `execute`, `commit` or `restore` before it cancels the call."""
 
 _STACK_FRAMES = 12
+_ABOUT_A_BLOCK = ("propose", "validate", "execute", "commit", "extend", "validate_extension")
 
 
 def _blamed(error: BaseException, name: str, arguments: tuple[Any, ...]) -> BaseException:
     """Make an `ApplicationError` of a call's exception, with the line that has raised it: a log has no traceback."""
     if isinstance(error, (ApplicationError, KeyboardInterrupt, SystemExit)):
         return error
-    where = f" at height {arguments[0].height}" if name in ("propose", "validate", "execute", "commit") else ""
+    where = f" at height {arguments[0].height}" if name in _ABOUT_A_BLOCK else ""
     place = "".join(f" ({each.filename}:{each.lineno})" for each in traceback.extract_tb(error.__traceback__)[-1:])
     kind = type(error).__name__
     text = describe(error).removeprefix(kind).removeprefix(": ")

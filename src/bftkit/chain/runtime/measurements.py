@@ -21,7 +21,7 @@ from bftkit.chain.protocol.machine import Machine
 STAGES = ("accept", "order", "execute", "certify", "commit")
 """The stages of a block. Each begins when the one before it has ended, and the first when a proposal arrives."""
 
-CALLS = ("propose", "validate", "execute", "commit", "admit", "export", "restore")
+CALLS = ("propose", "validate", "execute", "commit", "extend", "validate_extension", "admit", "export", "restore")
 
 DIRECTIONS = ("sent", "received", "unsent")
 
@@ -156,7 +156,7 @@ class Measurements:
             if timeline is None:
                 timeline = self._timelines[subject.height] = Timeline(began)
             timeline.calls.append(Interval(name, began, now))
-            if name != "validate":
+            if name in ("execute", "commit"):
                 self._end(name, timeline, now)
             if name == "commit":
                 self._timelines = {height: each for height, each in self._timelines.items() if height > subject.height}

@@ -14,7 +14,17 @@ from bftkit.chain.config.settings import ValidatorConfig
 from bftkit.chain.formats.block import Block, Certificate, Header
 from bftkit.chain.formats.encoding import hash_of
 from bftkit.chain.formats.messages import Proposal, Vote
-from bftkit.chain.formats.records import AcceptedRisk, Decision, Dropped, LostLog, Record, Session, Stable, Step
+from bftkit.chain.formats.records import (
+    AcceptedRisk,
+    Decision,
+    Dropped,
+    Extending,
+    LostLog,
+    Record,
+    Session,
+    Stable,
+    Step,
+)
 from bftkit.chain.storage import block_rows, store
 from bftkit.chain.storage.atomic_write import join
 from bftkit.chain.storage.interface import Storage
@@ -236,6 +246,8 @@ def _count(report: LogReport, index: int, payload: bytes) -> None:
         text = f"height {record.height}, block {result.block_hash.hex()[:16]}, app hash {result.app_hash.hex()[:16]}"
     elif isinstance(record, Proposal):
         text = f"height {record.block.height}, block {record.block.hash.hex()[:16]}"
+    elif isinstance(record, Extending):
+        text = f"height {record.height}, {len(record.data):,} bytes"
     elif isinstance(record, Dropped):
         text = f"blocks {', '.join(each.hex()[:16] for each in record.block_hashes)}"
     elif isinstance(record, Step | Decision | Stable):

@@ -17,6 +17,7 @@ from bftkit.chain.formats.messages import (
     Changes,
     EngineMessage,
     EpochMessage,
+    Extended,
     Message,
     Piece,
     Proposal,
@@ -40,7 +41,7 @@ Behaviour = Callable[[Machine, Random, Message], list[Any]]
 FLOOD = 12
 """Number of versions of each proposal that a flooding validator sends."""
 
-_WITHHELD = Proposal, Shard, Vote, Certified, Blocks, Piece, Acknowledgement
+_WITHHELD = Proposal, Shard, Vote, Extended, Certified, Blocks, Piece, Acknowledgement
 
 
 def signature_of(machine: Machine, data: bytes) -> bytes:

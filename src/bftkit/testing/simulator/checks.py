@@ -7,7 +7,7 @@ from bftkit.chain.formats.block import Block, BlockResult, Certificate, EngineCh
 from bftkit.chain.formats.executed import Executed
 from bftkit.chain.formats.genesis import Genesis
 from bftkit.chain.formats.light_client import TrustedHeader, follow_headers
-from bftkit.chain.formats.messages import MAX_BLOCKS, MAX_REQUESTS, MAX_TRANSACTIONS, Vote
+from bftkit.chain.formats.messages import MAX_BLOCKS, MAX_REQUESTS, MAX_TRANSACTIONS, Extended, Vote
 from bftkit.chain.formats.shards import MAX_SHARD_BYTES
 from bftkit.chain.formats.state import ChainState
 from bftkit.chain.formats.validator_set import ValidatorSet, short
@@ -62,6 +62,7 @@ class ChainChecks:
         """The first certificate of each final block."""
         self._signed: dict[tuple[bytes, int], bytes] = {}
         self._voters: defaultdict[int, dict[BlockResult, list[bytes]]] = defaultdict(dict)
+        self._extended: dict[tuple[bytes, int], tuple[bytes, bytes]] = {}
         self._accepted: set[bytes] = set()
         self._executed: set[tuple[bytes, bytes, bytes]] = set()
         self._reported: set[tuple[bytes, int]] = set()
@@ -99,6 +100,11 @@ class ChainChecks:
         """Check that a key signs one result at each height."""
         if self._signed.setdefault((key, result.height), result.hash) != result.hash:
             raise Violation(f"one_signature: a correct key signed a second result at height {result.height}")
+
+    def one_extension(self, key: bytes, message: Extended) -> None:
+        """Check that a key signs one extension at each height."""
+        if message.signed and self._extended.setdefault((key, message.height), message.signed) != message.signed:
+            raise Violation(f"one_extension: a correct key signed a second extension at height {message.height}")
 
     def signs_accepted(self, key: bytes, result: BlockResult) -> None:
         """Check that a key signs only its application's result, for a block that a correct application has accepted."""

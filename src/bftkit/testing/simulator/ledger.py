@@ -157,6 +157,9 @@ class FinalizingLedger:
         self.validate: Callable[[Block, Sequence[Block]], bool] = ledger.validate
         self.export: Callable[[int], tuple[int, BinaryIO] | None] = ledger.export
         self.restore: Callable[[int, BinaryIO], Executed] = ledger.restore
+        for name in ("extend", "validate_extension", "extension_rules"):
+            if hasattr(ledger, name):
+                setattr(self, name, getattr(ledger, name))
 
     def tip(self) -> Executed:
         """Return the last result."""

@@ -4,12 +4,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
+from bftkit.chain.application import extension_rules_of
 from bftkit.chain.deferred import DeferredExecution
 from bftkit.chain.formats.block import EngineChoice
 from bftkit.chain.formats.executed import Executed
-from bftkit.chain.formats.messages import CODEC, Vote, has_type
+from bftkit.chain.formats.messages import CODEC, Extended, Vote, has_type
 from bftkit.chain.formats.records import AcceptedRisk
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.key.abstention import UNKNOWN
@@ -177,6 +178,7 @@ class ChainNode:
             state_sync=self.state_sync,
             can_export=True,
             can_restore=True,
+            extensions=extension_rules_of(self.ledger),
         )
 
     def _sign_here(self, data: bytes) -> bytes | None:
@@ -391,6 +393,8 @@ class ChainNode:
                 message = CODEC.decode(output.data)
                 assert isinstance(message, Vote)
                 self._checks.sent(self.key, message)
+            elif self.is_correct and has_type(output.data, Extended):
+                self._checks.one_extension(self.key, cast("Extended", CODEC.decode(output.data)))
             self._send(self.instance, output.peers, output.data)
         elif isinstance(output, events.Call):
             self._is_void |= isinstance(output, events.Restore) and bool(self.machine and self.machine.syncing)

@@ -57,6 +57,7 @@ class ChainWorld:
 
     # Subclasses replace these.
     node_type: type[ChainNode] = ChainNode
+    ledger_type: type[Ledger] = Ledger
     network_type: type[ShapedNetwork] = ShapedNetwork
     registry_type: type[SignatureRegistry] = SignatureRegistry
 
@@ -118,7 +119,7 @@ class ChainWorld:
                 **limits,
             )
             sign = partial(signatures.sign, key)
-            ledger = Ledger(self.genesis.initial_height, changes, applied_at)
+            ledger = self.ledger_type(self.genesis.initial_height, changes, applied_at)
             ledger.parameters = parameters
             return self.node_type(
                 self.environment, instance, settings, sign, ledger, self.checks, self.network, self._send, keys

@@ -20,6 +20,7 @@ import msgspec
 
 from bftkit.chain.formats.block import vote_bytes
 from bftkit.chain.formats.encoding import encode
+from bftkit.chain.formats.extensions import is_cometbft_extension
 from bftkit.chain.keys.signer.checked_file import read_checked, write_checked
 from bftkit.chain.keys.signer.seats import Seats
 from bftkit.chain.protocol.events import Claim, Signed
@@ -47,11 +48,11 @@ LastVotes = Annotated[dict[Digest, SignedVote], msgspec.Meta(max_length=2 * MAX_
 """The last vote by genesis hash. An operator may import further ones."""
 
 _VOTE: Final = encode("vote")
-_OF_CONSENSUS: Final = (_VOTE, encode("proposal"), encode("shards"), b"bftkit/statement\0")
+_OF_CONSENSUS: Final = (_VOTE, encode("proposal"), encode("shards"), encode("extension"), b"bftkit/statement\0")
 """The first bytes of what only the node with the seat may have signed."""
 
 _UNGUARDED: Final = (
-    *(encode(label) for label in ("proposal", "shards", "swap", "node-record")),
+    *(encode(label) for label in ("proposal", "shards", "extension", "swap", "node-record", "application")),
     b"bftkit/statement\0",
     b"bftkit/replicated/transaction/2\0",
     b"bftkit/public.toml/1\0",
@@ -156,10 +157,12 @@ class Guard:
 
     def _admit(self, data: bytes, *, is_served: bool) -> str | None:
         """Record a new vote. Return what is wrong with some bytes, or None if they may be signed."""
-        if not is_served and data.startswith(_OF_CONSENSUS):
+        is_extension = is_cometbft_extension(data)
+        if not is_served and (is_extension or data.startswith(_OF_CONSENSUS)):
             return "to sign for this node, because it serves another one"
         if (vote := parse_vote(data)) is None:
-            return None if data.startswith(_UNGUARDED) else "bytes of an unknown kind"
+            is_known = is_extension or data.startswith(_UNGUARDED)
+            return None if is_known else "bytes of an unknown kind; an application signs with `sign_labelled`"
         genesis_hash, height, result_hash = vote
         last = self._votes.get(genesis_hash)
         if last == (height, result_hash) and result_hash != ZERO_DIGEST:

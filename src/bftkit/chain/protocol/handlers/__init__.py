@@ -5,6 +5,7 @@ A handler keeps nothing. It is a function of the node's `Parts`, which passes fa
 * `messages.py`: decoding a peer's bytes, and the handler of each message.
 * `application.py`: which call the application gets next, and what follows from each answer.
 * `blocks.py`: what follows when a block becomes final.
+* `extensions.py`: sending, requesting and judging vote extensions.
 * `epochs.py`: entering an epoch, and running its engine.
 * `tick.py`: what a node repeats and repairs in each tick.
 * `statuses.py`: what nodes tell each other about themselves.

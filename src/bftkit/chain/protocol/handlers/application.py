@@ -1,13 +1,14 @@
 """Which call the application gets next, and what follows from each answer.
 
 The order of the calls is that of their urgency: `execute` and `commit` for final blocks, `execute` for an ordered one,
-`validate`, `propose`, `export`, and last the mempool's check of new transactions.
+`validate`, `propose`, `export`, and last the mempool's check of new transactions. `extend` follows `execute` at once,
+and a leader's `validate_extension` precedes its `propose`.
 """
 
 from collections.abc import Callable
 from typing import Any, cast
 
-from bftkit.chain.formats.block import Block
+from bftkit.chain.formats.block import Block, BlockResult
 from bftkit.chain.formats.executed import DeferredResult, Executed
 from bftkit.chain.formats.state import block_problem
 from bftkit.chain.protocol import events
@@ -16,6 +17,7 @@ from bftkit.chain.protocol.epoch.acceptance import UNKNOWN_LEADER, Unjudged
 from bftkit.chain.protocol.epoch.engines import check_changes
 from bftkit.chain.protocol.epoch.epoch import Epoch
 from bftkit.chain.protocol.events import Answered
+from bftkit.chain.protocol.handlers import extensions
 from bftkit.chain.protocol.handlers.blocks import install_snapshot
 from bftkit.chain.protocol.leader.proposer import TIMERS as PROPOSER_TIMERS
 from bftkit.chain.protocol.mempool.pool import Admission
@@ -45,6 +47,10 @@ def call_application(node: Parts) -> bool:
     execution = node.execution
     epoch = None if execution.is_closing else node.epochs.current
     call: Request | None = execution.next_call(node.state.height)
+    if node.extensions is not None:
+        call = extensions.call_before_commit(node, node.extensions) or call
+        if isinstance(call, events.Commit) and extensions.holds_commit(node, node.extensions, call):
+            return False
     if call is None and epoch is not None:
         if execution.result is None and (block := epoch.proposals.next_ordered()):
             call = events.Execute(block)
@@ -64,6 +70,12 @@ def call_application(node: Parts) -> bool:
 
 
 def _recheck_or_propose(node: Parts, epoch: Epoch) -> Request | None:
+    if (
+        node.extensions is not None
+        and epoch.ordering.is_leading
+        and (call := extensions.call_for_leader(node, node.extensions))
+    ):
+        return call
     intake = node.intake
     if intake is not None and intake.is_stale and (recheck := intake.next_call()):
         return recheck
@@ -119,6 +131,8 @@ def limit_call(node: Parts) -> None:
     own_limit_ms = node.calls.own_limit_ms()
     if own_limit_ms > limit_ms and _is_needed(node, node.calls.current):
         limit_ms = own_limit_ms
+    if node.extensions is not None and isinstance(node.calls.current, events.ValidateExtension):
+        limit_ms = node.extensions.pool.limit_ms(node.calls.current.extension.validator) or limit_ms
     if node.proposer.give_up_call(node.epochs.current, limit_ms):
         node.calls.cancel()
     else:
@@ -167,13 +181,46 @@ def _on_executed(node: Parts, call: events.Execute, answer: Answered) -> None:
     is_requested = any(each.engine == result.next_engine for each in block.swap_requests)  # and so checked before
     if block.height > state.height and not is_requested:
         check_changes(result, state, node.context.settings)
-    if block.height >= state.height and node.abstention.may_vote(block.height):
-        if node.watchdog.has_little_time_left(block):
-            node.collector.give_up(state)
-        if block.height > state.height:
-            node.collector.on_vote(block, state, node.context.clock.now)
-        leader = None if node.ordering is None else node.ordering.leader
-        node.votes.cast(result, node.collector.receivers(block, result, node.execution.state, leader))
+    if node.extensions is None or not node.extensions.own.is_due(node.execution, state.height):
+        _vote(node, block, result)
+
+
+def _vote(node: Parts, block: Block, result: BlockResult) -> None:
+    """Send the vote for the executed block, with its extension if there is one. Both take one sync."""
+    state = node.state
+    if block.height < state.height or not node.abstention.may_vote(block.height):
+        return
+    if node.watchdog.has_little_time_left(block):
+        node.collector.give_up(state)
+    if block.height > state.height:
+        node.collector.on_vote(block, state, node.context.clock.now)
+    leader = None if node.ordering is None else node.ordering.leader
+    receivers = list(node.collector.receivers(block, result, node.execution.state, leader))
+    node.votes.cast(result, receivers)
+    if node.extensions is not None and node.extensions.own.height == block.height:
+        extensions.send_own(node, receivers)
+
+
+def _problem_of(node: Parts, method: str, answer: Answered) -> str | None:
+    """Return why a call that must not stop the node has not returned."""
+    if answer.error is not None:
+        return str(answer.error)
+    return f"{method} has taken too long, and was cancelled" if node.calls.was_cancelled and not answer.value else None
+
+
+def _on_extended(node: Parts, call: events.Extend, answer: Answered) -> None:
+    if node.extensions is not None and node.execution.result is not None:
+        node.extensions.own.keep(call.block, answer.value, _problem_of(node, "extend", answer))
+        _vote(node, call.block, node.execution.result)
+
+
+def _on_extension_judged(node: Parts, call: events.ValidateExtension, answer: Answered) -> None:
+    if answer.error is None and type(answer.value) is not bool:
+        raise ApplicationError(f"validate_extension must return True or False, not {answer.value!r:.200}")
+    problem = None if answer.value else _problem_of(node, "validate_extension", answer) or "the application refuses it"
+    if node.extensions is not None:
+        calls = node.calls
+        node.extensions.pool.on_verdict(call.extension, problem, calls.took_ms, was_cancelled=calls.was_cancelled)
 
 
 def _on_committed(node: Parts, _call: events.Commit, answer: Answered) -> None:
@@ -214,6 +261,8 @@ ANSWER_HANDLERS: dict[type, Callable[[Parts, Any, Answered], None]] = {
     events.Propose: _on_proposed,
     events.Validate: _on_validated,
     events.Execute: _on_executed,
+    events.Extend: _on_extended,
+    events.ValidateExtension: _on_extension_judged,
     events.Commit: _on_committed,
     events.Admit: _on_admitted,
     events.Export: _on_exported,

@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from bftkit.chain.protocol.events import Signed
+from bftkit.chain.protocol.handlers import extensions
 from bftkit.chain.protocol.handlers.epochs import follow_abstention
 from bftkit.chain.protocol.handlers.statuses import renew_swap_request
 from bftkit.chain.protocol.key.abstention import UNKNOWN
@@ -43,4 +44,5 @@ def _resume_waiting_parts(node: Parts) -> None:
         epoch.ordering.on_key_answered()
         node.proposer.on_key_answered(epoch)
     renew_swap_request(node)
+    extensions.on_key_answered(node)
     node.votes.on_key_answered()

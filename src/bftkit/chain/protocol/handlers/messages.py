@@ -10,7 +10,7 @@ from bftkit.chain.formats.slices import SLICES
 from bftkit.chain.protocol.early import Incoming
 from bftkit.chain.protocol.epoch.epoch import Epoch
 from bftkit.chain.protocol.events import Received, Report
-from bftkit.chain.protocol.handlers import statuses, transfers
+from bftkit.chain.protocol.handlers import extensions, statuses, transfers
 from bftkit.chain.protocol.parts import Parts
 from bftkit.errors import MalformedMessage
 
@@ -18,6 +18,7 @@ _LONG_FROM_VALIDATORS = (
     messages.Proposal,
     Shard,
     messages.Vote,
+    messages.Extended,
     messages.Certified,
     messages.Granted,
     messages.EngineMessage,
@@ -75,7 +76,9 @@ def would_decode(node: Parts, peer: bytes, data: bytes, length: int) -> bool:
     if length > messages.MAX_MESSAGE_BYTES:
         return False
     if has_type(data, *_LONG_FROM_VALIDATORS):
-        return node.has_power(peer) or (has_type(data, messages.Vote) and peer in node.state.last_validators)
+        return node.has_power(peer) or (
+            has_type(data, messages.Vote, messages.Extended) and peer in node.state.last_validators
+        )
     if has_type(data, messages.Blocks, messages.Piece, messages.Changes):
         return node.fetcher.is_asked(peer)
     if has_type(data, messages.SnapshotOffer):
@@ -268,6 +271,8 @@ MESSAGE_HANDLERS: dict[type, Callable[[Parts, bytes, Any], _AwaitedHeight]] = {
     messages.Granted: _on_granted,
     messages.Vote: _on_vote,
     messages.Certified: _on_certified,
+    messages.Extended: extensions.on_extended,
+    messages.FetchExtension: extensions.on_request,
     messages.Accusation: _on_accusation,
     messages.FetchHeight: _on_fetch_height,
     messages.SignedHeight: _on_signed_height,

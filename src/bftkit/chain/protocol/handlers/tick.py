@@ -33,6 +33,8 @@ def on_tick(node: Parts) -> None:
         return
     if has_told_all and node.collector.waiting_ticks > 1:
         node.votes.repeat()
+    if node.extensions is not None and node.watchdog.is_stalled:
+        node.extensions.gathering.on_stall()
     node.abstention.ask(state, node.peers.connected)
     node.barriers.tick(state.validators, is_isolated=node.peers.is_isolated)
     if node.mempool is not None:

@@ -41,7 +41,7 @@ HUNG_KEY_TIMEOUTS = 8
 PATIENT_PERIODS = 8
 """The most periods for which a connected peer may be silent or behind on slow links, which TCP shares unevenly."""
 
-_ON_THE_WAY_OF_A_VOTE = events.Propose | events.Validate | events.Execute | events.Commit | events.Admit
+_ON_THE_WAY_OF_A_VOTE = events.Propose | events.Validate | events.Execute | events.Extend | events.Commit | events.Admit
 
 
 @dataclass(slots=True)

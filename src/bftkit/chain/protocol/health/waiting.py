@@ -115,6 +115,8 @@ def _for_consensus(node: Parts) -> Waiting | None:
         return Waiting(f"votes for block {height}", [key for key in keys if key not in voters])
     if epoch.ordering.ordered.height >= height:
         return Waiting(f"the ordered block {height}, which is missing, refused or ahead of the clock")
+    if node.extensions is not None and not epoch.proposals.is_proposed() and node.extensions.gathering.is_waiting:
+        return Waiting(f"vote extensions for block {height - 1}", node.extensions.gathering.missing())
     return _for_ordering(node, epoch)
 
 

@@ -22,6 +22,9 @@ from bftkit.chain.protocol.timers import Clock, Timer, Timers
 MAX_BATCH = 8
 """Number of signatures in one request. A vote waits for at most two requests, so a slow HSM needs them to be short."""
 
+MAX_BATCH_BYTES = 60_000
+"""The length of those statements together. Only an extension in CometBFT's form is long."""
+
 MAX_KEPT = 512
 """Number of signatures that are kept. It exceeds the number of messages that can wait for the key."""
 
@@ -91,6 +94,8 @@ class Signing:
         signature = self._sign_here(data) or self._signatures.get(data)
         if signature is None and data not in self._wanted:
             self._wanted.append(data)
+            while sum(map(len, self._wanted)) > MAX_BATCH_BYTES:
+                self._wanted.popleft()
         return signature
 
     def has_noted(self, epoch: int, step: int) -> bool:

@@ -23,6 +23,7 @@ from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.epoch.epoch import Epoch
 from bftkit.chain.protocol.epoch.ordering import Ordering
 from bftkit.chain.protocol.events import Admit, Propose, Validate
+from bftkit.chain.protocol.extensions.gathering import Gathering
 from bftkit.chain.protocol.finality.evidence import EvidencePool
 from bftkit.chain.protocol.finality.votes import Votes
 from bftkit.chain.protocol.leader.demand import Demand
@@ -131,6 +132,7 @@ class Proposer:
         watchdog: Watchdog,
         deliveries: Deliveries,
         mempool: MempoolParts | None,
+        gathering: Gathering | None,
     ) -> None:
         self._context = context
         self._settings = context.settings
@@ -144,6 +146,7 @@ class Proposer:
         self._demand = demand
         self._watchdog = watchdog
         self._mempool = mempool
+        self._gathering = gathering
         self._deliveries = deliveries
         self._phase: Phase = _IDLE
         self._search: _Search | None = None
@@ -203,6 +206,9 @@ class Proposer:
             call_at = self._context.timely_at(state.earliest_time_ms(ancestors))
         if self._clock.now < call_at:
             self._timers.set(Timer.PROPOSE, call_at)
+            return None
+        gathering = self._gathering if epoch.ordering.is_leading else None
+        if gathering is not None and not gathering.await_quorum(state, epoch.ordering.view):
             return None
         return self._begin_call(state, epoch.ordering, ancestors, pending, is_required=is_required)
 
@@ -303,6 +309,7 @@ class Proposer:
             ),
             leads=ordering.is_leading,
             wanted_payload_bytes=wanted_bytes,
+            extensions=self._gathering.chosen(state) if self._gathering and ordering.is_leading else None,
         )
         requests = self._swaps.granted(state, ancestors)
         self._phase = Calling(_Attempt(place, context, requests, selection, self._clock.now))

@@ -1,0 +1,204 @@
+"""Wait for the extensions of the last final block, ask for those that are missing, and choose those for `propose`.
+
+Silence alone never ends the wait, because the correct validators are a quorum. A leader goes on without a quorum only
+if some validator has an *excuse*: it has no extension, a refused one, or has left with that block. Byzantine validators
+can give excuses too, so unless those rule a quorum out, the others get several timeouts first.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from bftkit.chain.formats.extensions import ExtensionRules, Extensions
+from bftkit.chain.formats.state import ChainState
+from bftkit.chain.protocol.context import Context
+from bftkit.chain.protocol.extensions.pool import ExtensionPool, Verdict
+from bftkit.chain.protocol.finality.votes import Votes
+from bftkit.chain.protocol.peers import Peers
+from bftkit.chain.protocol.settings import TICKS_PER_TIMEOUT
+from bftkit.chain.protocol.timers import Timer
+
+PATIENT_TIMEOUTS = 3
+"""For how many leader timeouts a chain waits for connected validators after an excuse."""
+
+PAYLOAD_DIVISOR = 2
+"""The fraction (1/N) of the payload limit above which the longest extensions are left out, if a quorum remains."""
+
+
+@dataclass(slots=True)
+class _Wait:
+    """This node's wait for the extensions of one block."""
+
+    began_at: int | None = None
+    """Since when it has lacked them."""
+    ask_at: int = 0
+    is_ask_due: bool = False
+    view: int | None = None
+    """The last view in which it has waited as the leader."""
+    led_at: int = 0
+    patient_until: int | None = None
+    """All validators set this when the chain stalls, so that each new leader need not begin again."""
+    held_at: int | None = None
+    """Since when the block's commit has waited."""
+
+
+class Gathering:
+    """What a leader does about extensions that it lacks."""
+
+    def __init__(
+        self, context: Context, rules: ExtensionRules, pool: ExtensionPool, peers: Peers, votes: Votes
+    ) -> None:
+        self._settings = context.settings
+        self._clock = context.clock
+        self._timers = context.timers
+        self._outputs = context.outputs
+        self._pace = context.pace
+        self._rules = rules
+        self._pool = pool
+        self._peers = peers
+        self._votes = votes
+        self._wait = _Wait()
+
+    def advance(self) -> None:
+        """Note that another block is final."""
+        self._wait = _Wait()
+        self._timers.cancel(Timer.EXTENSIONS)
+
+    def _applies(self, state: ChainState) -> bool:
+        return state.height >= self._settings.genesis.initial_height and self._rules.applies(state.height)
+
+    # --- What is there ------------------------------------------------------------------------------------------------
+
+    def _usable(self, *verdicts: Verdict) -> list[bytes]:
+        keys = self._pool.last.having(*verdicts)
+        if not self._rules.as_cometbft:
+            return keys
+        voters = set(self._votes.last_certificate().signers)
+        return [key for key in keys if key in voters]
+
+    def missing(self) -> list[bytes]:
+        """List the validators whose extension, or the vote that it needs, may still come."""
+        table = self._pool.last
+        answered = {*self._usable(Verdict.PENDING, Verdict.ACCEPTED, Verdict.LATE), *table.having(Verdict.UNUSABLE)}
+        return [key for key in table.validators.keys if key not in answered]
+
+    def _is_enough(self, keys: Collection[bytes]) -> bool:
+        """Return whether some validators are a quorum. CometBFT's applications want two thirds, also of a majority."""
+        validators = self._pool.last.validators
+        if not validators.is_quorum(keys):
+            return False
+        if not (self._rules.as_cometbft and validators.majority):
+            return True
+        has_two_thirds = validators.quorum.is_supermajority(validators.indices[key] for key in keys)
+        return has_two_thirds or not any(map(self._peers.is_present, self.missing()))
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this node has needed extensions, and still has too few."""
+        return self._wait.began_at is not None and not self._is_enough(self._usable(Verdict.ACCEPTED, Verdict.LATE))
+
+    @property
+    def needs_suspects(self) -> bool:
+        """Whether that has lasted for a tick."""
+        began_at = self._wait.began_at
+        return began_at is not None and self._clock.now >= began_at + self._settings.tick_ms and self.is_waiting
+
+    def chosen(self, state: ChainState) -> Extensions | None:
+        """Return the extensions for `propose`."""
+        if not self._applies(state):
+            return None
+        table = self._pool.last
+        keys = self._usable(Verdict.ACCEPTED)
+        if not self._is_enough(keys):
+            keys = self._usable(Verdict.ACCEPTED, Verdict.LATE)
+        if not (self._is_enough(keys) or self._rules.as_cometbft):
+            return None
+        keys = self._fitting(keys, state.parameters.max_payload_bytes // PAYLOAD_DIVISOR)
+        block_hash = state.certificate.block_hash
+        return Extensions(table.validators, tuple(table.extension(key, block_hash) for key in sorted(keys)))
+
+    def _fitting(self, keys: list[bytes], room: int) -> list[bytes]:
+        """Leave out the longest extensions while they are too long together, so that no payload fails for them."""
+        sizes = {key: len(self._pool.last.entries[key].data) for key in keys}
+        excess = sum(sizes.values()) - room
+        for longest in sorted(keys, key=sizes.__getitem__, reverse=True) if excess > 0 else ():
+            if excess > 0 and self._is_enough(rest := [key for key in keys if key != longest]):
+                keys = rest
+                excess -= sizes[longest]
+        return keys
+
+    # --- Waiting ------------------------------------------------------------------------------------------------------
+
+    def on_stall(self) -> None:
+        """Note that the next block is overdue."""
+        if self._wait.patient_until is None:
+            self._wait.patient_until = self._clock.now + PATIENT_TIMEOUTS * self._pace.timeout_ms
+
+    def await_quorum(self, state: ChainState, view: int) -> bool:
+        """Return whether the leader may call `propose`, or else set the timer."""
+        if not self._applies(state) or self._is_enough(self._usable(Verdict.ACCEPTED, Verdict.LATE)):
+            return True
+        if self._wait.view != view:
+            self._wait.view, self._wait.led_at = view, self._clock.now
+        self.on_stall()
+        ends_at = self._give_up_at(state)
+        if ends_at is not None and self._clock.now >= ends_at:
+            text = f"too few validators have a usable extension for block {state.height}, so propose gets no quorum"
+            self._outputs.report("few-extensions", text)
+            return True
+        self._schedule_ask(ends_at)
+        return False
+
+    def _give_up_at(self, state: ChainState) -> int | None:
+        table = self._pool.last
+        unusable = table.having(Verdict.UNUSABLE)
+        if not table.validators.is_quorum(key for key in table.validators.keys if key not in unusable):
+            return self._clock.now
+        missing = self.missing()
+        if not unusable and all(key in state.validators for key in missing) and not table.validators.majority:
+            return None
+        answered_at = self._wait.led_at + self._pace.timeout_ms // 2
+        absent = [key for key in missing if key != self._settings.key and not self._peers.is_present(key)]
+        reachable = [key for key in table.validators.keys if key not in unusable and key not in absent]
+        if unusable and not table.validators.is_quorum(reachable):
+            return answered_at
+        return max(answered_at, self._wait.patient_until or 0)
+
+    def await_verdicts(self, state: ChainState, *, leads: bool) -> bool:
+        """Return whether to commit the last final block, after which none can be judged, or else set the timer."""
+        wait = self._wait
+        if wait.held_at is None:
+            wait.held_at = self._clock.now
+        ends_at = wait.held_at + self._hold_ms(state, leads=leads)
+        if self._clock.now >= ends_at:
+            return True
+        self._schedule_ask(ends_at)
+        return False
+
+    def _hold_ms(self, state: ChainState, *, leads: bool) -> int:
+        table = self._pool.last
+        if not (leads or not self._settings.is_large(table.validators)) or not self._applies(state):
+            return 0
+        missing = self.missing()
+        if not self._is_enough(self._usable(Verdict.ACCEPTED)):
+            may_come = bool(missing or table.pending) and self._peers.is_latest(state.height)
+            return self._pace.timeout_ms // 2 if may_come else 0
+        is_expected = any(key in self._pool.before.entries for key in missing)
+        return min(state.parameters.block_interval_ms, self._settings.tick_ms) if leads and is_expected else 0
+
+    def _schedule_ask(self, ends_at: int | None) -> None:
+        """Ask at once if nothing seems to be on its way, and otherwise only after a while."""
+        wait, now = self._wait, self._clock.now
+        interval_ms = self._pace.timeout_ms // TICKS_PER_TIMEOUT
+        if wait.began_at is None:
+            wait.began_at = now
+            lacks_own = self._settings.key in self.missing()
+            wait.ask_at = now if lacks_own or len(self._pool.last.entries) < 2 else now + interval_ms
+        if now >= wait.ask_at:
+            wait.is_ask_due = True
+            wait.ask_at = now + interval_ms
+        self._timers.set(Timer.EXTENSIONS, min(wait.ask_at, ends_at or wait.ask_at))
+
+    def take_asked(self) -> list[bytes]:
+        """Return the validators that are to be asked now. This node may be among them."""
+        is_due, self._wait.is_ask_due = self._wait.is_ask_due, False
+        return self.missing() if is_due else []

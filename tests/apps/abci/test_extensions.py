@@ -1,0 +1,78 @@
+"""`ExtendVote`, `VerifyVoteExtension` and the extended commit, with real nodes."""
+
+import pytest
+
+from bftkit.apps.abci.messages import ABSENT, COMMIT
+from bftkit.apps.abci.state import address_of
+from bftkit.chain.formats.extensions import cometbft_extension_bytes
+from bftkit.chain.formats.messages import Extended, has_type
+from bftkit.signatures import verify
+from tests.apps.abci.call_order import violations
+from tests.apps.abci.parts import members, until
+from tests.apps.abci.test_unsupported import answer
+from tests.chain.inside import driver_of
+
+pytestmark = [pytest.mark.anyio, pytest.mark.network]
+
+
+def check_commits(nodes, first):
+    """Check each `PrepareProposal` as the Cosmos SDK does, and return the addresses with extensions at each height."""
+    keys, extenders = {address_of(key := node.home.key().public_key): key for node in nodes}, {}
+    for request in (each for node in nodes for each in node.application.calls("prepare_proposal")):
+        votes = request.local_last_commit.votes
+        present = [each for each in votes if each.block_id_flag == COMMIT]
+        assert not any(
+            each.vote_extension or each.extension_signature for each in votes if each.block_id_flag == ABSENT
+        )
+        if request.height <= first:
+            assert not any(each.extension_signature for each in votes)
+            continue
+        assert [each.validator.address for each in votes] == sorted(keys) and 3 * len(present) > 2 * len(votes)
+        for each in present:
+            signed = cometbft_extension_bytes("test", request.height - 1, each.vote_extension)
+            assert verify(keys[each.validator.address], signed, each.extension_signature)
+        extenders[request.height] = {each.validator.address for each in present}
+    return extenders
+
+
+async def test_extensions_begin_at_the_height_that_the_application_sets_and_survive_a_restart(tmp_path):
+    async with members(tmp_path, 2, empty_blocks=True) as nodes:
+        for node in nodes:
+            answer(node, {2: {"consensus_param_updates": {"abci": {"vote_extensions_enable_height": 3}}}})
+            await node.start(halt_height=5)
+        for node in nodes:
+            await node.validator.wait_for_height(5)
+        for node in nodes:
+            await node.stop()
+        for node in nodes:
+            await node.start()
+        await nodes[0].validator.wait_for_height(8)
+        assert {4, 6, 8} <= check_commits(nodes, 3).keys()
+        for node in nodes:
+            extended = [each.height for each in node.application.calls("extend_vote")]
+            assert extended == sorted(set(extended)) and extended[:4] == [3, 4, 5, 6]
+            assert violations(node.application.log) == []
+        [judged] = [each for each in nodes[0].application.calls("finalize_block") if each.height == 4]
+        [request] = [each for each in nodes[0].application.calls("extend_vote") if each.height == 4]
+        assert (request.hash, request.time, request.proposed_last_commit) == (
+            judged.hash,
+            judged.time,
+            judged.decided_last_commit,
+        )
+
+
+async def test_a_validator_that_only_catches_up_makes_up_for_withheld_extensions(tmp_path):
+    async with members(tmp_path, 4, empty_blocks=True) as nodes:
+        *running, late = nodes
+        for node in nodes:
+            node.edit_genesis(consensus_params={"abci": {"vote_extensions_enable_height": "1"}})
+        for node in running:
+            await node.start()
+        await nodes[0].validator.wait_for_height(3)
+        outboxes = driver_of(running[0].validator)._outboxes
+        outboxes.send = lambda peers, data, send=outboxes.send: has_type(data, Extended) or send(peers, data)
+        await until(lambda: any("extensions" in node.validator.status().waiting_for for node in running[1:]))
+        await late.start()
+        await nodes[1].validator.wait_for_height(goal := nodes[1].validator.status().height + 6)
+        assert address_of(late.home.key().public_key) in check_commits(nodes, 1)[goal]
+        assert all(violations(node.application.log) == [] for node in nodes)

@@ -1,0 +1,229 @@
+"""Vote extensions on simulated chains, by our own rules and by CometBFT's."""
+
+from itertools import pairwise
+
+import pytest
+
+from bftkit.chain import EngineChoice
+from bftkit.chain.formats.messages import Extended, FetchExtension, Vote
+from bftkit.chain.protocol.health.status import status_of
+from bftkit.errors import ApplicationError
+from bftkit.testing.simulator.ledger import Ledger
+from tests.chain.protocol.extensions.oracles import OracleLedger, OracleWorld, run_oracle
+from tests.chain.protocol.health.test_health import link
+from tests.chain.worlds import EXACT, engines, running
+
+forms = pytest.mark.parametrize("as_cometbft", [False, True], ids=["own", "cometbft"])
+
+
+def oracles(engine="pbft", powers=(1, 1, 1, 1), prepare=None, **rules) -> OracleWorld:
+    world = OracleWorld(powers, engine, EXACT, **rules)
+    if prepare is not None:
+        prepare(world)
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(4)
+    return world
+
+
+def always_had_quorum(world) -> bool:
+    return bool(world.given) and all(map(world.has_quorum, world.given))
+
+
+def codes(world) -> set[str]:
+    return {each.code for node in world.correct for each in node.reports}
+
+
+@engines
+@forms
+def test_extensions_add_no_delay_and_a_pause_gets_those_of_all(engine, as_cometbft):
+    def gaps(world):
+        world.expect_blocks(8)
+        return [later.time_ms - earlier.time_ms for earlier, later in pairwise(world.checks.blocks.values())][3:10]
+
+    world = oracles(engine, as_cometbft=as_cometbft)
+    assert gaps(world) == gaps(running(engine))
+    assert always_had_quorum(world)
+    world = oracles(engine, as_cometbft=as_cometbft, block_interval_ms=100)
+    world.nodes[3].call_us["extend"] = 50_000
+    world.given.clear()
+    world.expect_blocks(5)
+    assert {len(each.extensions) for each in world.given} == {4}
+
+
+def test_an_application_without_the_methods_sends_and_logs_none():
+    world, seen = running("pbft"), set()
+    world.drops = lambda _, __, message: seen.add(type(message))
+    world.expect_blocks(3)
+    assert Vote in seen and seen.isdisjoint([Extended, FetchExtension])
+    assert world.nodes[0].machine.extensions is world.nodes[0].machine.records.extending is None
+
+
+@engines
+@forms
+@pytest.mark.parametrize("absence", ["cut off", "down"])
+def test_a_validator_that_only_catches_up_makes_up_for_withheld_extensions(engine, as_cometbft, absence):
+    world = oracles(engine, as_cometbft=as_cometbft, term_ms=300)
+    link(world, 2, 0, 1, 3) if absence == "cut off" else world.nodes[2].crash()
+    goal = world.checks.height + 5
+    world.expect("blocks with Byzantine votes", lambda: world.checks.height >= goal)
+    world.spoil(3, lambda _: [])
+    world.nodes[3].ledger.lie = lambda: bytes(8)
+    world.nodes[3].ledger.is_busy = False
+    world.run(15_000)
+    stuck = world.checks.height
+    world.run(5_000)
+    assert world.checks.height == stuck
+    link(world, 2, 0, 1, 3, is_up=True) if absence == "cut off" else world.nodes[2].start()
+    world.expect_blocks(10)
+    assert always_had_quorum(world)
+
+
+@engines
+@forms
+@pytest.mark.parametrize("collect_above", [2, 16])
+def test_leaders_get_a_quorum_after_restarts_swaps_and_a_change_of_all_validators(engine, as_cometbft, collect_above):
+    def with_signers(world):
+        for instance in (1, 5):
+            world.use_signer(instance)
+
+    world = oracles(engine, (1,) * 4 + (0,) * 4, with_signers, as_cometbft=as_cometbft, collect_above=collect_above)
+    for node in world.nodes:
+        node.crash(down_us=50_000)
+    world.run(100)
+    world.expect_blocks(3)
+    other = EngineChoice("pbft" if engine != "pbft" else "hotstuff")
+    for node in world.nodes:
+        node.configure(other)
+    world.expect("the swap", lambda: world.checks.engine == other)
+    world.changes = lambda _: (world.stakes((0,) * 4 + (1,) * 4), None)
+    world.expect_blocks(8)
+    world.nodes[world.keys.index(world.nodes[4].machine.ordering.leader)].crash()
+    world.expect_blocks(3)
+    assert always_had_quorum(world)
+
+
+@forms
+def test_a_leader_that_has_joined_from_a_snapshot_gets_a_quorum(as_cometbft):
+    world = oracles(
+        "pbft",
+        (1, 1, 1, 1, 0),
+        lambda world: setattr(world.nodes[4], "is_retired", True),
+        as_cometbft=as_cometbft,
+        term_ms=0,
+    )
+    world.expect_blocks(8)
+    world.changes = lambda _: (world.stakes((1,) * 5), None)
+    world.expect_blocks(3)
+    joined = world.join(4)
+    world.expect("its turn", lambda: world.given[-1].proposer == joined.key)
+    assert joined.machine.first_block > 1
+    assert always_had_quorum(world)
+
+
+@engines
+def test_at_a_greater_depth_they_are_those_of_the_last_certificate(engine):
+    world = oracles(engine, depth=4)
+    world.spoil(3, lambda _: [])
+    world.expect_blocks(30)
+    world.given = [each for each in world.given if each.last_certificate.height]
+    assert always_had_quorum(world)
+    assert max(each.height - each.last_certificate.height for each in world.given) > 1
+
+
+@pytest.mark.parametrize("outputs", range(1, 16))
+def test_a_crash_at_any_point_gives_no_second_extension(outputs):
+    world = oracles(powers=(1, 1))  # the simulator checks `one_extension`, and this chain needs both
+    world.nodes[1].crash_at_output = outputs
+    world.run(3_000)
+    world.expect_blocks(3)
+    assert always_had_quorum(world) and world.environment.counters["crashes"] == 1
+
+
+@forms
+@pytest.mark.parametrize("attack", ["junk", "forged", "denied", "slow", "long"])
+def test_a_hostile_extension_costs_only_its_sender(attack, as_cometbft, monkeypatch):
+    def prepare(world):
+        liar = world.corrupt(3)
+        liar.ledger.lie = lambda: {"junk": b"junk", "long": bytes(30_000)}.get(attack, bytes(8))
+        if attack in ("forged", "denied"):
+            world.spoil(3, lambda each: [Extended(each.height, None if attack == "denied" else (bytes(8), bytes(64)))])
+        for node in world.nodes[:3]:
+            node._perform = slowed(node, node._perform) if attack == "slow" else node._perform
+
+    def slowed(node, perform):
+        def timed(output, store):
+            is_hostile = getattr(getattr(output, "extension", None), "data", None) == bytes(8)
+            node.call_us["validate_extension"] = 60_000_000 * is_hostile
+            perform(output, store)
+
+        return timed
+
+    if attack == "long":
+        monkeypatch.setattr(OracleLedger, "validate_extension", lambda *_: True)
+    world = oracles(
+        prepare=prepare, as_cometbft=as_cometbft, block_interval_ms=50, max_payload_bytes=40_000, term_ms=60_000
+    )
+    began = world.now_ms
+    world.expect_blocks(20)
+    assert world.now_ms - began < 20 * 110
+    assert {tuple(each.validator for each in context.extensions) for context in world.given} == {tuple(world.keys[:3])}
+
+
+@forms
+@pytest.mark.parametrize("outcome", ["error", "too long", "text", "hangs"])
+def test_a_failing_extend_gives_an_empty_extension_and_the_chain_goes_on_even_if_all_fail(outcome, as_cometbft):
+    def failing():
+        if outcome == "error":
+            raise ApplicationError("no price")
+        return "text" if outcome == "text" else bytes(40_000)
+
+    world = oracles(as_cometbft=as_cometbft)
+    for node in world.nodes:
+        node.ledger.lie = failing
+        node.call_us["extend"] = 10**9 * (outcome == "hangs")
+    world.expect_blocks(4)
+    assert world.nodes[0].machine.records.extending.data == b""
+    assert {"extension-failed", "few-extensions"} <= codes(world)
+
+
+@pytest.mark.parametrize("upgraded", [1, 4])
+def test_a_chain_whose_application_gains_the_methods_goes_on(upgraded):
+    def without_methods(world):
+        for node in world.nodes:
+            node.ledger.__class__ = Ledger
+
+    world = oracles(prepare=without_methods)
+    world.set_busy(is_busy=False)
+    world.run(500)
+    for node in world.nodes[:upgraded]:
+        node.ledger.__class__ = OracleLedger
+        node.crash()
+    world.start()
+    world.set_busy(is_busy=True)
+    world.expect_blocks(6, within_ms=2_500)
+    assert bool(world.priced) == (upgraded == 4)
+
+
+def test_validators_that_leave_with_their_extensions_only_delay_the_chain():
+    def waits():
+        return any("vote extensions" in status_of(node.machine).waiting_for for node in world.nodes)
+
+    world = oracles(powers=(1, 1, 1, 0, 0, 0))
+    last = world.checks.height + 3
+    world.drops = lambda sender, _, message: isinstance(message, Extended) and sender < 3 and message.height >= last
+    world.changes = lambda height: (world.stakes((0, 0, 0, 1, 1, 1)) if height == last else None, None)
+    world.expect("the wait", lambda: world.checks.height == last and waits())
+    world.expect_blocks(3)
+    assert last + 1 not in world.priced and last + 2 in world.priced
+
+
+@engines
+@pytest.mark.full
+def test_the_price_stays_between_those_of_the_correct_validators(engine):
+    priced = 0
+    for seed in range(3):
+        schedule, outcome = run_oracle(engine, seed)
+        assert outcome.violations == ()
+        priced += len(schedule.world.priced)
+    assert priced
