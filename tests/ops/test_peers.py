@@ -73,4 +73,4 @@ def test_an_edit_says_whether_a_running_node_needs_a_restart(home):
 
     assert restarts("seeds=[]") == []
     with home.claim():
-        assert [restarts("engine=hotstuff"), restarts("--unset", "seeds")] == [[], ["n0"]]
+        assert [restarts("engine=hotstuff"), restarts("--unset", "seeds"), restarts("workers=1")] == [[], [], ["n0"]]

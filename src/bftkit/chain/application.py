@@ -174,14 +174,15 @@ class VoteExtensions(Protocol):
         """Decide whether a leader's `propose` may get an extension, without changing the state.
 
         The data may be hostile. The leader calls this for each validator's, also for its own, after `execute` of its
-        block. An exception counts as a refusal. A validator whose data takes more than a quarter of the leader
-        timeout, and twice as long as the leader's own, is left out for ten minutes unless the quorum needs it.
+        block. An exception counts as a refusal. So does any other value than True. A validator whose data
+        takes far longer than the others' is left out for a while, unless the quorum needs it.
 
         Args:
             extension: An extension whose signature is valid.
 
         Returns:
-            True to accept it, or False to leave it out. Accept whatever a correct `extend` returns.
+            True to accept it, or False to leave it out. Accept whatever a correct `extend` returns. The data is empty
+            if that has failed.
         """
         ...
 

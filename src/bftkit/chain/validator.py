@@ -108,6 +108,8 @@ def _check_arguments(
         raise ConfigurationError("state_sync needs an application with the method `restore`")
     if hasattr(application, "validate_extension") and not hasattr(application, "extend"):
         raise ConfigurationError("an application with `validate_extension` needs the method `extend`")
+    if (rules := extension_rules_of(application)) and rules.as_cometbft and config.genesis.majority_engines:
+        raise ConfigurationError("CometBFT's extensions need two thirds of the votes, which majority_engines rules out")
     if inspect.iscoroutinefunction(getattr(key, "sign", None)):
         raise ConfigurationError("the key's `sign` must be a plain method, not a coroutine function")
     if transport is not None and inspect.iscoroutinefunction(transport.peers):
@@ -658,6 +660,9 @@ class Validator(anyio.AsyncContextManagerMixin):
         if store.cut_bytes:
             text = f"removed {store.cut_bytes:,} bytes from the end of the log, as is normal after a power failure"
             self._log(logging.WARNING, "torn-log", text)
+        if hasattr(self._application, "extend") and extension_rules_of(self._application) is None:
+            text = "the application has `extend` but no `validate_extension`, so its votes have no extensions"
+            self._log(logging.WARNING, "no-extensions", text)
         for name in config.genesis.majority_engines:
             try:
                 self._find_engine(name)

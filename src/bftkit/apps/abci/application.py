@@ -298,6 +298,8 @@ class AbciApplication:
             height=extension.height,
             vote_extension=extension.data,
         )
+        if response.status not in (messages.ACCEPT, messages.REJECT_PROPOSAL):
+            raise ApplicationError(f"VerifyVoteExtension has returned the unknown status {response.status}")
         return bool(response.status == messages.ACCEPT)
 
     async def finalize(self, block: Block, _: Certificate) -> Executed:

@@ -27,6 +27,8 @@ def hash_of(label: str, *values: Any) -> bytes:
 
 def labelled_bytes(label: str, data: bytes) -> bytes:
     """Return what a validator's key signs for its application. It has a fixed length, which any signer takes."""
+    if type(label) is not str:
+        raise TypeError(f"a label must be a str, not {type(label).__name__}")
     return encode("application", sha256(label.encode()).digest(), sha256(data).digest())
 
 

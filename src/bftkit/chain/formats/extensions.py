@@ -21,6 +21,9 @@ from bftkit.errors import InvalidExtensions, MalformedMessage
 MAX_EXTENSION_BYTES = 32 << 10
 """Maximum length of one validator's extension."""
 
+OVERHEAD_BYTES = 120
+"""What an encoded set has at most for each validator, besides its data."""
+
 ExtensionData = Annotated[bytes, Meta(max_length=MAX_EXTENSION_BYTES)]
 
 _COMETBFT_START = re.compile(rb"[\x01-\x7f][\x0a\x11]|[\x80-\xff]{1,2}[\x01-\x7f][\x0a\x11]")
@@ -38,10 +41,10 @@ class ExtensionRules:
 
             The validators then sign its `CanonicalVoteExtension`, and an extension counts only with its vote. It is
             judged only before its block's commit. `propose` gets unjudged ones if the others are too few, and less than
-            a quorum in place of None.
+            a quorum in place of None. The chain must have no `majority_engines`.
     """
 
-    applies: Callable[[int], bool] = lambda height: True
+    applies: Callable[[int], bool] = field(default_factory=lambda: lambda _height: True)
     as_cometbft: bool = False
 
 
@@ -98,7 +101,7 @@ class Extensions:
         """Encode the set for a payload, in which `verify_extensions` checks it.
 
         Returns:
-            The data, with about 115 further bytes for each validator.
+            The data, with up to 120 further bytes for each validator.
         """
         indices = self.validators.indices
         listed = tuple((indices[each.validator], each.data, each.signature) for each in self.items)

@@ -86,8 +86,27 @@ class Extending(msgspec.Struct, frozen=True, array_like=True, tag=109):
     data: bytes
 
 
+class Judged(msgspec.Struct, frozen=True, array_like=True, tag=110):
+    """The extensions for a block that an application has accepted, and cannot judge again after the block's commit."""
+
+    height: int
+    extensions: tuple[tuple[bytes, bytes, bytes], ...]
+    """Each validator's key, data and signature."""
+
+
 Record = (
-    Proposal | Vote | Preference | Step | Decision | Stable | LostLog | AcceptedRisk | Session | Dropped | Extending
+    Proposal
+    | Vote
+    | Preference
+    | Step
+    | Decision
+    | Stable
+    | LostLog
+    | AcceptedRisk
+    | Session
+    | Dropped
+    | Extending
+    | Judged
 )
 """All records. A `Proposal` is one that the validator has accepted, and a `Vote` is the validator's own."""
 
@@ -103,6 +122,7 @@ class LiveRecords:
     """The accepted blocks that are neither final nor dropped, in the order of their acceptance."""
     vote: Vote | None = None
     extending: Extending | None = None
+    judged: Judged | None = None
     preference: Preference | None = None
     lost: LostLog | None = None
     accepted: AcceptedRisk | None = None
@@ -123,6 +143,8 @@ class LiveRecords:
             self.vote = record
         elif isinstance(record, Extending):
             self.extending = record
+        elif isinstance(record, Judged):
+            self.judged = record
         elif isinstance(record, Preference):
             self.preference = record
         elif isinstance(record, LostLog):
@@ -180,7 +202,16 @@ class LiveRecords:
         return Watermark(height, state.epoch, max(self.steps, default=0) if self.epoch == state.epoch else 0)
 
     def __iter__(self) -> Iterator[Record]:
-        singles = self.lost, self.accepted, self.session, self.preference, self.vote, self.extending, self.stable
+        singles = (
+            self.lost,
+            self.accepted,
+            self.session,
+            self.preference,
+            self.vote,
+            self.extending,
+            self.judged,
+            self.stable,
+        )
         yield from (each for each in singles if each is not None)
         yield from self.proposals.values()
         yield from self.steps.values()

@@ -100,9 +100,7 @@ class Parts:
         self.evidence: EvidencePool = EvidencePool(context, state)
         self.votes: Votes = Votes(context, state, self.evidence, records.vote)
         self.collector: Collector = Collector(context.settings, self.peers)
-        self.extensions: ExtensionParts | None = extension_parts(
-            context, state, records.extending, self.peers, self.votes
-        )
+        self.extensions: ExtensionParts | None = extension_parts(context, state, records, self.peers, self.votes)
         self.abstention: Abstention = Abstention(
             context, state, records, self.barriers, self.votes, recovered.watermark, is_restored=recovered.is_restored
         )

@@ -19,6 +19,7 @@ from bftkit.chain.formats.records import (
     Decision,
     Dropped,
     Extending,
+    Judged,
     LostLog,
     Record,
     Session,
@@ -248,6 +249,8 @@ def _count(report: LogReport, index: int, payload: bytes) -> None:
         text = f"height {record.block.height}, block {record.block.hash.hex()[:16]}"
     elif isinstance(record, Extending):
         text = f"height {record.height}, {len(record.data):,} bytes"
+    elif isinstance(record, Judged):
+        text = f"height {record.height}, {len(record.extensions)} extensions"
     elif isinstance(record, Dropped):
         text = f"blocks {', '.join(each.hex()[:16] for each in record.block_hashes)}"
     elif isinstance(record, Step | Decision | Stable):

@@ -1,11 +1,13 @@
 """Vote extensions on simulated chains, by our own rules and by CometBFT's."""
 
+from functools import partial
 from itertools import pairwise
 
 import pytest
 
 from bftkit.chain import EngineChoice
-from bftkit.chain.formats.messages import Extended, FetchExtension, Vote
+from bftkit.chain.formats.messages import CODEC, Extended, FetchExtension, Vote
+from bftkit.chain.protocol.events import Received, ValidateExtension
 from bftkit.chain.protocol.health.status import status_of
 from bftkit.errors import ApplicationError
 from bftkit.testing.simulator.ledger import Ledger
@@ -140,34 +142,104 @@ def test_a_crash_at_any_point_gives_no_second_extension(outputs):
     assert always_had_quorum(world) and world.environment.counters["crashes"] == 1
 
 
+def time_judgements(world, took_ms):
+    """Let each judgement take the time that a function returns for its extension."""
+
+    def timed(node, perform, output, store):
+        if isinstance(output, ValidateExtension):
+            node.call_us["validate_extension"] = 1_000 * took_ms(output.extension)
+        perform(output, store)
+
+    for node in world.nodes:
+        node._perform = partial(timed, node, node._perform)
+
+
+def blocks_in(world, duration_ms) -> int:
+    before = world.checks.height
+    world.run(duration_ms)
+    return world.checks.height - before
+
+
+ONE_LEADER = {"block_interval_ms": 50, "term_ms": 600_000}
+
+
 @forms
-@pytest.mark.parametrize("attack", ["junk", "forged", "denied", "slow", "long"])
+@pytest.mark.parametrize("attack", ["junk", "forged", "denied", "hangs", "slow", "long"])
 def test_a_hostile_extension_costs_only_its_sender(attack, as_cometbft, monkeypatch):
     def prepare(world):
         liar = world.corrupt(3)
         liar.ledger.lie = lambda: {"junk": b"junk", "long": bytes(30_000)}.get(attack, bytes(8))
         if attack in ("forged", "denied"):
             world.spoil(3, lambda each: [Extended(each.height, None if attack == "denied" else (bytes(8), bytes(64)))])
-        for node in world.nodes[:3]:
-            node._perform = slowed(node, node._perform) if attack == "slow" else node._perform
-
-    def slowed(node, perform):
-        def timed(output, store):
-            is_hostile = getattr(getattr(output, "extension", None), "data", None) == bytes(8)
-            node.call_us["validate_extension"] = 60_000_000 * is_hostile
-            perform(output, store)
-
-        return timed
+        hostile_ms = {"hangs": 60_000, "slow": 240}.get(attack, 0)
+        time_judgements(world, lambda each: hostile_ms * (each.validator == liar.key))
+        world.nodes[2].call_us["extend"] = 5_000 * (attack == "long")
 
     if attack == "long":
         monkeypatch.setattr(OracleLedger, "validate_extension", lambda *_: True)
-    world = oracles(
-        prepare=prepare, as_cometbft=as_cometbft, block_interval_ms=50, max_payload_bytes=40_000, term_ms=60_000
-    )
-    began = world.now_ms
-    world.expect_blocks(20)
-    assert world.now_ms - began < 20 * 110
+    world = oracles(prepare=prepare, as_cometbft=as_cometbft, max_payload_bytes=25_000, **ONE_LEADER)
+    world.given.clear()
+    assert blocks_in(world, 3_000) >= 0.9 * blocks_in(oracles(**ONE_LEADER), 3_000)
     assert {tuple(each.validator for each in context.extensions) for context in world.given} == {tuple(world.keys[:3])}
+
+
+@forms
+def test_a_slow_judgement_costs_a_needed_validator_nothing_and_the_next_in_line_no_blame(as_cometbft):
+    world = oracles(as_cometbft=as_cometbft, **ONE_LEADER)
+    world.nodes[3].crash()
+    usual, delays = blocks_in(world, 2_000), [650, 900]
+    time_judgements(world, lambda each: delays.pop() if delays and each.validator != world.keys[0] else 0)
+    world.run(2_000)
+    assert not delays and blocks_in(world, 2_000) >= usual - 1
+    assert sum(map(world.nodes[0].machine.extensions.pool.costs.is_suspect, world.keys)) <= 1
+
+
+def test_a_late_validator_does_not_slow_a_chain_by_cometbfts_rules():
+    world = oracles(as_cometbft=True, block_interval_ms=250, term_ms=600_000)
+    usual = blocks_in(world, 3_000)
+    world.nodes[3].call_us["extend"] = 280_000
+    assert blocks_in(world, 3_000) >= usual - 1
+
+
+@forms
+def test_a_denial_while_a_correct_validator_restarts_leaves_a_quorum(as_cometbft):
+    world = oracles(as_cometbft=as_cometbft)
+    world.spoil(3, lambda each: [Extended(each.height, None)])
+    world.nodes[3].ledger.lie = lambda: bytes(8)
+    world.nodes[2].crash(down_us=2_000_000)
+    world.run(3_000)
+    world.expect_blocks(3)
+    assert always_had_quorum(world)
+
+
+def test_by_cometbfts_rules_the_verdicts_outlast_a_restart():
+    world = oracles(prepare=lambda world: setattr(world.corrupt(3).ledger, "lie", lambda: b"junk"), as_cometbft=True)
+    world.set_busy(is_busy=False)
+    world.run(1_000)
+    for node in world.nodes[:3]:
+        node._lose_results = lambda: None
+        node.crash(down_us=1_000)
+    world.run(1_000)
+    world.set_busy(is_busy=True)
+    world.expect_blocks(2)
+    assert always_had_quorum(world) and all(each.data != b"junk" for given in world.given for each in given.extensions)
+
+
+def test_a_flood_of_requests_gets_one_answer():
+    world, answers = oracles(), []
+    world.set_busy(is_busy=False)
+    world.run(1_000)
+    world.drops = lambda _, __, message: isinstance(message, Extended) and answers.append(message)
+    for _ in range(20):
+        world.nodes[0].submit(Received(world.keys[3], CODEC.encode(FetchExtension(world.checks.height))))
+    world.run(200)
+    assert len(answers) == 1
+
+
+def test_a_verdict_that_is_no_bool_is_a_refusal(monkeypatch):
+    monkeypatch.setattr(OracleLedger, "validate_extension", lambda _, each: each.data and len(each.data) == 8)
+    world = oracles(prepare=lambda world: setattr(world.nodes[3].ledger, "lie", bytes), **ONE_LEADER)
+    assert "must return True or False, not b''" in world.nodes[0].reports[-1].text and always_had_quorum(world)
 
 
 @forms
@@ -187,7 +259,7 @@ def test_a_failing_extend_gives_an_empty_extension_and_the_chain_goes_on_even_if
     assert {"extension-failed", "few-extensions"} <= codes(world)
 
 
-@pytest.mark.parametrize("upgraded", [1, 4])
+@pytest.mark.parametrize("upgraded", [1, 2, 4])
 def test_a_chain_whose_application_gains_the_methods_goes_on(upgraded):
     def without_methods(world):
         for node in world.nodes:
@@ -201,7 +273,7 @@ def test_a_chain_whose_application_gains_the_methods_goes_on(upgraded):
         node.crash()
     world.start()
     world.set_busy(is_busy=True)
-    world.expect_blocks(6, within_ms=2_500)
+    world.expect_blocks(20, within_ms=2_000)
     assert bool(world.priced) == (upgraded == 4)
 
 

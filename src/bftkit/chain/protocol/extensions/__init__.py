@@ -7,6 +7,7 @@ them for what it lacks.
 
 * `own.py`: this validator's one extension for each height.
 * `pool.py`: the extensions that have arrived, and the application's verdicts.
+* `costs.py`: the time that each validator's extensions take to judge.
 * `gathering.py`: how long a leader waits for them, whom it asks, and which it gives to `propose`.
-* `parts.py`: the three together.
+* `parts.py`: the parts together.
 """

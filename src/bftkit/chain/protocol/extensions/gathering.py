@@ -8,7 +8,7 @@ can give excuses too, so unless those rule a quorum out, the others get several 
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from bftkit.chain.formats.extensions import ExtensionRules, Extensions
+from bftkit.chain.formats.extensions import OVERHEAD_BYTES, ExtensionRules, Extensions
 from bftkit.chain.formats.state import ChainState
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.extensions.pool import ExtensionPool, Verdict
@@ -37,8 +37,10 @@ class _Wait:
     led_at: int = 0
     patient_until: int | None = None
     """All validators set this when the chain stalls, so that each new leader need not begin again."""
+    has_given_up: bool = False
     held_at: int | None = None
     """Since when the block's commit has waited."""
+    released_at: int = 0
 
 
 class Gathering:
@@ -57,9 +59,12 @@ class Gathering:
         self._peers = peers
         self._votes = votes
         self._wait = _Wait()
+        self._had_given_up = False
+        """Whether the last block had no quorum of extensions either, so that patience has been tried."""
 
     def advance(self) -> None:
         """Note that another block is final."""
+        self._had_given_up = self._wait.has_given_up
         self._wait = _Wait()
         self._timers.cancel(Timer.EXTENSIONS)
 
@@ -82,14 +87,7 @@ class Gathering:
         return [key for key in table.validators.keys if key not in answered]
 
     def _is_enough(self, keys: Collection[bytes]) -> bool:
-        """Return whether some validators are a quorum. CometBFT's applications want two thirds, also of a majority."""
-        validators = self._pool.last.validators
-        if not validators.is_quorum(keys):
-            return False
-        if not (self._rules.as_cometbft and validators.majority):
-            return True
-        has_two_thirds = validators.quorum.is_supermajority(validators.indices[key] for key in keys)
-        return has_two_thirds or not any(map(self._peers.is_present, self.missing()))
+        return self._pool.last.validators.is_quorum(keys)
 
     @property
     def is_waiting(self) -> bool:
@@ -98,9 +96,19 @@ class Gathering:
 
     @property
     def needs_suspects(self) -> bool:
-        """Whether that has lasted for a tick."""
+        """Whether the other validators' extensions cannot be enough, or have been too few for a tick."""
+        if not self._pool.last.pending:
+            return False
+        accepted = self._usable(Verdict.ACCEPTED)
+        if self._is_enough(accepted):
+            return False
+        coming = [key for key in self.missing() if self._is_present(key) and not self._pool.costs.is_suspect(key)]
         began_at = self._wait.began_at
-        return began_at is not None and self._clock.now >= began_at + self._settings.tick_ms and self.is_waiting
+        is_overdue = began_at is not None and self._clock.now >= began_at + self._settings.tick_ms
+        return is_overdue or not self._is_enough([*accepted, *coming])
+
+    def _is_present(self, key: bytes) -> bool:
+        return key == self._settings.key or self._peers.is_present(key)
 
     def chosen(self, state: ChainState) -> Extensions | None:
         """Return the extensions for `propose`."""
@@ -119,12 +127,16 @@ class Gathering:
     def _fitting(self, keys: list[bytes], room: int) -> list[bytes]:
         """Leave out the longest extensions while they are too long together, so that no payload fails for them."""
         sizes = {key: len(self._pool.last.entries[key].data) for key in keys}
-        excess = sum(sizes.values()) - room
+        excess = self._length(keys) - room
         for longest in sorted(keys, key=sizes.__getitem__, reverse=True) if excess > 0 else ():
             if excess > 0 and self._is_enough(rest := [key for key in keys if key != longest]):
                 keys = rest
                 excess -= sizes[longest]
         return keys
+
+    def _length(self, keys: Collection[bytes]) -> int:
+        table = self._pool.last
+        return OVERHEAD_BYTES * len(table.validators.keys) + sum(len(table.entries[key].data) for key in keys)
 
     # --- Waiting ------------------------------------------------------------------------------------------------------
 
@@ -135,33 +147,51 @@ class Gathering:
 
     def await_quorum(self, state: ChainState, view: int) -> bool:
         """Return whether the leader may call `propose`, or else set the timer."""
-        if not self._applies(state) or self._is_enough(self._usable(Verdict.ACCEPTED, Verdict.LATE)):
+        if not self._applies(state):
             return True
-        if self._wait.view != view:
-            self._wait.view, self._wait.led_at = view, self._clock.now
-        self.on_stall()
-        ends_at = self._give_up_at(state)
-        if ends_at is not None and self._clock.now >= ends_at:
+        wait = self._wait
+        keys = self._usable(Verdict.ACCEPTED, Verdict.LATE)
+        has_quorum = self._is_enough(keys)
+        if has_quorum and not self._may_get_shorter(keys, state.parameters.max_payload_bytes):
+            wait.patient_until = None
+            return True
+        if wait.view != view:
+            wait.view, wait.led_at = view, self._clock.now
+        ends_at = wait.led_at + self._settings.tick_ms if has_quorum else self._give_up_at(state)
+        if ends_at is None or self._clock.now < ends_at:
+            self._schedule_ask(ends_at)
+            return False
+        if not has_quorum:
+            wait.has_given_up = True
             text = f"too few validators have a usable extension for block {state.height}, so propose gets no quorum"
             self._outputs.report("few-extensions", text)
-            return True
-        self._schedule_ask(ends_at)
-        return False
+        return True
+
+    def _may_get_shorter(self, keys: list[bytes], limit: int) -> bool:
+        """Return whether a quorum's extensions fit into no payload, while others may come that would."""
+        if OVERHEAD_BYTES * len(self._pool.last.validators.keys) > limit:
+            return False
+        return self._length(self._fitting(keys, limit)) > limit and any(map(self._is_present, self.missing()))
 
     def _give_up_at(self, state: ChainState) -> int | None:
+        self.on_stall()
         table = self._pool.last
         unusable = table.having(Verdict.UNUSABLE)
-        if not table.validators.is_quorum(key for key in table.validators.keys if key not in unusable):
+        if not self._is_enough([key for key in table.validators.keys if key not in unusable]):
             return self._clock.now
         missing = self.missing()
-        if not unusable and all(key in state.validators for key in missing) and not table.validators.majority:
+        if not unusable and all(key in state.validators for key in missing):
             return None
         answered_at = self._wait.led_at + self._pace.timeout_ms // 2
-        absent = [key for key in missing if key != self._settings.key and not self._peers.is_present(key)]
-        reachable = [key for key in table.validators.keys if key not in unusable and key not in absent]
-        if unusable and not table.validators.is_quorum(reachable):
+        reachable = [key for key in table.validators.keys if key not in unusable and self._is_present(key)]
+        if self._had_given_up and not self._is_enough(reachable):
             return answered_at
         return max(answered_at, self._wait.patient_until or 0)
+
+    @property
+    def held_ms(self) -> int:
+        """How long the last final block's commit has waited. That counts towards the block interval."""
+        return 0 if self._wait.held_at is None else self._wait.released_at - self._wait.held_at
 
     def await_verdicts(self, state: ChainState, *, leads: bool) -> bool:
         """Return whether to commit the last final block, after which none can be judged, or else set the timer."""
@@ -169,6 +199,7 @@ class Gathering:
         if wait.held_at is None:
             wait.held_at = self._clock.now
         ends_at = wait.held_at + self._hold_ms(state, leads=leads)
+        wait.released_at = self._clock.now
         if self._clock.now >= ends_at:
             return True
         self._schedule_ask(ends_at)
@@ -191,8 +222,9 @@ class Gathering:
         interval_ms = self._pace.timeout_ms // TICKS_PER_TIMEOUT
         if wait.began_at is None:
             wait.began_at = now
-            lacks_own = self._settings.key in self.missing()
-            wait.ask_at = now if lacks_own or len(self._pool.last.entries) < 2 else now + interval_ms
+            unprompted = {self._settings.key, *self._pool.before.having(Verdict.UNUSABLE)}
+            is_on_its_way = unprompted.isdisjoint(self.missing()) and len(self._pool.last.entries) > 1
+            wait.ask_at = now + interval_ms if is_on_its_way else now
         if now >= wait.ask_at:
             wait.is_ask_due = True
             wait.ask_at = now + interval_ms

@@ -35,7 +35,10 @@ class OwnExtension:
         self._settings = context.settings
         self._outputs = context.outputs
         self._signing = context.signing
+        self._clock = context.clock
+        self._pace = context.pace
         self._rules = rules
+        self._answered_at: dict[bytes, int] = {}
         self._last = logged
         self._signed: Extended | None = None
         self.waiting: dict[bytes, None] = {}
@@ -55,14 +58,17 @@ class OwnExtension:
 
     def keep(self, block: Block, value: object, problem: str | None) -> None:
         """Log what `extend` has returned, or an empty extension if it has failed."""
-        is_usable = isinstance(value, bytes) and len(value) <= MAX_EXTENSION_BYTES
-        if not is_usable:
-            shown = f"{len(value):,} bytes" if isinstance(value, bytes) else type(value).__name__
-            problem = problem or f"extend must return at most {MAX_EXTENSION_BYTES:,} bytes, not {shown}"
+        data = value if isinstance(value, bytes) else b""
+        if not isinstance(value, bytes):
+            problem = problem or f"extend must return bytes, not {type(value).__name__}"
+        elif len(data) > MAX_EXTENSION_BYTES:
+            problem, data = f"extend has returned {len(data):,} bytes, but the limit is {MAX_EXTENSION_BYTES:,}", b""
+        if problem is not None:
             self._outputs.report("extension-failed", f"{problem}; the extension for block {block.height} is empty")
-        self._last = Extending(block.height, block.hash, value if isinstance(value, bytes) and is_usable else b"")
+        self._last = Extending(block.height, block.hash, data)
         self._signed = None
         self.waiting = {}
+        self._answered_at = {}
         self._outputs.append(Write(self._last))
 
     def signed(self, receivers: Iterable[bytes]) -> Extended | None:
@@ -75,6 +81,14 @@ class OwnExtension:
                 return None
             self._signed = Extended(last.height, (last.data, signature))
         return self._signed
+
+    def take_request(self, peer: bytes) -> bool:
+        """Return whether to answer a peer. The last answer, which is far longer than a request, may be on its way."""
+        now = self._clock.now
+        if peer in self._answered_at and now < self._answered_at[peer] + self._pace.timeout_ms // 2:
+            return False
+        self._answered_at[peer] = now
+        return True
 
     def take_waiting(self) -> list[bytes]:
         """Remove and return the nodes that have waited for the key."""

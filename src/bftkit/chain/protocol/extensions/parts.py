@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from bftkit.chain.formats.extensions import ExtensionRules
-from bftkit.chain.formats.records import Extending
+from bftkit.chain.formats.records import LiveRecords
 from bftkit.chain.formats.state import ChainState
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.extensions.gathering import Gathering
@@ -23,13 +23,13 @@ class ExtensionParts(NamedTuple):
 
 
 def extension_parts(
-    context: Context, state: ChainState, logged: Extending | None, peers: Peers, votes: Votes
+    context: Context, state: ChainState, logged: LiveRecords, peers: Peers, votes: Votes
 ) -> ExtensionParts | None:
     """Return the parts, or None if the application has no extensions."""
     rules = context.settings.extensions
     if rules is None:
         return None
-    pool = ExtensionPool(context, rules, state)
+    pool = ExtensionPool(context, rules, state, logged.judged)
     return ExtensionParts(
-        rules, OwnExtension(context, rules, logged), pool, Gathering(context, rules, pool, peers, votes)
+        rules, OwnExtension(context, rules, logged.extending), pool, Gathering(context, rules, pool, peers, votes)
     )

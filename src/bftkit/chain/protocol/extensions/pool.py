@@ -1,7 +1,6 @@
 """The extensions for the last final block and for the next one. Each validator's first one counts.
 
-Nothing is verified until it is needed, so a validator that does not lead pays almost nothing. Data that keeps the
-application busy makes its sender a *suspect*, whose extensions are judged only if the others' are too few.
+Nothing is verified until it is needed, so a validator that does not lead pays almost nothing.
 """
 
 from dataclasses import dataclass
@@ -10,17 +9,13 @@ from enum import Enum, auto
 from bftkit.chain.formats.block import BlockResult
 from bftkit.chain.formats.extensions import Extension, ExtensionRules
 from bftkit.chain.formats.messages import Extended
+from bftkit.chain.formats.records import Judged
 from bftkit.chain.formats.state import ChainState
 from bftkit.chain.formats.validator_set import ValidatorSet, short
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.events import ValidateExtension
+from bftkit.chain.protocol.events import ValidateExtension, Write
+from bftkit.chain.protocol.extensions.costs import Costs
 from bftkit.chain.protocol.extensions.own import signed_bytes
-
-JUDGING_DIVISOR = 4
-"""How long the judgement of one extension may take at least, as a fraction (1/N) of the leader timeout."""
-
-SUSPECT_MS = 600_000
-"""How long a validator stays a suspect."""
 
 
 class Verdict(Enum):
@@ -39,12 +34,6 @@ class _Entry:
     data: bytes
     signature: bytes
     verdict: Verdict
-
-
-@dataclass(slots=True)
-class _Suspicion:
-    until: int
-    took_ms: int
 
 
 class Table:
@@ -76,27 +65,28 @@ class Table:
 class ExtensionPool:
     """What the validators have sent, and the calls that judge it."""
 
-    def __init__(self, context: Context, rules: ExtensionRules, state: ChainState) -> None:
+    def __init__(self, context: Context, rules: ExtensionRules, state: ChainState, logged: Judged | None) -> None:
         self._settings = context.settings
-        self._clock = context.clock
         self._outputs = context.outputs
-        self._pace = context.pace
         self._rules = rules
         self.last: Table = Table(state.height, state.last_validators)
         self.next: Table = Table(state.height + 1, state.validators)
         self.before: Table = self.last
         """The table before `last`. It shows whose extensions are worth a short wait."""
-        self._suspects: dict[bytes, _Suspicion] = {}
-        self._own_ms = 0
-        """How long this validator's own extension has taken to judge."""
+        self.costs: Costs = Costs(context)
+        self.costs.advance(state.validators)
+        self._logged_height = 0 if logged is None else logged.height
+        if logged is not None and logged.height == state.height:
+            self.last.entries = {
+                key: _Entry(data, signature, Verdict.ACCEPTED) for key, data, signature in logged.extensions
+            }
 
     def advance(self, state: ChainState) -> None:
         """Move on to the height after a state."""
         self.before = self.last
         self.last = self.next if state.height == self.next.height else Table(state.height, state.last_validators)
         self.next = Table(state.height + 1, state.validators)
-        now = self._clock.now
-        self._suspects = {key: each for key, each in self._suspects.items() if each.until > now}
+        self.costs.advance(state.validators)
 
     def _table(self, height: int) -> Table | None:
         return next((each for each in (self.last, self.next) if each.height == height), None)
@@ -131,30 +121,28 @@ class ExtensionPool:
         """Choose this validator's own first, which shows what is usual, and the quickest of the suspects last."""
         if self._settings.key in table.pending:
             return self._settings.key
-        unsuspected = next((key for key in table.pending if key not in self._suspects), None)
+        unsuspected = next((key for key in table.pending if not self.costs.is_suspect(key)), None)
         if unsuspected is not None or not needs_suspects:
             return unsuspected
-        return min(table.pending, key=lambda key: self._suspects[key].took_ms, default=None)
-
-    def limit_ms(self, key: bytes) -> int | None:
-        """Return how long the judgement of a validator's extension may take, or None if as long as any call."""
-        return None if key == self._settings.key or key in self._suspects else self._usual_ms
-
-    @property
-    def _usual_ms(self) -> int:
-        return max(self._pace.timeout_ms // JUDGING_DIVISOR, 2 * self._own_ms)
+        return min(table.pending, key=lambda key: self.costs.last_ms.get(key, 0), default=None)
 
     def on_verdict(self, extension: Extension, problem: str | None, took_ms: int, *, was_cancelled: bool) -> None:
         """Take what `validate_extension` has said. One that was cut short gets more time if the quorum needs it."""
         key = extension.validator
-        had_little_time = self.limit_ms(key) is not None
-        if key == self._settings.key:
-            self._own_ms = took_ms
-        elif was_cancelled or took_ms > self._usual_ms:
-            self._suspects[key] = _Suspicion(self._clock.now + SUSPECT_MS, took_ms)
+        had_little_time = self.costs.limit_ms(key) is not None
+        self.costs.charge(key, took_ms, was_cancelled=was_cancelled)
         if problem is not None:
-            text = f"the extension of {short(key)} for block {extension.height} is left out: {problem}"
+            what = "extension" if extension.data else "empty extension"
+            text = f"the {what} of {short(key)} for block {extension.height} is left out: {problem}"
             self._outputs.report("refused-extension", text)
         table = self._table(extension.height)
         if table is not None and not (problem and was_cancelled and had_little_time):
             table.judge(key, Verdict.ACCEPTED if problem is None else Verdict.UNUSABLE)
+
+    def log_accepted(self) -> None:
+        """Keep the accepted extensions of the last final block across a restart."""
+        table = self.last
+        if self._logged_height < table.height and (keys := table.having(Verdict.ACCEPTED)):
+            self._logged_height = table.height
+            accepted = tuple((key, table.entries[key].data, table.entries[key].signature) for key in keys)
+            self._outputs.append(Write(Judged(table.height, accepted)))

@@ -132,7 +132,7 @@ def limit_call(node: Parts) -> None:
     if own_limit_ms > limit_ms and _is_needed(node, node.calls.current):
         limit_ms = own_limit_ms
     if node.extensions is not None and isinstance(node.calls.current, events.ValidateExtension):
-        limit_ms = node.extensions.pool.limit_ms(node.calls.current.extension.validator) or limit_ms
+        limit_ms = node.extensions.pool.costs.limit_ms(node.calls.current.extension.validator) or limit_ms
     if node.proposer.give_up_call(node.epochs.current, limit_ms):
         node.calls.cancel()
     else:
@@ -215,9 +215,10 @@ def _on_extended(node: Parts, call: events.Extend, answer: Answered) -> None:
 
 
 def _on_extension_judged(node: Parts, call: events.ValidateExtension, answer: Answered) -> None:
-    if answer.error is None and type(answer.value) is not bool:
-        raise ApplicationError(f"validate_extension must return True or False, not {answer.value!r:.200}")
-    problem = None if answer.value else _problem_of(node, "validate_extension", answer) or "the application refuses it"
+    problem = _problem_of(node, "validate_extension", answer)
+    if problem is None and answer.value is not True:  # another validator's data must not stop this one
+        unusable = f"validate_extension must return True or False, not {answer.value!r:.200}"
+        problem = "the application refuses it" if answer.value is False else unusable
     if node.extensions is not None:
         calls = node.calls
         node.extensions.pool.on_verdict(call.extension, problem, calls.took_ms, was_cancelled=calls.was_cancelled)
@@ -227,7 +228,7 @@ def _on_committed(node: Parts, _call: events.Commit, answer: Answered) -> None:
     value = _value_of(answer)
     deferred = value if isinstance(value, DeferredResult) else None
     node.execution.on_committed(node.state)
-    node.demand.on_committed()
+    node.demand.on_committed(0 if node.extensions is None else node.extensions.gathering.held_ms)
     node.proposer.on_committed(is_deferred=deferred is not None)
     if node.mempool is not None:
         node.mempool.intake.take_back(deferred.unapplied if deferred else ())

@@ -41,7 +41,9 @@ def _answer(node: Parts, peer: bytes, height: int) -> None:
         node.context.outputs.send([peer], none := Extended(height, None))
         if node.extensions is not None:
             node.extensions.pool.add(node.context.settings.key, none)
-    elif own_height == height and node.abstention.may_vote(height) and (result := _own_result(node, height)):
+        return
+    result = _own_result(node, height) if own_height == height and node.abstention.may_vote(height) else None
+    if result is not None and node.extensions is not None and node.extensions.own.take_request(peer):
         node.votes.cast(result, [peer])
         send_own(node, [peer])
 
@@ -87,7 +89,8 @@ def call_before_commit(node: Parts, parts: ExtensionParts) -> Extend | ValidateE
         return Extend(execution.block)
     if not parts.rules.as_cometbft or not parts.rules.applies(execution.block.height):
         return None
-    return parts.pool.next_call(execution.result, can_judge=True, needs_suspects=parts.gathering.needs_suspects)
+    needs_suspects = execution.block.height == node.state.height and parts.gathering.needs_suspects
+    return parts.pool.next_call(execution.result, can_judge=True, needs_suspects=needs_suspects)
 
 
 def holds_commit(node: Parts, parts: ExtensionParts, commit: Commit) -> bool:
@@ -95,9 +98,12 @@ def holds_commit(node: Parts, parts: ExtensionParts, commit: Commit) -> bool:
     epoch = node.epochs.current
     if not parts.rules.as_cometbft or commit.block.height != node.state.height:
         return False
-    if epoch is None or epoch.proposals.is_proposed():
-        return False
-    return not parts.gathering.await_verdicts(node.state, leads=epoch.ordering.is_leading)
+    leads = epoch is not None and epoch.ordering.is_leading
+    may_wait = epoch is not None and not epoch.proposals.is_proposed()
+    if may_wait and not parts.gathering.await_verdicts(node.state, leads=leads):
+        return True
+    parts.pool.log_accepted()
+    return False
 
 
 def call_for_leader(node: Parts, parts: ExtensionParts) -> ValidateExtension | None:

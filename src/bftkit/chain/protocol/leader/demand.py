@@ -108,9 +108,9 @@ class Demand:
         """Note that this leader has sent a block."""
         self.built_at = built_at
 
-    def on_committed(self) -> None:
-        """Start the block interval, in which late votes arrive."""
-        self.committed_at = self._clock.now
+    def on_committed(self, held_ms: int) -> None:
+        """Start the block interval, in which late votes arrive. A commit that has waited for them has begun it."""
+        self.committed_at = self._clock.now - held_ms
         self._forget_work()
 
     def _forget_work(self) -> None:
