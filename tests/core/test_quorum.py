@@ -1,5 +1,6 @@
 """Thresholds: two quorums share a correct member, and the correct ones alone are a quorum."""
 
+from fractions import Fraction
 from itertools import combinations
 
 import pytest
@@ -8,6 +9,7 @@ from hypothesis import given, strategies as st
 from bftkit.core.bounds import MAX_POWER
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 
+FIFTH = Fraction(1, 5)
 sizes = st.integers(1, 10_000)
 models = st.sampled_from(FaultModel)
 # Small powers often add up to a threshold exactly, and large ones are beyond the precision of a float.
@@ -165,3 +167,29 @@ def test_the_reached_value_is_the_highest_that_enough_power_has_reached(model, p
 def test_a_reached_value_needs_one_value_for_each_member(values):
     with pytest.raises(ValueError, match="zip"):
         Quorum.of(FaultModel.CRASH, 3).reached_by_quorum(values)
+
+
+@given(powers)
+def test_with_a_bound_of_a_fifth_a_quorum_leaves_too_little_for_a_small_certificate(powers):
+    quorum, total = Quorum.of(FaultModel.BYZANTINE, powers, FIFTH), sum(powers)
+    assert 5 * quorum.faults < total <= 5 * (quorum.faults + 1)
+    assert (quorum.quorum, quorum.weak) == (total - quorum.faults, quorum.faults + 1)
+    assert total - quorum.quorum + quorum.faults < quorum.outweighing
+
+
+@given(models, powers)
+def test_a_bound_cannot_raise_the_tolerance(model, powers):
+    assert Quorum.of(model, powers, Fraction(1, 2)) == Quorum.of(model, powers, model.bound) == Quorum.of(model, powers)
+
+
+@given(st.integers(1, 100), models, st.sampled_from([FIFTH, Fraction(2, 7), Fraction(1, 3)]))
+def test_the_members_needed_follow_the_bound(faults, model, bound):
+    members = members_needed(model, faults, bound)
+    assert Quorum.of(model, members, bound).faults == faults == Quorum.of(model, members - 1, bound).faults + 1
+
+
+def test_another_threshold_has_its_own_number_of_signers():
+    quorum = Quorum.of(FaultModel.BYZANTINE, [4, 3, 2, 1, 1], FIFTH)
+    small = quorum.requiring(quorum.outweighing)
+    assert (quorum.quorum, quorum.max_signers, small.quorum, small.max_signers) == (9, 5, 5, 4)
+    assert small.is_quorum([0, 4]) and not small.is_quorum([2, 3, 4])

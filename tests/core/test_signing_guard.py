@@ -302,3 +302,19 @@ def test_compaction_bounds_the_slots_through_any_number_of_views_without_a_check
         assert not any(guard.admit(Statement(kind, view, 0, A)) for kind in ("lead", "vote", "leave"))
     assert {slot.view for slot in guard.compact(None).signed} == {99}
     assert all(guard.admit(Statement(kind, 98, 0, B)) for kind in ("lead", "vote", "leave"))
+
+
+def test_a_blank_statement_closes_its_view_but_is_signed_in_any_view():
+    rules = RULES | {"skip": SigningRule(raises_floor=1, blank=True)}
+    guard = SigningGuard(rules)
+    late, early = Statement("skip", 7, 0, bytes(32)), Statement("skip", 2, 0, bytes(32))
+    assert guard.is_new(late) and guard.admit(late) is None
+    restarted = SigningGuard(rules)
+    restarted.restore(guard.record_step([], [late]))
+    for each in (guard, restarted):
+        assert not each.is_new(late) and not each.is_new(early)
+        assert each.admit(early) is None
+        assert "after joining view 8" in each.admit(Statement("vote", 7, 0, A))
+        assert "has a position or a content" in each.admit(Statement("skip", 3, 0, A))
+        assert "has a position or a content" in each.admit(Statement("skip", 3, 1, bytes(32)))
+    assert len(guard) == 0

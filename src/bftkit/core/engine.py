@@ -8,6 +8,7 @@ it.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from fractions import Fraction
 from typing import Any, Protocol
 
 import msgspec
@@ -17,9 +18,9 @@ from bftkit.core.checkpoint import CHECKPOINT_KIND, Checkpoint
 from bftkit.core.ids import LARGEST_NUMBER, MemberIndex
 from bftkit.core.inputs import EngineInput
 from bftkit.core.leader_schedule import LeaderSchedule
-from bftkit.core.log import Commit, CommitProof
+from bftkit.core.log import BlockRef, Commit, CommitProof
 from bftkit.core.outputs import EngineOutput
-from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.core.statement import MemberSignature
 
 # The next checkpoint takes one interval. The leader may be 16 blocks beyond that checkpoint, and goes on proposing
@@ -196,11 +197,16 @@ class SigningRule(msgspec.Struct, frozen=True):
             With `raises_floor=0`, the rule means "no earlier round at this position". A position's minimum view also
             binds the guarded kinds without this flag. A statement without a position is subject to the member's minimum
             view.
+        blank: Whether statements of this kind name only a view, as a vote to skip one does: their position is 0, and
+            their content is 32 zero bytes.
+
+            Two of them cannot conflict, so the guard signs them in any view, however old. `raises_floor` still applies.
     """
 
     guarded: bool = True
     raises_floor: int | None = None
     per_position: bool = False
+    blank: bool = False
 
 
 def _no_claims(sender: MemberIndex, message: Any) -> Iterable[MemberSignature]:
@@ -276,10 +282,19 @@ class EngineSpec(msgspec.Struct, frozen=True):
             The engine must persist such a record before each proposal and vote. A `BlockValidated` must hold only for
             its view: in a later one, the engine asks again, unless the block stays at a position where this member or a
             quorum has voted for it.
+        fault_bound: The share of the power that faulty members must stay below, such as `Fraction(1, 5)`.
+
+            By default it is that of the fault model. `EngineContext.quorum` has the thresholds that follow from it.
+        extends: Return the undecided blocks that this leader's next proposal follows, oldest first, or None if it can
+            make no proposal now.
+
+            The argument is the engine that `build` returned. The host calls the function after each step of a leader,
+            and offers one block at a time, which builds on those blocks. Without it, the host fills the depth with
+            offers that build on the last decided block, which suits a leader that stays.
 
     Raises:
-        ValueError: A message field is unbounded, an engine that signs lacks `claims`, or a Byzantine fault-tolerant
-            engine lacks `claims` or `commit_problem`.
+        ValueError: A message field is unbounded, an engine that signs lacks `claims`, a Byzantine fault-tolerant
+            engine lacks `claims` or `commit_problem`, or no protocol can have this fault bound.
     """
 
     name: str
@@ -297,8 +312,38 @@ class EngineSpec(msgspec.Struct, frozen=True):
     is_redundant: Callable[[Any, MemberIndex, Any], bool] = _never_redundant
     protocol: Callable[[Any], str] = _unnamed_protocol
     voted_position: Callable[[Any], int] | None = None
+    fault_bound: Fraction | None = None
+    extends: Callable[[Any], Sequence[BlockRef] | None] | None = None
+
+    def quorum(self, members: int | Sequence[int]) -> Quorum:
+        """Compute this engine's thresholds in a group.
+
+        Args:
+            members: The voting power of each member, or the number of members if every power is 1.
+
+        Returns:
+            The thresholds that follow from the fault model and the fault bound.
+        """
+        return Quorum.of(self.fault_model, members, self.fault_bound)
+
+    def members_needed(self, faults: int) -> int:
+        """Compute the size of the smallest group in which this engine tolerates some faults.
+
+        Args:
+            faults: The number of faulty members, all of equal power.
+
+        Returns:
+            The number of members.
+        """
+        return members_needed(self.fault_model, faults, self.fault_bound)
 
     def __post_init__(self) -> None:
+        bound = self.fault_bound
+        if bound is not None and not (isinstance(bound, Fraction) and 0 < bound <= self.fault_model.bound):
+            raise ValueError(
+                f"the fault bound of engine {self.name} must be a Fraction above 0 and at most "
+                f"{self.fault_model.bound}, got {bound!r}"
+            )
         if unbounded := unbounded_fields(self.messages):
             raise ValueError(f"unbounded message fields in engine {self.name}: {'; '.join(unbounded)}")
         # The host signs checkpoint votes in the engine's domain, so an engine's vote could pass for one.

@@ -3,12 +3,17 @@
 Let W be the total power of a group. With Byzantine faults, the faulty members may hold f = floor((W - 1) / 3), and a
 quorum holds q = floor((W + f) / 2) + 1. Two quorums then share more than f, also where W is not 3f + 1 (PBFT §3). With
 crash faults, a quorum holds a majority of the power (Raft §5). If every power is 1, these are numbers of members.
+
+A protocol may save a round by tolerating less. With a lower *fault bound*, such as a fifth, f is the largest power
+below that share of W, and a quorum holds all the rest, q = W - f.
 """
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
+from fractions import Fraction
 from itertools import accumulate
+from math import ceil, floor
 from typing import Any
 
 import msgspec
@@ -27,6 +32,11 @@ class FaultModel(StrEnum):
 
     CRASH = "crash"
     BYZANTINE = "byzantine"
+
+    @property
+    def bound(self) -> Fraction:
+        """The share of the power with which such members can defeat any protocol: a half, or a third."""
+        return Fraction(1, 2) if self is FaultModel.CRASH else Fraction(1, 3)
 
 
 class Quorum(msgspec.Struct, frozen=True):
@@ -58,15 +68,16 @@ class Quorum(msgspec.Struct, frozen=True):
     max_signers: int
 
     @classmethod
-    def of(cls, fault_model: FaultModel, members: int | Sequence[int]) -> Quorum:
+    def of(cls, fault_model: FaultModel, members: int | Sequence[int], bound: Fraction | None = None) -> Quorum:
         """Compute a group's thresholds.
 
         Args:
             fault_model: The kind of faults to tolerate.
             members: The voting power of each member, or the number of members if every power is 1.
+            bound: Faulty members hold less than this share of the power. At most the fault model's own bound counts.
 
         Returns:
-            The thresholds that tolerate as many faults as possible.
+            The thresholds that tolerate as many faults as the bound allows.
 
         Raises:
             ValueError: The group is empty, a power is not a positive integer, or the total exceeds `MAX_POWER`.
@@ -92,8 +103,23 @@ class Quorum(msgspec.Struct, frozen=True):
         else:
             # Any two majorities intersect. The weak threshold is 1, because no member sends false messages.
             faults, quorum, weak = (total - 1) // 2, total // 2 + 1, 1
+        if bound is not None and bound < fault_model.bound:
+            faults = ceil(total * bound) - 1
+            quorum, weak = total - faults, min(weak, faults + 1)
         max_faulty, max_signers = bisect_right(lightest, faults), bisect_left(lightest, quorum) + 1
         return cls(len(powers), faults, quorum, weak, powers, max_faulty, max_signers)
+
+    def requiring(self, power: int) -> Quorum:
+        """Derive the same group with another threshold, for a protocol with certificates of two sizes.
+
+        Args:
+            power: The power that a certificate needs, such as `outweighing`.
+
+        Returns:
+            A copy whose `quorum` is that power. Pass it to `VoteTally` or `certificate_problem`.
+        """
+        lightest = list(accumulate(sorted(self.powers)))
+        return msgspec.structs.replace(self, quorum=power, max_signers=bisect_left(lightest, power) + 1)
 
     @property
     def outweighing(self) -> int:
@@ -209,14 +235,15 @@ class Quorum(msgspec.Struct, frozen=True):
         raise ValueError("the threshold exceeds the total power")
 
 
-def members_needed(fault_model: FaultModel, faults: int) -> int:
+def members_needed(fault_model: FaultModel, faults: int, bound: Fraction | None = None) -> int:
     """Compute the minimum size of a fault-tolerant group.
 
     Args:
         fault_model: The kind of faults to tolerate.
         faults: The number of faulty members to tolerate, f.
+        bound: The fault bound, as for `Quorum.of`.
 
     Returns:
-        3f + 1 for Byzantine faults, or 2f + 1 for crash faults.
+        3f + 1 for Byzantine faults, 2f + 1 for crash faults, or 5f + 1 with a bound of a fifth.
     """
-    return 3 * faults + 1 if fault_model is FaultModel.BYZANTINE else 2 * faults + 1
+    return floor(faults / min(bound or fault_model.bound, fault_model.bound)) + 1

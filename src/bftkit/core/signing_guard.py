@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.engine import SigningRule
-from bftkit.core.ids import canonical
+from bftkit.core.ids import ZERO_DIGEST, canonical
 from bftkit.core.statement import Statement
 
 _UNKNOWN_KIND = SigningRule()
@@ -74,6 +74,8 @@ class SigningGuard:
         # The default rule is the strict one, so a kind that an engine forgot to declare cannot be signed in an
         # abandoned view.
         rule = self._rules.get(statement.kind, _UNKNOWN_KIND)
+        if rule.blank:
+            return self._admit_blank(statement, rule)
         if 0 < statement.position <= self.low_watermark:
             return f"cannot sign {statement.kind} at {statement.position}: checkpoint {self.low_watermark} is stable"
         is_local = rule.per_position and statement.position > 0
@@ -93,6 +95,16 @@ class SigningGuard:
                 self.min_view = statement.view + rule.raises_floor
         self._slots[slot] = statement.content
         return None
+
+    def _admit_blank(self, statement: Statement, rule: SigningRule) -> str | None:
+        """Keep no slot, because there is only one such statement for each view."""
+        if statement.position or statement.content != ZERO_DIGEST:
+            return f"a statement of the blank kind {statement.kind} has a position or a content"
+        self.min_view = self._floor_after(statement, rule)
+        return None
+
+    def _floor_after(self, blank: Statement, rule: SigningRule) -> int:
+        return self.min_view if rule.raises_floor is None else max(self.min_view, blank.view + rule.raises_floor)
 
     def admit_messages(self, outputs: list[Any]) -> tuple[list[tuple[Any, str]], list[Statement]]:
         """Admit the statements of an engine step's `Send` and `Broadcast` outputs, whose messages are signed ones.
@@ -136,6 +148,9 @@ class SigningGuard:
 
     def is_new(self, statement: Statement) -> bool:
         """Return whether a statement must be recorded in the log before it is signed."""
+        rule = self._rules.get(statement.kind, _UNKNOWN_KIND)
+        if rule.blank:
+            return self._floor_after(statement, rule) > self.min_view
         return statement.slot not in self._slots
 
     def stable(self, position: int) -> None:

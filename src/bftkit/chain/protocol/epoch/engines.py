@@ -16,7 +16,7 @@ from bftkit.chain.protocol.settings import CHECKPOINT_INTERVAL, Settings
 from bftkit.core.checkpoint import INITIAL_CHECKPOINT
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.core.quorum import FaultModel
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ApplicationError, EngineError
 
 
@@ -40,7 +40,7 @@ def set_up(
 ) -> EngineContext:
     """Return what an engine needs to run the epoch after a handoff, as the validator with index `own`.
 
-    The engine's quorum is that of the certificates, so a crash-tolerant engine needs two thirds where they do.
+    The engine's quorum is at least that of the certificates, so a crash-tolerant engine needs two thirds where they do.
 
     Raises:
         EngineError: The options are invalid, or the engine's fault model does not suit the epoch.
@@ -50,7 +50,15 @@ def set_up(
     if validators.majority and spec.fault_model is not FaultModel.CRASH:
         raise EngineError(f"{handoff.engine} is not a crash-tolerant engine, so it must not be in majority_engines")
     domain = handoff.domain(spec.version)
-    return EngineContext(own, validators.quorum, options, handoff.leaders(), checkpoint_interval, domain, depth)
+    quorum = quorum_of(spec, validators)
+    return EngineContext(own, quorum, options, handoff.leaders(), checkpoint_interval, domain, depth)
+
+
+def quorum_of(spec: EngineSpec, validators: ValidatorSet) -> Quorum:
+    """Return the thresholds with which an engine orders the blocks of these validators."""
+    if spec.fault_bound is None:
+        return validators.quorum
+    return Quorum.of(validators.fault_model, validators.quorum.powers, spec.fault_bound)
 
 
 def require_version(spec: EngineSpec, state: ChainState, saved: LiveRecords) -> None:
