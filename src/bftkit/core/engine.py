@@ -338,7 +338,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
         return members_needed(self.fault_model, faults, self.fault_bound)
 
     def __post_init__(self) -> None:
-        bound = self.fault_bound
+        bound: object = self.fault_bound
         if bound is not None and not (isinstance(bound, Fraction) and 0 < bound <= self.fault_model.bound):
             raise ValueError(
                 f"the fault bound of engine {self.name} must be a Fraction above 0 and at most "

@@ -95,6 +95,14 @@ class EngineCheck:
         if leader is not None and not self._is_member(leader):
             raise ValueError(f"invalid leader {leader!r:.200}")
 
+    def named(self, blocks: object) -> list[BlockRef] | None:
+        """Return the blocks that the engine extends, if they are references."""
+        if blocks is None:
+            return None
+        if not isinstance(blocks, list | tuple):
+            raise TypeError(f"`extends` must return a list of blocks or None, not {blocks!r:.200}")
+        return [_read_back(_REFERENCES, block) for block in blocks]
+
     def status(self, status: EngineStatus) -> EngineStatus:
         """Return the engine's report, if its fields have the declared types."""
         return msgspec.convert(msgspec.structs.asdict(status), EngineStatus)

@@ -88,7 +88,7 @@ class Ordering:
         self._members = Members(context, self.validators, self.domain)
         stable = saved.stable.checkpoint if saved.stable else INITIAL_CHECKPOINT
         self.log: Decisions = Decisions(context, self.epoch, handoff.result.block_hash, stable)
-        self._checkpoints = Checkpoints(context, self.epoch, self._members, self._setup.quorum, self.log)
+        self._checkpoints = Checkpoints(context, self.epoch, self._members, self.validators.quorum, self.log)
         self.outbox: Outbox = Outbox(context, self.epoch, self._members, spec.name, self.codec)
         self._check = self._guarded(EngineCheck, spec, len(self.validators.keys))
         self._guard = SigningGuard(spec.signing)
@@ -117,6 +117,8 @@ class Ordering:
         """The leaders that this validator has seen in this epoch."""
         self.void_positions: int = 0
         """The positions that the engine has decided in this view since the last block that counts."""
+        self._named: list[BlockRef] | None = []
+        """The undecided blocks that the engine extends as the leader. It is None while the engine takes no block."""
         self._offered: list[BlockRef] = []
         """This validator's own blocks of this view that are not ordered yet."""
         self._has_offered = False
@@ -136,6 +138,9 @@ class Ordering:
         records = [msgspec.msgpack.decode(record, type=spec.records) for step in steps for record in step.records]
         self.engine: ConsensusEngine = spec.build(self._setup, stable, records)
         """Only this class may give the engine an input. Checks may read its state."""
+        is_new = not (records or stable.position)
+        self._first_view = (self.engine if is_new else spec.build(self._setup, INITIAL_CHECKPOINT, ())).view
+        """The engine's number for the view that the schedule counts as 0."""
         if stable.position:
             self._jump(stable, saved.decisions[stable.position].entry)
         self._catch_up([saved.decisions[position].entry for position in sorted(saved.decisions)])
@@ -170,11 +175,21 @@ class Ordering:
 
     @property
     def parent_hash(self) -> bytes:
-        """The block on which this validator would build: its own last one of this view, or else the last ordered one.
+        """The block on which this validator would build: its own last one of this view, or else the inherited one."""
+        return follow(self.inherited, self._offered).hash
 
-        A new leader does not know what it inherits, so its first blocks may be void.
+    @property
+    def inherited(self) -> BlockId:
+        """The last block that this leader's engine has named, or else the last ordered one.
+
+        If the engine names none, a new leader does not know which blocks are still open, so its first ones may be void.
         """
-        return follow(self.ordered, self._offered).hash
+        return follow(self.ordered, self._named) if self._named else self.ordered
+
+    @property
+    def takes_offer(self) -> bool:
+        """Whether the engine could use another block. One that names its parents takes one at a time."""
+        return self._named is not None and not (self._spec.extends and self._offered)
 
     def requests(self) -> list[BlockRef]:
         """Return the blocks that the engine needs first. The others wait, so that a leader cannot fill the memory."""
@@ -190,7 +205,7 @@ class Ordering:
 
     def scheduled_leader(self, view: int) -> bytes:
         """Return the leader of a view, unless the engine elects its leaders."""
-        return self.validators.keys[self._setup.leaders.leader(view)]
+        return self.validators.keys[self._setup.leaders.leader(max(0, view - self._first_view))]
 
     def status(self) -> EngineStatus:
         """Return the engine's own report."""
@@ -322,6 +337,11 @@ class Ordering:
     def _perform(self, returned: list[outputs.EngineOutput]) -> None:
         """Perform the outputs of the engine's last step, which belong to the view that it is in afterwards."""
         self._follow_view()
+        self._perform_outputs(returned)
+        if self._spec.extends is not None:
+            self._follow_named(self._check.named(self._spec.extends(self.engine)) if self.is_leading else [])
+
+    def _perform_outputs(self, returned: list[outputs.EngineOutput]) -> None:
         if not (checked := self._check.outputs(returned)):
             return
         self._has_acted = True
@@ -392,6 +412,10 @@ class Ordering:
             return
         if view != self.view:
             self._requests = {}
+            if self._spec.extends is not None:  # the leaders of skipped views may have blocks that it inherits
+                self.leaders.update(
+                    self.scheduled_leader(each) for each in range(view)[-self._setup.depth - 1 :] if each > self.view
+                )
         self.view = view
         self.leader = leader
         self.leaders.add(leader)
@@ -402,6 +426,13 @@ class Ordering:
         if self._has_collector and leader is not None:
             self._checkpoints.repeat(leader)  # the last collector may have kept the vote
 
+    def _follow_named(self, named: list[BlockRef] | None) -> None:
+        """Note on which blocks this leader should build."""
+        if named != self._named:
+            self._named = named
+            self._has_acted = True
+            self._settle_offers()
+
     def _withdraw_offers(self) -> None:
         if self._has_offered:
             self._offered = []
@@ -410,13 +441,14 @@ class Ordering:
             self._inbox.appendleft(inputs.OffersWithdrawn(self._clock.now))
 
     def _settle_offers(self) -> None:
-        """Note the last ordered block. Forget the offers up to it, or withdraw all if it is a rival of theirs."""
+        """Note the last ordered block. Forget the offers up to the inherited one, or withdraw all if it is a rival."""
         decided = self.log.last_block
         self.ordered = decided if decided.height > self._final.height else self._final
         hashes = [hash_of_reference(block) for block in self._offered]
-        if self.ordered.hash in hashes:
-            del self._offered[: hashes.index(self.ordered.hash) + 1]
-        elif hashes and self._offered[0].parent_hash != self.ordered.hash:
+        inherited = self.inherited.hash
+        if inherited in hashes:
+            del self._offered[: hashes.index(inherited) + 1]
+        elif hashes and self._named is not None and self._offered[0].parent_hash != inherited:
             self._withdraw_offers()
 
     # --- The log ---------------------------------------------------------------------------------------------------

@@ -1,9 +1,9 @@
 """The blocks of an epoch that are not final. They form a tree on the last final block.
 
-A validator *needs* a block if its engine asks about it or has ordered it, if it has a certificate, or if it is this
-leader's draft. It also needs the ancestors of these. Of the other blocks it keeps only a few, so that a Byzantine
-validator cannot fill its memory. `rivals.py` limits the accepted ones. A long block arrives *detached*, without its
-payload (`gaps.py`).
+A validator *needs* a block if its engine asks about it, extends it or has ordered it, if it has a certificate, or if it
+is this leader's draft. It also needs the ancestors of these. Of the other blocks it keeps only a few, so that a
+Byzantine validator cannot fill its memory. `rivals.py` limits the accepted ones. A long block arrives *detached*,
+without its payload (`gaps.py`).
 """
 
 from collections.abc import Iterable
@@ -149,6 +149,8 @@ class Proposals:
         targets = self.decided()
         if self.draft is not None:
             targets.append(self.draft)
+        if (inherited := self._ordering.inherited) != self._ordering.ordered:
+            targets.append(inherited.hash)
         highest = self.state.height + 2 * self._settings.genesis.depth
         return targets + [hash_of_reference(each) for each in self._ordering.requests() if each.height <= highest]
 

@@ -227,7 +227,7 @@ class Proposer:
             if self._clock.now < demand.ask_at:
                 self._timers.set(Timer.PROPOSE, demand.ask_at)
                 return None
-        if epoch.proposals.draft is not None:
+        if epoch.proposals.draft is not None or not epoch.ordering.takes_offer:
             return None
         ancestors = demand.open_ancestors(epoch.proposals, epoch.ordering.parent_hash)
         if ancestors is None:
@@ -267,7 +267,9 @@ class Proposer:
             return None
         interval_ms = state.parameters.block_interval_ms
         call_at = max(self._retry_at, demand.built_at + max(self._pace_ms, interval_ms))
-        return call_at if ancestors else max(call_at, demand.committed_at + interval_ms)
+        if not ancestors:
+            return max(call_at, demand.committed_at + interval_ms)
+        return max(call_at, epoch.proposals.candidates[ancestors[-1].hash].arrived_at + interval_ms)
 
     def knows_time(self, state: ChainState) -> bool:
         """Return whether the leader may choose a block's time. A majority cannot drop a block from the future."""
