@@ -122,6 +122,30 @@ class VoteTally:
         """
         return self._powers.get(content, 0) >= self._quorum.weak
 
+    def power(self, content: bytes) -> int:
+        """Add up the votes for a value.
+
+        Args:
+            content: The value's digest.
+
+        Returns:
+            The total power of its voters.
+        """
+        return self._powers.get(content, 0)
+
+    def dissenters(self, content: bytes) -> list[MemberIndex]:
+        """List the members that have voted for another value.
+
+        Args:
+            content: The value's digest.
+
+        Returns:
+            Their indices, in the order of their votes.
+        """
+        if self._powers.keys() <= {content}:
+            return []
+        return [signer for signer, (vote, _) in self._votes.items() if vote.content != content]
+
     def signatures(self, content: bytes) -> dict[MemberIndex, bytes]:
         """Collect the votes for a value.
 
