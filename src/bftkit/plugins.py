@@ -10,13 +10,14 @@ import site
 import sys
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 lazy from importlib.metadata import EntryPoint, entry_points  # slow to import
 
 import pluggy
 
 from bftkit.core.engine import EngineSpec
+from bftkit.core.quorum import FaultModel, members_needed
 from bftkit.errors import EngineError
 from bftkit.extras import EXTRAS, needs
 
@@ -51,6 +52,20 @@ def installed_engines() -> list[str]:
         The engine names, sorted.
     """
     return sorted({point.name for point in _entry_points()})
+
+
+@cache  # looking for an engine that is not installed scans all packages
+def engine_if_installed(name: str) -> EngineSpec | None:
+    """Return an engine, or None. For reports about a chain or a run whose engine this machine may lack."""
+    try:
+        return load_engine(name)
+    except EngineError:
+        return None
+
+
+def default_group_size(*engines: EngineSpec) -> int:
+    """Return the fewest validators of equal power with which a chain tolerates a fault under each of some engines."""
+    return max([members_needed(FaultModel.BYZANTINE, 1), *(engine.members_needed(1) for engine in engines)])
 
 
 def load_engine(name: str) -> EngineSpec:

@@ -304,6 +304,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
             "faults": tuple(map(str, self.faults)),
             "protocol": self.protocol_of(self.engine),
             "fault_model": load_engine(self.engine).fault_model,
+            "fault_bound": str(load_engine(self.engine).fault_bound or ""),
             "uplink_mbit": self.uplink_mbit,
             "fitted_timeouts": self.fitted_timeouts(),
             "engine_options": self.options_for(self.engine),

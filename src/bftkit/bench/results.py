@@ -194,6 +194,8 @@ class Run(CheckedResult, frozen=True, kw_only=True):
     """The protocol that the engine runs with its options, such as "Stable-leader Jolteon"."""
     fault_model: FaultModel | None = None
     """The faults that the first engine tolerates."""
+    fault_bound: str = ""
+    """The share of the power that they must stay below, such as "1/5", if the engine declares one."""
     validators: int
     workload: str | None = None
     """A description that identifies the replicated class and its calls, `SIGNED`, or None for opaque payloads."""

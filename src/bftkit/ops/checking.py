@@ -20,14 +20,14 @@ from bftkit.chain import (
     read_genesis,
     read_private_key,
 )
-from bftkit.core.quorum import FaultModel
+from bftkit.core.quorum import FaultModel, members_needed
 from bftkit.errors import ConfigurationError, EngineError
 from bftkit.ops.addresses import Address
 from bftkit.ops.home import Home
 from bftkit.ops.identity import Identity
 from bftkit.ops.kind import Kind
 from bftkit.platform import is_writable_by_all
-from bftkit.plugins import load_engine
+from bftkit.plugins import engine_if_installed, load_engine
 from bftkit.signatures import SigningKey
 
 _STATED_HASH = re.compile(r"# The genesis with the hash ([0-9a-f]{64})\.")
@@ -62,18 +62,22 @@ def risks_of(genesis: Genesis, organizations: Mapping[str, Sequence[bytes]] | No
         organizations: The public keys of each organization. By default, each validator is one.
     """
     validators, risks = genesis.validator_set, list[str]()
-    quorum, total = validators.quorum, sum(validators.powers.values())
+    engine = engine_if_installed(genesis.engine)
+    quorum, total = validators.quorum_under(engine), sum(validators.powers.values())
     owners = organizations or {key.hex()[:12]: [key] for key in validators.keys}
     members = {name: [validators.indices[key] for key in keys if key in validators] for name, keys in owners.items()}
     if essential := [name for name, indices in members.items() if not quorum.tolerates(indices)]:
         shares = ", ".join(f"{name} ({quorum.power_of(members[name])} of {total})" for name in essential)
-        advice = "three" if validators.majority else "four"
+        needed = members_needed(validators.fault_model, 1, None if engine is None else engine.fault_bound)
+        advice = {3: "three", 4: "four", 6: "six"}.get(needed, needed)
         risks.append(
             f"the chain halts if any one of these fails or refuses, because of its power: {shares}; it takes {advice} "
             "organizations with equal power to tolerate one"
         )
     if len(members) > 1:
-        risks += [f"{name} can certify blocks alone" for name in essential if quorum.is_quorum(members[name])]
+        risks += [
+            f"{name} can certify blocks alone" for name in essential if validators.quorum.is_quorum(members[name])
+        ]
     if names := ", ".join(genesis.majority_engines):
         risks.append(f"under {names}, a majority certifies blocks, so one Byzantine validator can fork the chain")
     return risks

@@ -26,6 +26,7 @@ from bftkit.ops.kind import Kind
 from bftkit.ops.peers import keep_peers
 from bftkit.plain_file import create_file, replace_file
 from bftkit.platform import sync_directory
+from bftkit.plugins import default_group_size, engine_if_installed
 from bftkit.signatures import SigningKey
 
 FIRST_PORT = 26_656
@@ -239,7 +240,7 @@ def create_testnet(
     kind: Kind,
     application: Mapping[str, Any],
     *,
-    validators: int = 4,
+    validators: int | None = None,
     full_nodes: int = 0,
     sentries: int = 0,
     first_port: int = FIRST_PORT,
@@ -251,7 +252,7 @@ def create_testnet(
         directory: An empty or missing directory.
         kind: The kind of application.
         application: The given keys of `[application]`.
-        validators: The number of validators.
+        validators: The number of validators. By default, the fewest with which the engine tolerates a fault.
         full_nodes: The number of nodes without power. They belong to the organizations of the validators in turn.
         sentries: The number of each validator's sentries, which are named s0, s1 and so on.
         first_port: Each node takes four ports from here on.
@@ -266,6 +267,9 @@ def create_testnet(
     root = Home(directory).path
     if root.exists() and any(root.iterdir()):
         raise ConfigurationError(f"{directory} is not empty")
+    if validators is None:
+        engine = engine_if_installed(genesis.get("engine") or Genesis.engine)
+        validators = default_group_size() if engine is None else default_group_size(engine)
     if validators < 1:
         raise ConfigurationError("a chain needs at least one validator")
     names = [f"n{index}" for index in range(validators + full_nodes)]

@@ -18,6 +18,7 @@ from bftkit.errors import BftkitError, StartInFuture, StorageError
 from bftkit.ops.audit.stopped import record_command
 from bftkit.ops.home import Home
 from bftkit.plain_file import replace_file
+from bftkit.plugins import engine_if_installed
 
 
 @dataclass(frozen=True)
@@ -150,9 +151,8 @@ def _abstaining(genesis: Genesis, homes: Sequence[Home]) -> list[Home]:
 
 def _can_start(genesis: Genesis, homes: Sequence[Home]) -> bool:
     """Return whether the validators that are not known to abstain are a quorum."""
-    return genesis.validator_set.is_quorum(
-        genesis.validators.keys() - map(Home.public_key, _abstaining(genesis, homes))
-    )
+    voting = genesis.validators.keys() - map(Home.public_key, _abstaining(genesis, homes))
+    return genesis.validator_set.can_make_blocks(voting, engine_if_installed(genesis.engine))
 
 
 def _common(olds: dict[Home, Genesis], changes: dict[str, Any]) -> Genesis:

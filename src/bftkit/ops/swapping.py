@@ -9,6 +9,7 @@ import msgspec
 
 from bftkit.chain import EngineChoice, StatusDocument, check_genesis
 from bftkit.core.ids import DECODE_ERRORS
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.ops.home import Home
 from bftkit.ops.polling import wait_until
@@ -97,7 +98,8 @@ class Swap:
         powers, is_done = status.validators, self._runs_it(status)
         asking, total = set(powers) if is_done else self._asking(status), sum(powers.values())
         power = sum(powers.get(key, 0) for key in asking)
-        return SwapProgress(is_done, power, 2 * total // 3 + 1, total, sorted(powers.keys() - asking))
+        faults = Quorum.of(FaultModel.BYZANTINE, [total], load_engine(self.choice.name).fault_bound).faults
+        return SwapProgress(is_done, power, total - faults, total, sorted(powers.keys() - asking))
 
     def _statuses(self) -> dict[Home, StatusDocument]:
         statuses = {}

@@ -27,7 +27,7 @@ SHORT_TIMEOUTS_MS = {"heartbeat_ms": 20}
 Settings = tuple[tuple[str, str], ...]
 """Overrides for engine options, as `(name, value)` string pairs."""
 
-LIBRARY_ENGINES = frozenset({"hotstuff", "pbft", "raft", "solo"})
+LIBRARY_ENGINES = frozenset({"hotstuff", "minimmit", "pbft", "raft", "solo"})
 """Names of the built-in engines."""
 
 _OBSERVED_STEPS = 200

@@ -14,6 +14,7 @@ from bftkit.bench.report.settings import (
     hosts_of,
     settings_of,
     timeouts_of,
+    tolerance_of,
     warnings_of,
 )
 from bftkit.bench.report.statistics import chance_apart
@@ -55,6 +56,7 @@ class Pair(msgspec.Struct, frozen=True):
     samples: tuple[int, int]
     """The lowest number of latency samples in a run, before and after."""
     fault_model: FaultModel | None
+    tolerance: str
     throughput_errors: tuple[float | None, float | None]
     unanswered: tuple[int, int]
     fitted_timeouts: tuple[str, str]
@@ -142,6 +144,7 @@ def _pair(before: Run, after: Run, tolerance: float) -> Pair:
         figures,
         (before.latency_ms.samples, after.latency_ms.samples),
         fault_model=fault_model_of(after),
+        tolerance=tolerance_of(after),
         throughput_errors=(throughput_error(before), throughput_error(after)),
         unanswered=(before.unanswered, after.unanswered),
         fitted_timeouts=(timeouts_of(before), timeouts_of(after)),

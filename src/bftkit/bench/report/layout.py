@@ -32,7 +32,6 @@ from bftkit.bench.report.figures import (
     throughput_error,
 )
 from bftkit.bench.report.settings import (
-    TOLERATES,
     Alert,
     call_size,
     common_settings,
@@ -357,7 +356,7 @@ def has_unequal_uplinks(run: Run) -> bool:
 
 def describe_pair(pair: Pair) -> str:
     """Describe the settings of a compared configuration, with the fault model of its engine."""
-    model = f" ({TOLERATES[pair.fault_model]})" if pair.fault_model else ""
+    model = f" ({pair.tolerance})" if pair.tolerance else ""
     return describe_settings(pair.settings | {"engine": pair.settings["engine"] + model})
 
 

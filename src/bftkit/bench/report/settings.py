@@ -1,7 +1,6 @@
 """Describe the settings and the warnings of runs, in the same words for every report."""
 
 from collections.abc import Collection, Mapping, Sequence
-from functools import cache
 from math import ceil
 from typing import Any
 
@@ -10,8 +9,7 @@ from msgspec.structs import asdict
 from bftkit.bench.load.window import ENVELOPE, batching_of
 from bftkit.bench.results import Caveat, Run
 from bftkit.core.quorum import FaultModel
-from bftkit.errors import EngineError
-from bftkit.plugins import load_engine
+from bftkit.plugins import engine_if_installed
 
 WORDS = {
     "mode": "{}",
@@ -61,25 +59,26 @@ TOLERATES = {FaultModel.CRASH: "crashes", FaultModel.BYZANTINE: "Byzantine"}
 
 def fault_model_of(run: Run) -> FaultModel | None:
     """Return the faults that a run's engine tolerates. If the result does not say, an installed engine does."""
-    return run.fault_model or _installed_model(run.engine)
+    if run.fault_model is None and (engine := engine_if_installed(run.engine)) is not None:
+        return engine.fault_model
+    return run.fault_model
 
 
-@cache  # looking for an engine that is not installed scans all packages
-def _installed_model(engine: str) -> FaultModel | None:
-    try:
-        return load_engine(engine).fault_model
-    except EngineError:  # the result is from a machine with other plugins
-        return None
+def tolerance_of(run: Run) -> str:
+    """Return the faults that a run's engine tolerates in words, such as "Byzantine < 1/5", or "" if it is unknown."""
+    if (model := fault_model_of(run)) is None:
+        return ""
+    return f"{TOLERATES[model]} < {run.fault_bound}" if run.fault_bound else TOLERATES[model]
 
 
 def tolerated_by(run: Run) -> str:
-    """Return the fault model of a run's engine, for a cell of a table."""
-    return TOLERATES[model] if (model := fault_model_of(run)) else "-"
+    """Return those words for a cell of a table."""
+    return tolerance_of(run) or "-"
 
 
 def engine_of(run: Run) -> str:
     """Return a run's engine as the user types it, with its fault model."""
-    return f"{run.engine} ({TOLERATES[model]})" if (model := fault_model_of(run)) else run.engine
+    return f"{run.engine} ({tolerance})" if (tolerance := tolerance_of(run)) else run.engine
 
 
 def protocols_of(runs: Sequence[Run]) -> list[str]:

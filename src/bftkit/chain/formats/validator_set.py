@@ -10,6 +10,7 @@ from msgspec import Meta, Struct
 
 from bftkit.chain.formats.encoding import hash_of
 from bftkit.core.bounds import MAX_POWER, Power, PublicKey
+from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import MAX_MEMBERS, PUBLIC_KEY_BYTES
 from bftkit.core.public_key import SMALL_ORDER_KEYS, public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum
@@ -144,6 +145,32 @@ class ValidatorSet(Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         if self.majority and (following is None or following.majority):
             return self.quorum.is_quorum(self._indices_of(keys))
         return self.is_supermajority(keys)
+
+    def quorum_under(self, engine: EngineSpec | None) -> Quorum:
+        """Compute the thresholds with which an engine orders these validators' blocks.
+
+        Args:
+            engine: The engine, or None if it is not installed here.
+
+        Returns:
+            `quorum`, or stricter thresholds if the engine declares a lower fault bound.
+        """
+        if engine is None or engine.fault_bound is None:
+            return self.quorum
+        return Quorum.of(self.fault_model, self.quorum.powers, engine.fault_bound)
+
+    def can_make_blocks(self, keys: Iterable[bytes], engine: EngineSpec | None) -> bool:
+        """Check whether some validators are enough to order and to certify blocks.
+
+        Args:
+            keys: Public keys, as for `is_supermajority`.
+            engine: The engine, as for `quorum_under`.
+
+        Returns:
+            Whether the engine tolerates the absence of all the others.
+        """
+        absent = self.quorum.others(self._indices_of(keys))
+        return self.quorum_under(engine).tolerates(absent)
 
     def includes_correct(self, keys: Iterable[bytes]) -> bool:
         """Check whether keys hold more power than Byzantine validators may.

@@ -77,7 +77,7 @@ class StatusDocument(msgspec.Struct, frozen=True, kw_only=True):
         crash_margin: How many more validators or sentries may crash, whichever they are, or -1 if too few are left.
         power_margin: How much more power may fail. It is negative if that much is lacking, and None on a full node.
         tolerated_power: The total power that may be down while the chain continues: under a third, or half with
-            `trusts_validators`.
+            `trusts_validators`, unless the engine declares a lower fault bound.
         tolerated_crashes: The number of validators that may be down, whichever they are.
         tolerated_byzantine: How many of those may be Byzantine without halting the chain: none under Raft, or if the
             engine is not installed.

@@ -13,7 +13,7 @@ from bftkit.chain.formats.validator_set import ValidatorSet
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DIGEST_BYTES, PUBLIC_KEY_BYTES
 from bftkit.core.statement import VerifySignature
-from bftkit.errors import ConfigurationError
+from bftkit.errors import ConfigurationError, EngineError
 
 COLLECT_ABOVE = 16
 """Number of validators above which votes go to a collector and statuses to two peers at a time, instead of to all."""
@@ -119,6 +119,13 @@ class Settings:
     def tick_ms(self) -> int:
         """The interval between statuses."""
         return self.timeout_ms // TICKS_PER_TIMEOUT
+
+    def installed(self, engine: str) -> EngineSpec | None:
+        """Return an engine, or None if this node lacks it. A full node needs none."""
+        try:
+            return self.find_engine(engine)
+        except EngineError:
+            return None
 
     def is_large(self, validators: ValidatorSet) -> bool:
         """Return whether there are too many validators for each to send to all others."""

@@ -134,17 +134,19 @@ class SwapRequests:
 
     def on_granted(self, state: ChainState, requests: tuple[SwapRequest, ...]) -> None:
         """Keep the requests for which a validator expects a block. A Byzantine one may have hidden its own here."""
-        if not requests_problem(requests, (), state, self._settings.genesis, self._settings.verify):
+        if requests_problem(requests, (), state, self._settings.genesis, self._settings.verify):
+            return
+        if not (requests and self.requests_refusal(requests, state.validators)):
             self._forwarded = requests
 
     def granted(self, state: ChainState, ancestors: Sequence[Block]) -> tuple[SwapRequest, ...]:
-        """Return equal requests from more than two thirds of the power, if there are any and this node can obey."""
+        """Return equal requests from enough of the power, if there are any and this node can obey."""
         if not self.requests and not self._forwarded:
             return ()
-        requests = self._equal_requests(state, ancestors) or self._forwarded_requests(state, ancestors)
-        if requests and self.request_problem(requests[0], state.validators):
-            return ()
-        return requests
+        for requests in (self._equal_requests(state, ancestors), self._forwarded_requests(state, ancestors)):
+            if requests and not self.requests_refusal(requests, state.validators):
+                return requests
+        return ()
 
     def _equal_requests(self, state: ChainState, ancestors: Sequence[Block]) -> tuple[SwapRequest, ...]:
         groups: dict[tuple[EngineChoice, str], list[bytes]] = {}
@@ -160,12 +162,20 @@ class SwapRequests:
         requests = tuple(each for each in self._forwarded if state.admits_request(each, ancestors))
         return requests if state.validators.is_supermajority(each.validator for each in requests) else ()
 
-    def request_problem(self, request: SwapRequest, validators: ValidatorSet) -> str | None:
-        """Return why this node could not run what a request names, or None."""
+    def requests_refusal(self, requests: Sequence[SwapRequest], validators: ValidatorSet) -> str | None:
+        """Return why this node does not obey equal requests of more than two thirds, or None.
+
+        Only the validators that ask are known to be running and to have the engine, so they must be enough to run it.
+        """
+        request = requests[0]
         if problem := self.problem(request.engine, validators):
             return problem
-        installed = self._settings.find_engine(request.engine.name).version
-        return None if installed == request.version else "it names a version of the engine that is not installed here"
+        engine = self._settings.find_engine(request.engine.name)
+        if engine.version != request.version:
+            return "it names a version of the engine that is not installed here"
+        if not validators.can_make_blocks([each.validator for each in requests], engine):
+            return f"the validators that ask for {engine.name} are too few to run it"
+        return None
 
     def problem(self, engine: EngineChoice, validators: ValidatorSet) -> str | None:
         """Return why a requested engine cannot run here with these validators, or None."""

@@ -23,6 +23,7 @@ lazy from bftkit.bench.experiment.network_files import region_named
 lazy from bftkit.bench.results import LeftOut
 lazy from bftkit.bench.sweep import Axis, axis, combinations, plans_of
 lazy from bftkit.bench.user_text import read_text
+lazy from bftkit.plugins import default_group_size, load_engine
 
 CLASSICS = ("block-sizes", "group-sizes", "commit-rules", "crash-and-swap", "depths", "uplinks")
 """The built-in experiments."""
@@ -129,7 +130,11 @@ def _rates(text: str, parameter: click.Parameter, context: click.Context) -> tup
 _OPTIONS = (
     click.argument("experiment", required=False, expose_value=False),
     _list("--engine", click.STRING, "Engines.", "pbft", "NAMES"),
-    _list("--validators", click.IntRange(1, MAX_VALIDATORS), "Numbers of validators.", "4"),
+    _list(
+        "--validators",
+        click.IntRange(1, MAX_VALIDATORS),
+        "Numbers of validators, by default the fewest that tolerate a fault, such as 4.",
+    ),
     _named("--option", "An option of the engines that have it, such as rules=jolteon,three_chain. Repeatable."),
     _list("--depth", click.STRING, "Blocks that may be open at once. hotstuff:4 applies to one engine.", "1"),
     _list("--term-ms", click.INT, "How long a validator leads, by default 2000. With 0, each block has a new leader."),
@@ -226,10 +231,13 @@ def axes_of(given: Mapping[str, Any]) -> list[Axis]:
 
     if given["callers"]:
         refuse_options(SET_BY_CALLERS, "does not apply with --callers: each caller sends one payload at a time")
+    faults = tuple(map(parse_fault, given["fault"]))
+    engines = [*given["engine"], *(fault.target for fault in faults if fault.kind == "engine")]
     return [
-        [{"seconds": given["seconds"], "faults": tuple(map(parse_fault, given["fault"]))}],
+        [{"seconds": given["seconds"], "faults": faults}],
         _engines_and_depths(given["engine"], given["depth"]),
-        *(axis(name, given[name]) for name in ("validators", "term_ms", "majority")),
+        axis("validators", given["validators"] or [default_group_size(*map(load_engine, engines))]),
+        *(axis(name, given[name]) for name in ("term_ms", "majority")),
         axis("options", named("option", click.STRING)),
         axis("limits", named("limit", click.INT)),
         axis("block_size", given["block_size"]),

@@ -98,7 +98,12 @@ def testnet() -> None:
 @testnet.command()
 @click.argument("directory", metavar="DIR", type=DIRECTORY)
 @application_options
-@click.option("--validators", type=Integer(min=1, max=256), default=4, show_default=True, help="Number of validators.")
+@click.option(
+    "--validators",
+    type=Integer(min=1, max=256),
+    show_default="the fewest that tolerate a fault",
+    help="Number of validators.",
+)
 @click.option("--full-nodes", type=Integer(min=0, max=256), default=0, help="Number of further nodes without power.")
 @click.option("--sentries", type=Integer(min=0, max=8), default=0, help="Number of each validator's sentries.")
 @click.option(
@@ -111,14 +116,25 @@ def testnet() -> None:
 @genesis_options
 @json_option
 def new(
-    directory: Path, validators: int, full_nodes: int, sentries: int, base_port: int, as_json: bool, **options: Any
+    directory: Path,
+    validators: int | None,
+    full_nodes: int,
+    sentries: int,
+    base_port: int,
+    as_json: bool,
+    **options: Any,
 ) -> None:
     """Create the homes DIR/n0, DIR/n1 and so on, with their keys and their genesis. Sentries are s0, s1 and so on.
 
     Each node of a class serves HTTP, and keeps a token with all rights in its file tokens.secret.
     """
     application = application_table(options)
-    sizes = {"validators": validators, "full_nodes": full_nodes, "sentries": sentries, "first_port": base_port}
+    sizes: dict[str, Any] = {
+        "validators": validators,
+        "full_nodes": full_nodes,
+        "sentries": sentries,
+        "first_port": base_port,
+    }
     homes = create_testnet(directory, kind_for(application), application, **sizes, **genesis_values(options))
     nodes, lines = described(homes)
     founders = [Identity.read(home.public_file) for home in homes]

@@ -17,6 +17,7 @@ from bftkit.cli.options import Number, emit, json_option, print_progress
 from bftkit.cli.signals import ends_on_signals, until_signal
 from bftkit.errors import ConfigurationError
 lazy from bftkit.ops import Home, LocalNetwork, homes_at
+lazy from bftkit.plugins import engine_if_installed
 
 READY_S = 60.0
 """How long `up` waits for nodes that have started to reach each other and to catch up, in seconds."""
@@ -78,8 +79,8 @@ def up(path: Path, detach: bool, web: bool, timeout: float, as_json: bool) -> in
 def _has_quorum(homes: Sequence[Home]) -> bool:
     """Return whether some nodes can become ready without any others, as far as their genesis tells."""
     with suppress(ConfigurationError):
-        validators = homes[0].config().genesis.validator_set
-        return validators.is_quorum({home.public_key() for home in homes} & set(validators.keys))
+        genesis = homes[0].config().genesis
+        return genesis.validator_set.can_make_blocks(map(Home.public_key, homes), engine_if_installed(genesis.engine))
     return False
 
 

@@ -13,6 +13,7 @@ from bftkit.errors import Rejected
 from bftkit.ops import Home
 from bftkit.ops.identity import Identity
 from bftkit.ops.peers import known_peers, names_of
+from bftkit.plugins import engine_if_installed
 
 ID_DIGITS = 32
 
@@ -140,14 +141,15 @@ def silent_in(node: Mapping[str, Any]) -> list[bytes]:
 
 def require_quorum(change: Change, status: GovernanceStatus, node: Mapping[str, Any]) -> None:
     """Raise Rejected if the validators after a change would have no quorum, even if all new ones start."""
-    if not change.validators:
+    if not (change.validators or change.engine):
         return
     try:
         after = ValidatorSet(ValidatorSet.of(status.validators | change.validators).stakes, node["trusts_validators"])
     except ValueError as error:
         raise Rejected(f"the change is invalid: {error}") from None
     silent = [key for key in silent_in(node) if key in after]
-    if not after.is_quorum(key for key in after.keys if key not in silent):
+    engine = engine_if_installed(change.engine or node["engine"])
+    if not after.can_make_blocks((key for key in after.keys if key not in silent), engine):
         raise Rejected(
             "the chain would have no quorum after this change, because this node does not hear "
             f"{', '.join(key.hex() for key in silent)}; start or replace those validators first"

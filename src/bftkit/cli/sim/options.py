@@ -118,7 +118,10 @@ def case_options[F: Callable[..., Any]](function: F) -> F:
     """Add the SEED argument and the options that determine a simulation schedule."""
     function = settings_option(profile_option(application_options(function)))
     function = click.option(
-        "--validators", default=4, show_default=True, type=click.IntRange(1, 31), help="Number of validators."
+        "--validators",
+        show_default="the fewest that tolerate a fault",
+        type=click.IntRange(1, 31),
+        help="Number of validators.",
     )(function)
     function = engine_option(function)
     return click.argument("seed", type=Integer(0))(function)
@@ -127,7 +130,7 @@ def case_options[F: Callable[..., Any]](function: F) -> F:
 def case_of(
     seed: int,
     engine: str,
-    validators: int,
+    validators: int | None,
     profile: str,
     settings: tuple[tuple[str, str], ...],
     file: Path | None,

@@ -29,7 +29,7 @@ def replay(
     seed: int,
     *,
     engine: str,
-    validators: int,
+    validators: int | None,
     profile: str,
     settings: tuple[tuple[str, str], ...],
     application: str,

@@ -52,8 +52,7 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
 @application_options
 @click.option(
     "--validators",
-    default="4",
-    show_default=True,
+    show_default="the fewest that tolerate a fault",
     callback=whole_numbers,
     help="Number of validators. Schedules cycle through a comma-separated list.",
 )
@@ -91,7 +90,7 @@ def run(
         result = run_campaign(
             seeds,
             engine=engine,
-            validators=validators,
+            validators=validators or None,
             profile=profile,
             settings=settings,
             application=application,

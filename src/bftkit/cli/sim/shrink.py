@@ -23,7 +23,7 @@ def shrink(
     seed: int,
     *,
     engine: str,
-    validators: int,
+    validators: int | None,
     profile: str,
     settings: tuple[tuple[str, str], ...],
     application: str,

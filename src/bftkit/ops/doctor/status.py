@@ -7,6 +7,7 @@ from bftkit.chain import StatusDocument, TroubleCode, ValidatorSet
 from bftkit.ops.audit.stopped import ending_text, last_run
 from bftkit.ops.doctor.findings import CannotCheck, Finding, Severity
 from bftkit.ops.doctor.node import Check, ExaminedNode
+from bftkit.plugins import engine_if_installed
 
 _T = TroubleCode
 _SENTRIES_ADVICE = "This node reaches none of its sentries. Start them, or repair the way to them."
@@ -177,10 +178,14 @@ def fault_tolerance(node: ExaminedNode) -> Iterator[Finding]:
     """The chain survives the crash of any one validator."""
     validators = _validators(node)
     heaviest = max(validators.keys, key=validators.powers.__getitem__)
-    if validators.is_quorum(each for each in validators.keys if each != heaviest):
+    name = node.answer.engine if isinstance(node.answer, StatusDocument) else node.config.genesis.engine
+    engine = engine_if_installed(name)
+    if validators.can_make_blocks((each for each in validators.keys if each != heaviest), engine):
         yield Finding("PASS", f"the {len(validators.keys)} validators survive the crash of any one")
     else:
         advice = "Use four or more validators, each with less than a third of the power."
+        if engine is not None and engine.fault_bound is not None:
+            advice = f"Under {name}, each validator must hold less than {engine.fault_bound} of the power."
         yield Finding("WARN", f"the chain halts while the validator {heaviest.hex()[:12]} is down", advice)
 
 

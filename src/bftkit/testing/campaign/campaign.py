@@ -28,7 +28,7 @@ from bftkit.testing.campaign.version import installation
 from bftkit.testing.engine_specs import Settings, named, spec_of
 from bftkit.testing.faults.profile import Profile, profile_of
 from bftkit.testing.simulator.run import run_schedule
-from bftkit.testing.simulator.schedule import ROLES, expect_possible
+from bftkit.testing.simulator.schedule import ROLES, checked_size
 
 TASK_CPU_S = 0.5
 """Target CPU time per task.
@@ -100,7 +100,7 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
     seeds: range,
     *,
     engine: str | EngineSpec,
-    validators: int | Sequence[int] = 4,
+    validators: int | Sequence[int] | None = None,
     profile: str | Profile = "all",
     settings: Settings = (),
     application: str = "",
@@ -120,7 +120,7 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
         seeds: Consecutive, non-negative seeds.
         engine: Name of an installed engine, or an engine specification.
         validators: Number of validators in the genesis. Given several numbers, each seed uses
-            `validators[seed % len(validators)]`.
+            `validators[seed % len(validators)]`. By default, the fewest with which the engine tolerates a fault.
         profile: A fixed `Profile`, or the name of a profile to draw from each seed.
         settings: Overrides for engine options.
         application: A replicated class, as "package.module:Class", which the chain runs for simulated callers.
@@ -161,7 +161,7 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
 
 def make_plan(
     engine: str | EngineSpec,
-    validators: int | Sequence[int],
+    validators: int | Sequence[int] | None,
     profile: str | Profile,
     settings: Settings = (),
     application: str = "",
@@ -174,11 +174,10 @@ def make_plan(
         EngineError: The engine is not installed.
     """
     profile_of(profile, 0)
-    sizes = (validators,) if isinstance(validators, int) else tuple(validators)
+    given = validators if isinstance(validators, Sequence) else [validators]
+    sizes = tuple(checked_size(engine, size, settings) for size in given)
     if not sizes:
         raise ConfigurationError("`validators` is empty: pass at least one number")
-    for size in sizes:
-        expect_possible(engine, size, settings)
     name, own = named(engine)
     return Plan(name, sizes, profile, settings, own, application, dict(genesis_arguments or {}))
 

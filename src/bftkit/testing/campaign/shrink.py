@@ -17,7 +17,7 @@ import msgspec
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
-from bftkit.testing.engine_specs import Settings, named
+from bftkit.testing.engine_specs import Settings, named, spec_of
 from bftkit.testing.failure import Failure
 from bftkit.testing.faults.profile import CALM, Profile, profile_of
 from bftkit.testing.faults.random_choices import Choices, Decisions, Name
@@ -26,7 +26,7 @@ from bftkit.testing.simulator.journal import Journal
 from bftkit.testing.simulator.outcome import Outcome
 from bftkit.testing.simulator.replay import as_python
 from bftkit.testing.simulator.run import schedule_type
-from bftkit.testing.simulator.schedule import ChainSchedule, expect_possible
+from bftkit.testing.simulator.schedule import ChainSchedule, checked_size, refusal_of
 
 MAX_RUNS = 600
 """Default maximum number of simulations to run while shrinking a case."""
@@ -167,7 +167,7 @@ def record_case(
     seed: int,
     *,
     engine: str | EngineSpec = "pbft",
-    validators: int = 4,
+    validators: int | None = None,
     profile: str | Profile = "all",
     settings: Settings = (),
     application: str = "",
@@ -178,7 +178,7 @@ def record_case(
     Args:
         seed: Determines every random decision.
         engine: Name of an installed engine, or an engine specification.
-        validators: Number of validators in the genesis.
+        validators: Number of validators in the genesis. By default, the fewest with which the engine tolerates a fault.
         profile: A fixed `Profile`, or the name of a profile to draw from the seed.
         settings: Overrides for engine options.
         application: A replicated class, as "package.module:Class", which the chain runs for simulated callers.
@@ -191,7 +191,7 @@ def record_case(
         ConfigurationError: The arguments do not describe a valid simulation.
         EngineError: The engine is not installed.
     """
-    expect_possible(engine, validators, settings)
+    validators = checked_size(engine, validators, settings)
     choices, faults = Choices(seed, record=True), profile_of(profile, seed)
     outcome = schedule_type(application, genesis_arguments)(choices, faults, engine, validators, settings).finish()
     decisions: Decisions = choices.recorded or {}
@@ -247,6 +247,8 @@ def shrink_case(
 def _with_fewer_validators(case: RecordedCase) -> Iterator[RecordedCase]:
     """Yield the smaller chains that fail too, with new random decisions from the same seed."""
     for validators in range(1, case.validators):
+        if refusal_of(spec_of(case.spec_or_name), [1] * validators, case.settings):
+            continue
         smaller, _ = record_case(
             case.seed,
             engine=case.spec_or_name,

@@ -75,7 +75,7 @@ class DataLoss:
     def _is_dispensable(self) -> bool:
         world = self._world
         others = [each.key for each in world.nodes if each.is_correct and each is not self._node]
-        return world.checks.state.validators.is_quorum(others)
+        return world.can_make_blocks(others)
 
     def _are_peers_ahead(self) -> bool:
         """Keep the node down until its peers have left it behind. It must have had to ask one of them."""

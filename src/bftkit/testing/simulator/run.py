@@ -14,14 +14,14 @@ from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.simulator.classes.schedule import ClassSchedule
 from bftkit.testing.simulator.outcome import Outcome
 from bftkit.testing.simulator.replay import replay_line
-from bftkit.testing.simulator.schedule import ChainSchedule, expect_possible
+from bftkit.testing.simulator.schedule import ChainSchedule, checked_size
 
 
 def run_schedule(
     seed: int,
     *,
     engine: str | EngineSpec = "pbft",
-    validators: int = 4,
+    validators: int | None = None,
     profile: str | Profile = "all",
     settings: Settings = (),
     application: str = "",
@@ -32,7 +32,7 @@ def run_schedule(
     Args:
         seed: Determines every random decision.
         engine: The first engine: the name of an installed engine, or an engine specification.
-        validators: Number of validators in the genesis.
+        validators: Number of validators in the genesis. By default, the fewest with which the engine tolerates a fault.
         profile: A fixed `Profile`, or the name of a profile to draw from the seed.
         settings: Overrides for the first engine's options, as `(name, value)` string pairs.
         application: A replicated class, as "package.module:Class", which the chain runs for simulated callers.
@@ -45,7 +45,7 @@ def run_schedule(
         ConfigurationError: The arguments do not describe a valid simulation.
         EngineError: The engine is not installed.
     """
-    expect_possible(engine, validators, settings)
+    validators = checked_size(engine, validators, settings)
     new_schedule = schedule_type(application, genesis_arguments)
     outcome = new_schedule(Choices(seed), profile_of(profile, seed), engine, validators, settings).finish()
     line = replay_line(seed, engine, validators, profile, settings, application, genesis_arguments)

@@ -9,6 +9,7 @@ import dataclasses
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
 from functools import partial
 from hashlib import sha256
 from random import Random
@@ -21,15 +22,17 @@ from bftkit.chain.formats.block import Block, BlockParameters
 from bftkit.chain.formats.messages import INLINE_BYTES
 from bftkit.chain.formats.shards import MIN_RELAYS
 from bftkit.chain.formats.validator_set import ValidatorSet
-from bftkit.core.engine import EngineSpec
+from bftkit.chain.protocol.settings import CHECKPOINT_INTERVAL
+from bftkit.core.checkpoint import INITIAL_CHECKPOINT
+from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ConfigurationError
+from bftkit.plugins import default_group_size
 from bftkit.testing.engine_specs import Settings, default_options, library_specs, spec_of
-from bftkit.testing.engines.group import EngineGroup
-from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.faults.plan import Fault, chosen_faults, draw_faults
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.faults.random_choices import Choices
+from bftkit.testing.rotation import RoundRobin
 from bftkit.testing.simulator.byzantine import BEHAVIOURS, mutate_engine
 from bftkit.testing.simulator.checks import INVALID
 from bftkit.testing.simulator.clock import BEGINNING_MS
@@ -93,8 +96,13 @@ ROLES = (*BEHAVIOURS, *STRATEGIES, "cheats", "runs ahead", "is silent")
 _HOUR_MS = 3_600_000
 
 
-def _tolerated(powers: int | list[int]) -> int:
-    return Quorum.of(FaultModel.BYZANTINE, powers).faults
+_REDRAWS = 20
+"""How often powers are drawn anew because the engine refuses them. Then the genesis' validators get equal powers."""
+
+
+def _bound(engine: EngineSpec) -> Fraction:
+    """Return the share of faulty power that a chain does not tolerate under an engine."""
+    return min(FaultModel.BYZANTINE.bound, engine.fault_bound or engine.fault_model.bound)
 
 
 def _is_own(node: ChainNode, block: Block) -> bool:
@@ -106,24 +114,31 @@ def _holds_transactions(node: ChainNode) -> bool:
     return bool(node.ledger.pool) or not all(entry.data.startswith(_UNUSABLE) for entry in entries)
 
 
-def expect_possible(engine: str | EngineSpec, validators: int, settings: Settings = ()) -> None:
-    """Check that a schedule can start with these arguments.
+def refusal_of(engine: EngineSpec, powers: Sequence[int], settings: Settings) -> str | None:
+    """Return why an engine cannot run with validators of these powers, or None."""
+    options = default_options(engine, settings)
+    context = EngineContext(0, engine.quorum(powers), options, RoundRobin(len(powers)), CHECKPOINT_INTERVAL)
+    try:
+        engine.build(context, INITIAL_CHECKPOINT, ())
+    except ValueError as error:
+        return f"cannot build {engine.name} for {len(powers)} validators: {error}"
+    return None
+
+
+def checked_size(engine: str | EngineSpec, validators: int | None, settings: Settings = ()) -> int:
+    """Return the number of validators with which a schedule starts, by default the fewest that tolerate a fault.
 
     Raises:
         ConfigurationError: The number of validators is out of range, or the engine rejects it or the settings.
         EngineError: The engine is not installed.
     """
     spec = spec_of(engine)
-    if not 1 <= validators <= MAX_VALIDATORS:
-        raise ConfigurationError(f"a simulated chain must have 1 to {MAX_VALIDATORS} validators, not {validators}")
-    # A schedule may give power to the spare nodes.
-    size, options = validators + SPARE_NODES, default_options(spec, settings)
-    try:
-        EngineGroup(spec, size, settings=GroupSettings(options=options)).start()
-    except ValueError as error:
-        raise ConfigurationError(
-            f"cannot build {spec.name} for the {size} validators of a schedule: {error}"
-        ) from error
+    size = default_group_size(spec) if validators is None else validators
+    if not 1 <= size <= MAX_VALIDATORS:
+        raise ConfigurationError(f"a simulated chain must have 1 to {MAX_VALIDATORS} validators, not {size}")
+    if refusal := refusal_of(spec, [1] * size, settings):
+        raise ConfigurationError(refusal)
+    return size
 
 
 class ChainSchedule:
@@ -132,7 +147,8 @@ class ChainSchedule:
     Args:
         choices: The seed and the recorded decisions.
         profile: The faults.
-        engine: The first engine. Swaps lead to the built-in engines and back.
+        engine: The first engine, whose fault bound holds for the run. Swaps lead to the built-in engines without a
+            lower bound of their own, and back.
         validators: The number of validators in the genesis.
         settings: Overrides for the first engine's options.
         journal: Records all events.
@@ -152,9 +168,10 @@ class ChainSchedule:
     ) -> None:
         self._random = random = choices.random("chain")
         self._size, self._candidates = validators, validators + random.randint(0, SPARE_NODES)
-        spec = spec_of(engine)
+        self._spec = spec = spec_of(engine)
+        self._settings = settings
         self._values = random.choice(_POWERS)
-        self._byzantine = random.sample(range(validators), min(profile.byzantine, _tolerated(validators)))
+        self._byzantine = random.sample(range(validators), min(profile.byzantine, self._tolerated(validators)))
         roles = [random.choice(ROLES) for _ in self._byzantine]
         shards = choices.random("shards")
         self._has_shards = erasure.IS_AVAILABLE and shards.random() < _SHARD_SHARE
@@ -163,6 +180,7 @@ class ChainSchedule:
         twins = self._byzantine[:1] if profile.twins else []
         attacks_engine = bool(twins) or any(BEHAVIOURS.get(role) is mutate_engine for role in roles)
         others = [each for each in library_specs() if each.name not in ("solo", spec.name)]
+        others = [each for each in others if each.fault_bound is None]  # they run with any set, and tolerate most
         if attacks_engine:  # a crash-tolerant engine would only halt
             others = [each for each in others if each.fault_model is FaultModel.BYZANTINE]
         self._engines = [short_choice(spec, settings), *map(short_choice, others)]
@@ -267,10 +285,21 @@ class ChainSchedule:
 
     # --- The workload ----------------------------------------------------------------------------------------------
 
+    def _tolerated(self, powers: int | list[int]) -> int:
+        return Quorum.of(FaultModel.BYZANTINE, powers, _bound(self._spec)).faults
+
     def _draw_powers(self, members: Sequence[int]) -> list[int]:
-        """Draw powers for some nodes, and halve the Byzantine ones' until they hold less than a third."""
+        """Draw powers for some nodes, with which the engine can run."""
+        for _ in range(_REDRAWS):
+            powers = self._draw_any_powers(members)
+            if not refusal_of(self._spec, [power for power in powers if power], self._settings):
+                return powers
+        return [int(node < self._size) for node in range(self._candidates + 1)]
+
+    def _draw_any_powers(self, members: Sequence[int]) -> list[int]:
+        """Draw powers for some nodes, and halve the Byzantine ones' until they are within the fault bound."""
         powers = [self._random.choice(self._values) * (node in members) for node in range(self._candidates)]
-        while sum(powers[node] for node in self._byzantine) > _tolerated([power for power in powers if power]):
+        while sum(powers[node] for node in self._byzantine) > self._tolerated([power for power in powers if power]):
             powers[max(self._byzantine, key=powers.__getitem__)] //= 2
         return [*powers, 0]
 
@@ -615,7 +644,7 @@ class ChainSchedule:
         world, validators = self.world, self._validators()
         running = [node for node in world.correct if node.key in validators]
         for node in self._random.sample(running, len(running)):
-            if validators.is_quorum(each.key for each in running if each is not node):
+            if world.can_make_blocks(each.key for each in running if each is not node):
                 running.remove(node)
                 node.is_retired = True
                 node.crash()

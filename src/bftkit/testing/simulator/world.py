@@ -1,6 +1,6 @@
 """A simulated chain: its nodes, the network between them, and the adversary."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -258,6 +258,12 @@ class ChainWorld:
         """Run until a condition holds, or raise `Violation` with what each node is waiting for."""
         if not self.run(within_ms, until):
             raise Violation(f"the chain has stalled before {what}; {self.waiting()}")
+
+    def can_make_blocks(self, keys: Iterable[bytes]) -> bool:
+        """Return whether some of the present validators are enough, under the running engine and under the first."""
+        state, present = self.checks.state, list(keys)
+        engines = map(self.find_engine, (state.engine.name, self.genesis.engine))
+        return all(state.validators.can_make_blocks(present, engine) for engine in engines)
 
     def expect_blocks(self, count: int, within_ms: int = 60_000) -> None:
         """Run until every running correct node has committed `count` blocks after the highest final one."""

@@ -16,7 +16,7 @@ from bftkit.chain.protocol.settings import CHECKPOINT_INTERVAL, Settings
 from bftkit.core.checkpoint import INITIAL_CHECKPOINT
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.core.quorum import FaultModel
 from bftkit.errors import ApplicationError, EngineError
 
 
@@ -50,15 +50,8 @@ def set_up(
     if validators.majority and spec.fault_model is not FaultModel.CRASH:
         raise EngineError(f"{handoff.engine} is not a crash-tolerant engine, so it must not be in majority_engines")
     domain = handoff.domain(spec.version)
-    quorum = quorum_of(spec, validators)
+    quorum = validators.quorum_under(spec)
     return EngineContext(own, quorum, options, handoff.leaders(), checkpoint_interval, domain, depth)
-
-
-def quorum_of(spec: EngineSpec, validators: ValidatorSet) -> Quorum:
-    """Return the thresholds with which an engine orders the blocks of these validators."""
-    if spec.fault_bound is None:
-        return validators.quorum
-    return Quorum.of(validators.fault_model, validators.quorum.powers, spec.fault_bound)
 
 
 def require_version(spec: EngineSpec, state: ChainState, saved: LiveRecords) -> None:

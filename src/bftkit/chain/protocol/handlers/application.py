@@ -114,7 +114,7 @@ def _proposer_problem(node: Parts, epoch: Epoch, block: Block) -> str | None:
     if not block.header.ends_term and node.watchdog.is_grace_over(node.state):
         return "its leader's term is over, but it does not end the term"
     if block.swap_requests:
-        return node.swaps.request_problem(block.swap_requests[0], node.state.validators)
+        return node.swaps.requests_refusal(block.swap_requests, node.state.validators)
     return None
 
 

@@ -61,15 +61,17 @@ def linked(validators: ValidatorSet, keys: Iterable[bytes], missing: Mapping[byt
     return list(opposed)
 
 
-def spare_power(validators: ValidatorSet, running: Iterable[bytes]) -> int:
-    """Return how much of the running power may fail. It is negative if that much is lacking."""
+def spare_power(validators: ValidatorSet, faults: int, running: Iterable[bytes]) -> int:
+    """Return how much of the running power may fail, if `faults` may in all. It is negative if that much is lacking."""
     powers = validators.powers
-    return sum(powers[key] for key in running) - sum(powers.values()) + validators.quorum.faults
+    return sum(powers[key] for key in running) - sum(powers.values()) + faults
 
 
-def tolerated_crashes(validators: ValidatorSet, running: Collection[bytes], sentries: Sentries | None = None) -> int:
+def tolerated_crashes(
+    validators: ValidatorSet, faults: int, running: Collection[bytes], sentries: Sentries | None = None
+) -> int:
     """Return how many of the running validators and their sentries can be down, whichever they are, or -1."""
-    spare = spare_power(validators, running)
+    spare = spare_power(validators, faults, running)
 
     def can_halt(crashes: int) -> bool:
         return sum(nlargest(crashes, _costs(validators, running, sentries or {}, crashes).values())) // 1 > spare

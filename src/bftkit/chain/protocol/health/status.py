@@ -13,7 +13,6 @@ from bftkit.chain.protocol.health.waiting import what_is_missing
 from bftkit.chain.protocol.machine import Machine
 from bftkit.chain.protocol.peers import Peer
 from bftkit.core.quorum import FaultModel
-from bftkit.errors import EngineError
 
 
 @dataclass(frozen=True)
@@ -48,7 +47,7 @@ class ValidatorStatus:
         swap_requests: What each validator's configuration is asking for, by public key. Only equal engines and versions
             add up.
         tolerated_power: The total power that may be down while the chain continues: under a third, or half with
-            `trusts_validators`.
+            `trusts_validators`, unless the engine declares a lower fault bound.
         tolerated_crashes: The number of validators that may be down, whichever they are.
         tolerated_byzantine: How many of those may be Byzantine without halting the chain: none under Raft, or if the
             engine is not installed.
@@ -131,8 +130,10 @@ def status_of(machine: Machine) -> ValidatorStatus:
 
     voting = [key for key, each in nodes.items() if each.is_voting]
     voting_power = sum(powers[key] for key in voting)
-    crashes = margin.tolerated_crashes(validators, validators.keys)
-    left = _margin(machine, voting, crashes) if own in powers else None
+    engine = machine.context.settings.installed(state.engine.name)
+    faults = validators.quorum_under(engine).faults
+    crashes = margin.tolerated_crashes(validators, faults, validators.keys)
+    left = _margin(machine, voting, faults, crashes) if own in powers else None
     troubles += left.troubles if left else ()
     if machine.votes.next.is_split:
         text = f"the chain is halted: the validators have different results for block {state.height + 1}"
@@ -174,9 +175,9 @@ def status_of(machine: Machine) -> ValidatorStatus:
             for key, request in sorted(machine.swaps.requests.items())
             if request.height >= state.swap_height
         },
-        tolerated_power=validators.quorum.faults,
+        tolerated_power=faults,
         tolerated_crashes=crashes,
-        tolerated_byzantine=crashes if _is_byzantine(machine, state.engine) else 0,
+        tolerated_byzantine=crashes if engine is not None and engine.fault_model is FaultModel.BYZANTINE else 0,
         waiting_for=waiting.what,
         waiting_on=tuple(key for key in waiting.peers if key != own),
     )
@@ -188,7 +189,7 @@ class _Margin(NamedTuple):
     troubles: list[Trouble]
 
 
-def _margin(machine: Machine, voting: list[bytes], tolerated: int) -> _Margin:
+def _margin(machine: Machine, voting: list[bytes], faults: int, tolerated: int) -> _Margin:
     """Return what may still fail, and the trouble if that is less than the chain was set up for."""
     validators = machine.state.validators
     lasting = machine.health.troubles
@@ -198,13 +199,14 @@ def _margin(machine: Machine, voting: list[bytes], tolerated: int) -> _Margin:
     running = margin.linked(validators, voting, missing)
     sentries = {key: peer.status.vitals.sentries for key, peer in peers.items() if peer.status}
     sentries[machine.context.settings.key] = machine.health.vitals.sentries
-    crashes = margin.tolerated_crashes(validators, running, sentries)
-    power = margin.spare_power(validators, running)
+    crashes = margin.tolerated_crashes(validators, faults, running, sentries)
+    power = margin.spare_power(validators, faults, running)
     troubles = []
-    if any(sentries.values()) and crashes < margin.tolerated_crashes(validators, running):
+    if any(sentries.values()) and crashes < margin.tolerated_crashes(validators, faults, running):
         troubles.append(margin.of_sentries(running, sentries))
     has_new_block = machine.context.clock.now < machine.demand.committed_at + REPEATS * machine.watchdog.timeout_ms
-    if crashes < 0 and validators.is_quorum(voting) and has_new_block and not machine.watchdog.is_stalled:
+    has_power = margin.spare_power(validators, faults, voting) >= 0
+    if crashes < 0 and has_power and has_new_block and not machine.watchdog.is_stalled:
         crashes = power = 0  # some engines get by without all links
     is_loss = bool(troubles or missing) or any(each.costs_votes for each in lasting.values())  # a start is not a loss
     if is_loss and crashes < min(1, tolerated):
@@ -263,10 +265,3 @@ def _nodes(machine: Machine, heard: dict[bytes, Peer], troubles: list[Trouble]) 
             clock_offset_ms=None if link is None else link.clock_offset_ms,
         )
     return nodes
-
-
-def _is_byzantine(machine: Machine, engine: EngineChoice) -> bool:
-    try:
-        return machine.context.settings.find_engine(engine.name).fault_model is FaultModel.BYZANTINE
-    except EngineError:
-        return False  # a full node needs no engine

@@ -75,9 +75,14 @@ def _for_ability_to_vote(node: Parts, *, is_validator: bool) -> Waiting | None:
 
 def _for_quorum(node: Parts, *, is_inquiring: bool) -> Waiting | None:
     needs_quorum = node.epochs.current is not None or is_inquiring  # a full node may hear no validator
-    if not needs_quorum or node.peers.hears_quorum():
+    settings = node.context.settings
+    validators = node.state.validators
+    engine = settings.installed(node.state.engine.name)
+    if not needs_quorum or validators.can_make_blocks([settings.key, *node.peers.heard()], engine):
         return None
-    share = "half" if node.state.validators.majority else "two thirds"
+    share = "half" if validators.majority else "two thirds"
+    if engine is not None and engine.fault_bound is not None and engine.fault_bound < validators.fault_model.bound:
+        share = str(1 - engine.fault_bound)
     return Waiting(f"validators with more than {share} of the power", node.peers.silent())
 
 

@@ -31,15 +31,16 @@ from bftkit.chain.protocol.events import Occupant, Write
 from bftkit.chain.protocol.finality.votes import Votes
 from bftkit.chain.protocol.key.inquiry import Inquiry
 from bftkit.chain.protocol.key.seat import Phase, Seat
+from bftkit.core.engine import EngineSpec
 from bftkit.errors import LogLost
 
 UNKNOWN = 1 << 62
 """Stands for a height that may be any."""
 
 
-def is_indispensable(key: bytes, validators: ValidatorSet) -> bool:
-    """Return whether the other validators are too few to certify a block."""
-    return not validators.is_quorum(other for other in validators.keys if other != key)
+def is_indispensable(key: bytes, validators: ValidatorSet, engine: EngineSpec | None = None) -> bool:
+    """Return whether the other validators are too few to certify a block, or to order one with an engine."""
+    return not validators.can_make_blocks((other for other in validators.keys if other != key), engine)
 
 
 def announcement(reason: str) -> str:
@@ -196,7 +197,9 @@ class Abstention:
 
     def _is_hopeless(self, state: ChainState) -> bool:
         """Return whether the log is lost, and the other validators cannot end an epoch."""
-        return self.lost_height == UNKNOWN and is_indispensable(self._settings.key, state.validators)
+        if self.lost_height != UNKNOWN:
+            return False
+        return is_indispensable(self._settings.key, state.validators, self._settings.installed(state.engine.name))
 
     def _lose(self, reason: str, floor: int) -> None:
         """Stop signing, given a height up to which the key must abstain at least."""
@@ -238,6 +241,8 @@ class Abstention:
             return
         if self._lacks_seat:
             return  # another node may still be signing
+        if self._is_hopeless(state):
+            return  # the others could answer the barrier, but could never end the epoch
         if self._ticket is None:
             self._ticket = self._barriers.request()
         elif self._barriers.is_idle:  # a full node gives up its barriers while it is cut off
