@@ -27,7 +27,7 @@ MUTANT_TEST = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
 
 NIGHTLY = "0:10000"
 """The default seed range of a campaign, sized for one night on a few cores."""
-SIZES = {"pbft": "4,7", "raft": "3,5,7", "hotstuff": "4,7"}
+SIZES = {"pbft": "4,7", "raft": "3,5,7", "hotstuff": "4,7", "minimmit": "6,7,11"}
 """The group sizes that a campaign simulates, by engine."""
 VARIANTS = {
     "hotstuff with three chains": ("hotstuff", "rules=three_chain"),
@@ -222,7 +222,7 @@ def campaign_runs(seeds: str, options: list[str]) -> dict[str, list[str]]:
     for name, (engine, option) in VARIANTS.items():
         command = ["sim", "run", "--engine", engine, *options]
         runs[name] = [*command, "--seeds", tenth, "--validators", SIZES[engine], "--option", option]
-    for engine in ("pbft", "hotstuff"):
+    for engine in ("pbft", "hotstuff", "minimmit"):
         runs[f"{engine} with twins"] = ["sim", "twins", "--engine", engine, "--views", "3"]
     return runs
 

@@ -12,8 +12,6 @@ from zlib import crc32
 import pytest
 from msgspec.structs import replace
 
-from bftkit.core.quorum import members_needed
-
 if TYPE_CHECKING:
     from bftkit.testing.conformance.case import Case
 
@@ -94,7 +92,7 @@ def one_seed(cases: Iterable[Case]) -> list[Any]:
     """
     parameters = []
     for case in cases:
-        is_typical = case.members == members_needed(case.spec.fault_model, 1)
+        is_typical = case.members == case.spec.members_needed(1)
         is_deep = is_typical and case.property.deep_steps > 0
         runs_always = case.seed == 1 or (case.seed == 2 and is_typical)
         if runs_always and is_deep:

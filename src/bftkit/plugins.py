@@ -26,6 +26,7 @@ ENTRY_POINT_GROUP = "bftkit"
 
 _BUNDLED = {
     "hotstuff": "bftkit_hotstuff.plugin",
+    "minimmit": "bftkit_minimmit.plugin",
     "pbft": "bftkit_pbft.plugin",
     "raft": "bftkit_raft.plugin",
     "solo": "bftkit.testing.solo",

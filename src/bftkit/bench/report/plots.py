@@ -62,7 +62,7 @@ LOGARITHMIC_FROM = 10
 
 Throughput axes always stay linear.
 """
-ENGINES = ("raft", "pbft", "hotstuff")
+ENGINES = ("raft", "pbft", "hotstuff", "minimmit")
 """The engines that have the same colour in every plot."""
 LIMITED = {
     Caveat.SATURATED_GENERATOR: ("x", "limited by the generator"),

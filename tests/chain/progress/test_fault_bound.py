@@ -1,0 +1,80 @@
+"""A chain under an engine that tolerates less than a fifth: its margin, its swaps, and the halt beyond the bound."""
+
+import pytest
+
+from bftkit.chain.formats.block import EngineChoice
+from bftkit.chain.protocol.health.status import status_of
+from bftkit.errors import LogLost
+from bftkit.testing.simulator.lost_data import DataLoss
+from bftkit.testing.simulator.world import ChainWorld
+from bftkit_minimmit.views import MAX_LEAD
+from tests.chain.worlds import EXACT, running
+
+SEVEN = [1] * 7
+
+
+def stop(world, *instances):
+    for instance in instances:
+        world.nodes[instance].crash()
+
+
+def test_the_margin_follows_the_engine_and_the_chain_resumes_after_a_halt():
+    world = running("minimmit", SEVEN, block_interval_ms=200)
+    machine = world.nodes[0].machine
+    status = status_of(machine)
+    assert (status.tolerated_power, status.tolerated_byzantine, status.crash_margin) == (1, 1, 1)
+    stop(world, 6)
+    world.expect_blocks(8)
+    stop(world, 5)
+    world.run(1_000)
+    height = world.checks.height
+    world.run_coarsely(120_000, 2_000)
+    status = status_of(machine)
+    assert (world.checks.height, status.crash_margin) == (height, -1)
+    assert status.waiting_for == "validators with more than 4/5 of the power"
+    assert machine.ordering.view <= machine.ordering.engine.state.finalized_view + MAX_LEAD + 3
+    world.nodes[5].start()
+    world.expect_blocks(3)
+
+
+def test_a_swap_waits_until_those_who_ask_can_run_the_engine():
+    world = running("pbft", SEVEN, block_interval_ms=200)
+    stop(world, 5, 6)
+    for node in world.correct:
+        node.configure(EngineChoice.of("minimmit"))
+    world.expect_blocks(10)
+    assert world.checks.engine.name == "pbft"
+    world.nodes[5].start()
+    world.nodes[5].configure(EngineChoice.of("minimmit"))
+    world.expect("the swap", lambda: world.checks.engine.name == "minimmit")
+    world.expect_blocks(3)
+
+
+def test_a_busy_chain_swaps_to_and_from_each_other_engine():
+    world = running("minimmit", [1] * 6, depth=4, block_interval_ms=0)
+    stop(world, 2)
+    for engine in ("pbft", "minimmit", "hotstuff", "minimmit", "raft", "minimmit"):
+        for node in world.correct:
+            node.configure(EngineChoice.of(engine))
+        world.expect(f"the swap to {engine}", lambda: world.checks.engine.name == engine)
+        world.expect_blocks(5)
+
+
+@pytest.mark.parametrize("depth", [1, 4])
+def test_a_block_that_two_fifths_notarize_and_the_rest_refuses_is_given_up(depth):
+    """Its voters are too few to vouch for it, and the others have left its view when they time out."""
+    world = ChainWorld([1] * 10, "minimmit", EXACT, depth=depth, block_interval_ms=200)
+    for node in world.nodes[3:]:
+        node.ledger.accepts = lambda block: block.proposer not in world.keys[:3]
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(2)
+    assert not any(block.proposer in world.keys[:3] for block in world.checks.blocks.values())
+
+
+def test_a_key_that_the_engine_needs_reports_its_lost_log():
+    world = running("minimmit", [3, 2, 2, 2, 2, 1], block_interval_ms=200)
+    node = world.nodes[0]
+    node.may_halt = True
+    DataLoss(world, node, world.environment.choices.random("loss")).strike()
+    world.expect("the error", lambda: isinstance(node.error, LogLost))
