@@ -82,6 +82,8 @@ class Ordering:
         self.epoch: int = handoff.epoch
         self.validators: ValidatorSet = handoff.validators
         self.version: str = spec.version
+        self.names_parents: bool = spec.extends is not None
+        """Whether the engine says what its leader extends, because its leaders overlap their blocks."""
         self.domain: bytes = self._setup.domain
         self.codec: Codec[Any] = codec_of(spec.messages)
 
@@ -189,7 +191,7 @@ class Ordering:
     @property
     def takes_offer(self) -> bool:
         """Whether the engine could use another block. One that names its parents takes one at a time."""
-        return self._named is not None and not (self._spec.extends and self._offered)
+        return self._named is not None and not (self.names_parents and self._offered)
 
     def requests(self) -> list[BlockRef]:
         """Return the blocks that the engine needs first. The others wait, so that a leader cannot fill the memory."""
@@ -412,7 +414,7 @@ class Ordering:
             return
         if view != self.view:
             self._requests = {}
-            if self._spec.extends is not None:  # the leaders of skipped views may have blocks that it inherits
+            if self.names_parents:  # the leaders of skipped views may have blocks that it inherits
                 self.leaders.update(
                     self.scheduled_leader(each) for each in range(view)[-self._setup.depth - 1 :] if each > self.view
                 )

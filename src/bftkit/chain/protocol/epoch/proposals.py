@@ -184,7 +184,7 @@ class Proposals:
         """Return the length of the payloads that this leader has offered, and that are not ordered yet."""
         ordering = self._ordering
         branch, _ = self.ancestry(ordering.parent_hash)
-        return sum(len(each.block.payload) for each in branch if each.block.height > ordering.ordered.height)
+        return sum(len(each.block.payload) for each in branch if each.block.height > ordering.inherited.height)
 
     def has_open_block(self) -> bool:
         """Return whether the engine needs a block, or may have voted for one, that is not ordered."""

@@ -36,7 +36,7 @@ class BlockSize:
     """What one validator wants to offer when it leads."""
 
     def __init__(self, settings: Settings, pace: Pace, route: Route) -> None:
-        self._depth = settings.genesis.depth
+        self._settings = settings
         self._pace = pace
         self._route = route
         self._last: _OwnBlock | None = None
@@ -45,10 +45,15 @@ class BlockSize:
         self._timeouts = 0
         """The number of leaders that have been late since the last ordered block."""
 
+    def _open_blocks(self, state: ChainState) -> int:
+        """Return how many blocks share a leader's uplink. If the leader changes with each block, that is only one."""
+        engine = self._settings.installed(state.engine.name)
+        return self._settings.genesis.depth if engine is None or engine.extends is None else 1
+
     def open_bytes(self, state: ChainState) -> int:
         """Return the total of its payloads that may be unordered at a time."""
         pace = self._pace
-        most = self._depth * state.parameters.max_payload_bytes
+        most = self._open_blocks(state) * state.parameters.max_payload_bytes
         fitting = self._route.fitting_bytes(pace.transfer_ms, state) if pace.ms_per_byte else most
         if self._last is not None:
             fitting = self._corrected(fitting, self._last)
@@ -66,7 +71,7 @@ class BlockSize:
 
     def wanted_bytes(self, state: ChainState) -> int:
         """Return the length that its next payload should have."""
-        share = max(TIMED_BYTES, self.open_bytes(state) // self._depth)
+        share = max(TIMED_BYTES, self.open_bytes(state) // self._open_blocks(state))
         return max(1, min(share, state.parameters.max_payload_bytes) >> min(self._timeouts, MAX_HALVINGS))
 
     def is_full(self, length: int, state: ChainState) -> bool:

@@ -86,6 +86,8 @@ class Stopwatch:
 
     def on_ordered(self, block: Block, wait: Wait, state: ChainState, epoch: Epoch) -> None:
         """Note how long a block has taken."""
+        if block.proposer != self._leader and epoch.ordering.names_parents:
+            return  # it was timed when its own view ended
         length = len(block.payload)
         turn = self._turn_of(wait, length, 0, state)
         self._add(turn._replace(block_ms=max(turn.block_ms, wait.overtime_ms // BLOCKS_AFTER_TERM)), state)
