@@ -14,10 +14,10 @@ from bftkit.core.ids import SIGNATURE_BYTES, ZERO_DIGEST, canonical
 from bftkit.core.inputs import BlockOffered, EngineInput, Received
 from bftkit.core.log import BlockRef
 from bftkit.core.outputs import Broadcast, Send
-from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.core.quorum import Quorum
 from bftkit.core.statement import SignedMessage
 from bftkit.errors import ConfigurationError
-from bftkit.plugins import installed_engines, load_engine
+from bftkit.plugins import default_group_size, installed_engines, load_engine
 from bftkit.testing.rotation import RoundRobin
 
 SHORT_TIMEOUTS_MS = {"heartbeat_ms": 20}
@@ -110,21 +110,22 @@ def find_instances[T: msgspec.Struct](value: object, wanted: type[T]) -> Iterato
 def proposal_types(spec: EngineSpec, options: Any = None) -> tuple[type, ...]:
     """Return the types of the messages in which a leader first sends an offered block, in a run without faults."""
     encoded = canonical(spec.options_type() if options is None else options)
-    return _proposal_types(spec.build, spec.check, spec.fault_model, spec.options_type, encoded)
+    groups = tuple(map(spec.quorum, (default_group_size(spec), spec.members_needed(2), 7, 1)))
+    return _proposal_types(spec.build, spec.check, groups, spec.options_type, encoded)
 
 
 @lru_cache
 def _proposal_types(
     build: Callable[..., ConsensusEngine],
     check: Callable[..., str | None],
-    fault_model: FaultModel,
+    groups: tuple[Quorum, ...],
     options_type: type,
     encoded: bytes,
 ) -> tuple[type, ...]:
-    for members in (4, 7, 1):
+    for quorum in groups:
         # The engine may refuse this size, or have a defect. The caller's own run reports either.
         with suppress(Exception):
-            quorum = Quorum.of(fault_model, members)
+            members = quorum.members
             options: Any = msgspec.msgpack.decode(encoded, type=options_type)
             contexts = [EngineContext(own, quorum, options, RoundRobin(members), 4) for own in range(members)]
             sent = _first_proposal([build(context, INITIAL_CHECKPOINT, ()) for context in contexts])

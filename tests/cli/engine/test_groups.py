@@ -15,6 +15,7 @@ def test_a_conforming_engine_passes(capsys):
     document = json.loads(printed.out)
     assert document["engine"] == "solo"
     assert document["fault_model"] == "crash"
+    assert document["fault_bound"] == "1/2"
     assert document["passed"] is True
     assert document["failures"] == []
     kept = {found["name"]: found for found in document["properties"]}
@@ -47,6 +48,14 @@ def test_selected_properties_are_printed_as_a_table(capsys):
     assert lines[-1] == "pbft: no violation found in 6 cases"
     assert lines[-3].startswith("Explored: 6 schedules (0 with Byzantine members, 3 with unequal powers), ")
     assert lines[-3].endswith("group sizes 4, 5.")
+
+
+def test_the_report_and_the_list_show_a_lower_fault_bound(capsys):
+    assert run(["engine", "test", "minimmit", "--property", "declared"]) == FINE
+    assert "Declared: byzantine faults in less than 1/5 of the voting power." in capsys.readouterr().out
+    assert run(["engine", "list"]) == FINE
+    rows = [line.split() for line in capsys.readouterr().out.splitlines()]
+    assert ["minimmit", "1", "byzantine", "1/5"] in rows
 
 
 def test_a_broken_property_is_reported(capsys, tmp_path):

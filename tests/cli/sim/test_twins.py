@@ -32,6 +32,13 @@ def test_all_scenarios_of_one_view_as_one_document(capsys):
     assert "20 of 20 scenarios, 0 violations" in err
 
 
+def test_the_group_and_its_twins_follow_from_the_fault_bound(capsys):
+    arguments = ("--engine", "minimmit", "--views", "1", "--range", "0:1", "--jobs", "1", "--json")
+    assert play(*arguments) == FINE
+    document = json.loads(capsys.readouterr().out)
+    assert (document["members"], document["twins"]) == (6, 1)
+
+
 @pytest.mark.slow
 def test_a_range_is_half_open_and_workers_change_nothing(capsys):
     documents = []

@@ -514,6 +514,16 @@ class LooseOptions(msgspec.Struct, frozen=True):
 CRASH_TOLERANT = msgspec.structs.replace(PBFT, name="majorities", fault_model=FaultModel.CRASH)
 """PBFT for crash faults only: a majority is a quorum."""
 
+
+class Impatient(Wrapped):
+    """Gives up a view on a suspicion, although it has voted in it."""
+
+    def step(self, event):
+        if isinstance(event, SuspectLeader):
+            self.inner.state.votes.clear()
+        return self.inner.step(event)
+
+
 BROKEN: dict[str, EngineSpec] = {
     "declared": broken(PBFT, version=""),
     "signing-rules": broken(PBFT, signing={kind: rule for kind, rule in PBFT.signing.items() if kind != "new-view"}),
@@ -551,6 +561,7 @@ BROKEN: dict[str, EngineSpec] = {
     "restarts": forgetting(),
     "durable-votes": forgetting("Prepared"),
     "commitments": forgetting("Prepared"),
+    "thresholds": broken(load_engine("minimmit"), Impatient),
     "voting-power": broken(PBFT, CountingHeads),
     "power-cuts": forgetting("Accepted", "Prepared", "Compacted"),
     "rebuilt": forgetting("ViewLeft", "ViewEntered", "Compacted"),

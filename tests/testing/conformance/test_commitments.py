@@ -1,5 +1,6 @@
 """The property `commitments` passes sound engines, and reports a member that helps to decide a rival."""
 
+from functools import partial
 from itertools import islice
 from random import Random
 
@@ -79,7 +80,7 @@ def test_the_scenario_of_a_run_repeats_the_run_although_copies_of_the_engines_we
 def test_the_link_is_all_that_two_quorums_share_besides_the_tolerated_members(model, members):
     for seed in range(20):
         random = Random(seed)
-        quorum = Quorum.of(model, draw_shared_powers(model, members, random) if seed else members)
+        quorum = Quorum.of(model, draw_shared_powers(partial(Quorum.of, model), members, random) if seed else members)
         byzantine, link, witnesses, outsiders = roles = cast_roles(model, quorum, random)
         assert sorted(member for role in roles for member in role) == list(range(members))
         assert quorum.tolerates(byzantine)

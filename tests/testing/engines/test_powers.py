@@ -1,5 +1,6 @@
 """Drawn voting powers have their shapes, and faulty members stay within the tolerated power."""
 
+from functools import partial
 from itertools import combinations, product
 from random import Random
 
@@ -22,7 +23,7 @@ UNEQUAL = Quorum.of(FaultModel.BYZANTINE, [6, 3, 1, 1, 1, 1])
 
 def groups(shape, sizes=range(3, 8)):
     for model, members, seed in product(FaultModel, sizes, range(20)):
-        powers = draw_powers(model, members, Random(seed), shape)
+        powers = draw_powers(partial(Quorum.of, model), members, Random(seed), shape)
         assert len(powers) == members
         yield Quorum.of(model, powers)
 
@@ -77,5 +78,5 @@ def test_the_sets_at_the_edge_of_a_quorum():
 @pytest.mark.parametrize(("model", "members"), [(FaultModel.CRASH, 3), (FaultModel.BYZANTINE, 4)])
 def test_shared_powers_make_no_member_a_quorum_by_itself(model, members):
     for seed in range(50):
-        quorum = Quorum.of(model, draw_shared_powers(model, members, Random(seed)))
+        quorum = Quorum.of(model, draw_shared_powers(partial(Quorum.of, model), members, Random(seed)))
         assert not any(quorum.is_quorum([member]) for member in range(members))

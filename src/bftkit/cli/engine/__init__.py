@@ -32,16 +32,17 @@ def engine() -> None:
 @click.command("list")
 @json_option
 def list_engines(as_json: bool) -> None:
-    """List the installed engines."""
+    """List the installed engines, with the fault bound of those that declare one."""
     engines = [
         {
             "name": name,
             "version": spec.version,
             "fault_model": str(spec.fault_model),
+            "fault_bound": spec.fault_bound and str(spec.fault_bound),
             "options": list(spec.options_type.__struct_fields__),
         }
         for name, spec in sorted(load_engines().items())
     ]
-    columns = ("name", "version", "fault_model")
-    text = table(columns, [[str(row[column]) for column in columns] for row in engines])
+    columns = ("name", "version", "fault_model", "fault_bound")
+    text = table(columns, [[str(row[column] or "") for column in columns] for row in engines])
     emit({"engines": engines}, text if engines else "no engine is installed", as_json=as_json)

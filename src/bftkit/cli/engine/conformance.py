@@ -104,6 +104,7 @@ def _document(report: ConformanceReport) -> dict[str, Any]:
     return {
         "engine": report.engine,
         "fault_model": report.fault_model,
+        "fault_bound": report.fault_bound,
         "passed": not report.failures,
         "explored": msgspec.to_builtins(report.explored),
         "properties": properties,
@@ -126,7 +127,8 @@ def _table(report: ConformanceReport) -> str:
 
 
 def _explored(report: ConformanceReport) -> list[str]:
-    explored, lines = report.explored, [""]
+    explored = report.explored
+    lines = ["", f"Declared: {report.fault_model} faults in less than {report.fault_bound} of the voting power."]
     if explored.schedules:
         lines.append(
             f"Explored: {explored.schedules:,} schedules ({explored.byzantine_schedules:,} with Byzantine members, "

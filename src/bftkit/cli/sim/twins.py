@@ -13,9 +13,9 @@ from bftkit.cli.main import FINE, UNSAFE
 from bftkit.cli.options import EXISTING_FILE, Integer, emit, json_option, print_progress, refuse_options, wrapped
 from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import cluster_at, dask_option, number_range, settings_option
-lazy from bftkit.core.quorum import FaultModel, Quorum
+lazy from bftkit.core.quorum import FaultModel
 lazy from bftkit.platform import cores
-lazy from bftkit.plugins import load_engine
+lazy from bftkit.plugins import default_group_size, load_engine
 lazy from bftkit.testing.campaign.process_pool import worker_pool
 lazy from bftkit.testing.engine_specs import options_of
 lazy from bftkit.testing.engines.twins import CHUNK, TwinsPlan, TwinsResult, run_twins
@@ -36,7 +36,11 @@ PROGRESS_EVERY_S = 2.0
 @click.command()
 @click.option("--engine", default="pbft", show_default=True, help="The engine to test.")
 @click.option("--views", default=3, show_default=True, type=click.IntRange(1, 100), help="Views per scenario.")
-@click.option("--members", default=4, show_default=True, type=click.IntRange(1, 31), help="Number of members.")
+@click.option(
+    "--members",
+    type=click.IntRange(1, 31),
+    help="Number of members. By default 4, or more if the engine needs them to tolerate a fault.",
+)
 @click.option("--twins", type=Integer(0), help="Number of faulty members. By default as many as the engine tolerates.")
 @click.option(
     "--lose",
@@ -64,7 +68,7 @@ def twins(
     *,
     engine: str,
     views: int,
-    members: int,
+    members: int | None,
     twins: int | None,
     lose: tuple[str, ...],
     aimed: bool,
@@ -88,6 +92,8 @@ def twins(
         refuse_options((*FOR_NUMBERED, "--jobs", "--dask"), "does not apply with --scenario")
         return _play_files(engine, files, options, trace=trace, as_json=as_json)
     refuse_options(("--trace",), "needs --scenario")
+    if members is None:
+        members = default_group_size(load_engine(engine))
     if twins is None:
         twins = _max_twins(engine, members)
     losses = ("", *dict.fromkeys(lose))
@@ -110,8 +116,8 @@ def _options(engine: str, settings: tuple[tuple[str, str], ...]) -> Any:
 
 def _max_twins(engine: str, members: int) -> int:
     """Return the number of Byzantine members that an engine tolerates."""
-    model = load_engine(engine).fault_model
-    return Quorum.of(model, members).faults if model is FaultModel.BYZANTINE else 0
+    spec = load_engine(engine)
+    return spec.quorum(members).max_faulty if spec.fault_model is FaultModel.BYZANTINE else 0
 
 
 # --- Numbered scenarios ---------------------------------------------------------------------------------------------

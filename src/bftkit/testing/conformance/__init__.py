@@ -16,6 +16,7 @@ seed, and shows the smallest scenario found with a command that repeats it.
 * `report.py`, `case.py`: the properties and their order; running one case, and shrinking its failure.
 * `plans.py`, `byzantine.py`, `recordings.py`: random scenarios; Byzantine behaviours; replaying a run to a lone engine.
 * `commitments`: offering a rival to a member that has helped to decide a value.
+* `thresholds`: the same for an engine with a lower fault bound, whose certificates have two sizes.
 * `progress.py`: the properties that run whole validators. Each other module has the properties of one subject.
 """
 

@@ -10,14 +10,16 @@ from typing import Any
 import msgspec
 
 from bftkit.core.engine import EngineSpec
-from bftkit.core.quorum import FaultModel, Quorum, members_needed
-from bftkit.plugins import installed_engines
+from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.plugins import default_group_size, installed_engines
 from bftkit.testing.conformance.byzantine import LIES
 from bftkit.testing.engines.adversarial_group import AdversarialGroup
+from bftkit.testing.engines.declared import accepted_powers, has_lower_bound
 from bftkit.testing.engines.group import OnStep
 from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.engines.powers import draw_shared_powers
 from bftkit.testing.engines.scenario import Scenario, ScenarioError
+from bftkit.testing.engines.scripted_group import ScriptedGroup
 from bftkit.testing.engines.search import Attacker
 from bftkit.testing.failure import Failure
 from bftkit.testing.shrinking import Shrinker
@@ -34,6 +36,9 @@ _SETUP_STEPS = 100
 """The cost of creating a group, expressed in engine steps."""
 
 BOTH = (FaultModel.CRASH, FaultModel.BYZANTINE)
+
+Script = Callable[[ScriptedGroup], Iterator[str]]
+"""A function that yields the commands of a scenario. Each has been executed before the next is requested."""
 
 
 class Property(msgspec.Struct, frozen=True):
@@ -52,7 +57,7 @@ class Property(msgspec.Struct, frozen=True):
     plan: Callable[[Trial], list[str]] = lambda trial: []
     """Generates the scenario lines for `check`.
 
-    Shrinking may remove any line except the first and those that end the faults.
+    Shrinking may remove any line except the first, `hold`, and those that end the faults.
     """
     search: Callable[[Trial], Iterator[Trial]] | None = None
     """Generates many trials from the first, in place of `plan`. Each has run before the next is requested."""
@@ -60,6 +65,8 @@ class Property(msgspec.Struct, frozen=True):
     """The fault models to which this property applies."""
     needs_faults: bool = False
     """Whether the group must tolerate at least one faulty member."""
+    needs_lower_bound: bool = False
+    """Whether the engine must declare a lower fault bound than its fault model has."""
     needs_new_leader: bool = False
     """Whether the engine must replace a leader that fails."""
     on_a_chain: bool = False
@@ -81,12 +88,14 @@ class Property(msgspec.Struct, frozen=True):
 
     def smallest_with_a_fault(self, spec: EngineSpec) -> int:
         """Return the size of the smallest group that tolerates a faulty member in this test."""
-        return members_needed(FaultModel.BYZANTINE if self.on_a_chain else spec.fault_model, 1)
+        return default_group_size(spec) if self.on_a_chain else spec.members_needed(1)
 
     def exemption(self, spec: EngineSpec, members: int, settings: Settings) -> str | None:
         """Return why this property does not apply to the engine at this group size, or None if it applies."""
         if spec.fault_model not in self.models:
             return f"the fault model is {spec.fault_model}"
+        if self.needs_lower_bound and not has_lower_bound(spec):
+            return "the engine declares no lower fault bound"
         if self.needs_faults and members < self.smallest_with_a_fault(spec):
             return "the group is too small to lose a member"
         if self.needs_new_leader and not settings.replaces_leader:
@@ -132,8 +141,9 @@ class Trial:
         self.interpreters: tuple[str, ...] = settings.interpreters
         powers = (1,) * members
         if seed % 2 == 0:
-            powers = draw_shared_powers(spec.fault_model, members, Random(f"powers/{tried.name}/{members}/{seed}"))
-        self.quorum: Quorum = Quorum.of(spec.fault_model, powers)
+            random = Random(f"powers/{tried.name}/{members}/{seed}")
+            powers = accepted_powers(spec, lambda: draw_shared_powers(spec.quorum, members, random))
+        self.quorum: Quorum = spec.quorum(powers)
         self.random: Random = Random(f"{tried.name}/{members}/{seed}")
         """The random source for the property's test."""
         self.traced = False
@@ -153,6 +163,8 @@ class Trial:
         """Whether the trial repeats a failed one, so that the test must not leave out any of its random checks."""
         self.attack: Attacker | None = None
         """Chooses the adversary's moves until the scenario has been played once."""
+        self.script: Script | None = None
+        """Writes further lines until the scenario has been played once."""
         self.lines: Sequence[str] = tuple(tried.plan(self))
 
     def cluster(self, *, interval: int = 3, seed: int | None = None, powers: Sequence[int] = ()) -> str:
@@ -173,6 +185,12 @@ class Trial:
         trial.lines, trial.attack = attack.lines(), attack
         return trial
 
+    def with_script(self, lines: Sequence[str], script: Script) -> Trial:
+        """Return a new trial whose scenario begins with some lines, and gains a script's when it is first played."""
+        trial = copy(self)
+        trial.lines, trial.script = tuple(lines), script
+        return trial
+
     def play(self, on_step: OnStep | None = None, *, begin_ms: int = 0, thorough: bool = True) -> AdversarialGroup:
         """Run the scenario with safety and progress checks, and return the engine group.
 
@@ -187,6 +205,10 @@ class Trial:
         scenario = Scenario(self.spec, LIES, settings=settings, prepare=prepare)
         try:
             for line in self.lines:
+                scenario.execute(line)
+            script, self.script = self.script, None
+            for line in () if script is None else script(scenario.group):
+                self.lines = (*self.lines, line)
                 scenario.execute(line)
         finally:
             if self.attack is not None:
@@ -326,8 +348,8 @@ def _with_smallest_scenario(trial: Trial, failure: Failure) -> Failure:
     lines = trial.lines
     least_cost = _SHRINK_STEPS // trial.property.max_runs
     shrinker = Shrinker(trial, failure.problem, Trial.problem, _SHRINK_STEPS, lambda each: max(each.steps, least_cost))
-    # Without the end of the faults, even a correct engine would time out.
-    fixed = [place for place, line in enumerate(lines) if place == 0 or line.startswith(("heal", "settle"))]
+    # Without the end of the faults, even a correct engine would time out. Without `hold`, a script is invalid.
+    fixed = [place for place, line in enumerate(lines) if place == 0 or line.startswith(("heal", "settle", "hold"))]
     removable = [place for place in range(len(lines)) if place not in fixed]
     shrinker.minimize(removable, lambda some: trial.again([lines[place] for place in sorted(fixed + some)]))
     for place in range(len(shrinker.smallest.lines)):

@@ -1,20 +1,21 @@
 """Byzantine fault tolerance properties: the tolerated faulty members cannot break safety or liveness."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import combinations
 from typing import Any
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.inputs import Received
-from bftkit.core.outputs import Commit, Persist, ReportEquivocation
-from bftkit.core.quorum import FaultModel
+from bftkit.core.outputs import Commit, EngineOutput, Persist, ReportEquivocation
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.adversary.mutation import Path, alterations, leaves, with_value
 from bftkit.testing.conformance.adversary import eventful_then_attacks
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful, with_byzantine
 from bftkit.testing.conformance.recordings import Recording, SentMessage
+from bftkit.testing.engines.declared import small_quorum
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.message_kinds import describe_message
 from bftkit.testing.engines.powers import near_quorums
@@ -42,16 +43,18 @@ def changed_messages(trial: Trial) -> None:
 def certificates(trial: Trial) -> None:
     """Where correct members always send the signatures of a quorum, no member acts on fewer.
 
-    Take the quorum from each certificate in a message, and check that the receiver does not proceed as before.
+    Take the quorum from each certificate in a message, and check that the receiver does not proceed as before. Under a
+    lower fault bound, a member may act on 2f + 1 of the power, but must not decide.
     """
     recording = Recording(trial)
     group = recording.group
+    least = small_quorum(trial.spec, group.quorum)
     # A kind of certificate that correct members also send with fewer signers has another threshold.
     incomplete = {
         (type(message), kind)
         for _, message in recording.messages
         for _, kind, signers in _certificates_in(message)
-        if not group.quorum.is_quorum(signers)
+        if not least.is_quorum(signers)
     }
     for number, inputs in recording.inputs.items():
         if not group.instances[number].honest:
@@ -62,16 +65,39 @@ def certificates(trial: Trial) -> None:
             if not isinstance(event, Received) or not {Persist, Commit}.intersection(expected):
                 continue
             for path, kind, _ in _certificates_in(event.message):
-                for weaker in (
-                    () if (type(event.message), kind) in incomplete else _weakened(group, event.message, path)
+                if (type(event.message), kind) in incomplete:
+                    continue
+                for forged, outputs in _responses(
+                    recording, number, place, _weakened(group, least, event.message, path)
                 ):
-                    if (forged := group.accepted(box.context, event.sender, weaker)) is not None:
-                        outputs = recording.sandbox(number, place).step(Received(event.now, event.sender, forged))
-                        expect(
-                            list(map(type, outputs)) != expected,
-                            f"a certificate is accepted without a quorum: `check` passes, and n{number} acts on, "
-                            f"too few {kind} signatures in {describe_message(forged, group.names)}",
-                        )
+                    expect(
+                        list(map(type, outputs)) != expected,
+                        f"a certificate is accepted without a quorum: `check` passes, and n{number} acts on, "
+                        f"too few {kind} signatures in {describe_message(forged, group.names)}",
+                    )
+                if Commit in expected and least != group.quorum:
+                    _expect_no_decision(recording, number, place, _weakened(group, group.quorum, event.message, path))
+
+
+def _responses(
+    recording: Recording, number: int, place: int, messages: Iterable[Any]
+) -> Iterator[tuple[Any, list[EngineOutput]]]:
+    """Put each message that a host accepts in the place of a recorded one, and yield it with the engine's outputs."""
+    group, event = recording.group, recording.inputs[number][place]
+    assert isinstance(event, Received)
+    for message in messages:
+        if (forged := group.accepted(group.instances[number].context, event.sender, message)) is not None:
+            yield forged, recording.sandbox(number, place).step(Received(event.now, event.sender, forged))
+
+
+def _expect_no_decision(recording: Recording, number: int, place: int, messages: Iterable[Any]) -> None:
+    group = recording.group
+    for forged, outputs in _responses(recording, number, place, messages):
+        proofs = [each.proof.certificate for each in outputs if isinstance(each, Commit)]
+        expect(
+            all(proof is not None and group.quorum.is_quorum(proof.signers) for proof in proofs),
+            f"a certificate decides without a quorum: n{number} commits on {describe_message(forged, group.names)}",
+        )
 
 
 def _certificates_in(message: Any) -> Iterator[tuple[Path, str, Sequence[int]]]:
@@ -90,18 +116,18 @@ def _signer_of(part: Any) -> Any:
     return next((getattr(part, name) for name in ("signer", "sender", "member") if hasattr(part, name)), None)
 
 
-def _weakened(group: EngineGroup, message: Any, path: Path) -> Iterator[Any]:
+def _weakened(group: EngineGroup, quorum: Quorum, message: Any, path: Path) -> Iterator[Any]:
     """Yield copies of a message in which the signers of one certificate are not a quorum."""
     value = dict(leaves(message))[path]
     if isinstance(value, QuorumCertificate):
-        for signers in (*near_quorums(group.quorum), value.signers[:1], ()):
-            if not group.quorum.is_quorum(signers):
+        for signers in (*near_quorums(quorum), value.signers[:1], ()):
+            if not quorum.is_quorum(signers):
                 yield with_value(message, path, group.signing.certificate(value.statement, signers))
         yield with_value(message, path, QuorumCertificate(value.statement, b"", ()))
         return
     for count in range(len(value)):
         for fewer in combinations(value, count):
-            if not group.quorum.is_quorum(map(_signer_of, fewer)):
+            if not quorum.is_quorum(map(_signer_of, fewer)):
                 yield with_value(message, path, fewer)
                 # A repeated signer must not count twice.
                 yield with_value(message, path, fewer[:1] * (len(value) - count) + fewer)

@@ -7,6 +7,7 @@ from bftkit.core.quorum import FaultModel
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, rough
 from bftkit.testing.engine_specs import find_instances
+from bftkit.testing.engines.declared import small_quorum
 from bftkit.testing.engines.group import EngineGroup, Instance
 from bftkit.testing.engines.powers import near_quorums
 from bftkit.testing.engines.scenario import all_decided
@@ -137,7 +138,7 @@ def one_clock(trial: Trial) -> None:
     group = trial.play()
     before = _leaders(group)
     leader = before[0][1] or 0
-    if group.quorum.is_quorum([leader]):
+    if small_quorum(trial.spec, group.quorum).is_quorum([leader]):  # its own vote ends the view
         return
     group.deliverable = lambda sender, receiver, what: not isinstance(what, Work | ValidateBlock)
     group.submit("withheld", to=[leader])
@@ -152,11 +153,13 @@ def one_clock(trial: Trial) -> None:
 def leader_of_quorum(trial: Trial) -> None:
     """Members that are not a quorum report no leader for a view that they have entered by themselves.
 
-    Their watchdogs would run, and could keep them one view ahead of the other members permanently.
+    Their watchdogs would run, and could keep them one view ahead of the other members permanently. Under a
+    lower fault bound, members with 2f + 1 of the power may end a view, so fewer are cut off.
     """
     group = trial.play()
     before = [one.engine.view for one in group.instances]
-    cut_off = trial.random.choice([each for each in near_quorums(group.quorum) if each])
+    too_few = near_quorums(small_quorum(trial.spec, group.quorum))
+    cut_off = trial.random.choice([each for each in too_few if each])
 
     def check(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
         if instance.number in cut_off and instance.engine.view > before[instance.number]:

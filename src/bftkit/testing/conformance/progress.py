@@ -13,10 +13,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from bftkit.core.engine import EngineSpec
-from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.testing.campaign.shrink import PROMISE, RecordedCase, record_case, shrink_case
 from bftkit.testing.conformance.case import Property, Trial, promise
 from bftkit.testing.engine_specs import library_specs
+from bftkit.testing.engines.declared import accepted_powers, chain_quorum, refuses
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.powers import draw_shared_powers
 from bftkit.testing.failure import Failure
@@ -54,7 +54,8 @@ def _rotates(spec: EngineSpec, members: int) -> bool:
 def _powers(trial: Trial) -> tuple[int, ...]:
     if trial.seed % 2:
         return (1,) * trial.members
-    return draw_shared_powers(FaultModel.BYZANTINE, trial.members, trial.random)
+    quorum_of = partial(chain_quorum, trial.spec)
+    return accepted_powers(trial.spec, lambda: draw_shared_powers(quorum_of, trial.members, trial.random))
 
 
 def _term_ms(trial: Trial) -> int:
@@ -90,8 +91,8 @@ def _expect_turns(trial: Trial, world: ChainWorld) -> None:
 
 
 def _faulty(trial: Trial, world: ChainWorld) -> int:
-    """Choose a validator with less than a third of the power."""
-    quorum: Quorum = world.genesis.validator_set.quorum
+    """Choose a validator that both the chain and its engine can do without."""
+    quorum = chain_quorum(trial.spec, world.genesis.validator_set.quorum.powers)
     return trial.random.choice([member for member in range(trial.members) if quorum.tolerates([member])])
 
 
@@ -136,19 +137,25 @@ def swaps(trial: Trial) -> None:
         "After a swap, the engine is built from the initial checkpoint, whatever the height of the chain. Treat a "
         "`BlockRef` as opaque, and do not wait for all members before the first block."
     )
-    others = [each for each in library_specs() if each.name not in ("solo", trial.spec.name)]
-    story = f"one validator is down, and the engine is swapped for {', '.join(each.name for each in others)} and back"
+    story = "one validator is down, and the engine is swapped for each built-in one that can run the chain, and back"
     with _busy_chain(trial, story, advice, term_ms=_term_ms(trial)) as world:
         # An engine with a fixed leader needs that leader.
-        if trial.settings.replaces_leader:
-            world.nodes[_faulty(trial, world)].is_retired = True
+        down = [_faulty(trial, world)] if trial.settings.replaces_leader else []
+        for member in down:
+            world.nodes[member].is_retired = True
         world.start()
+        others = [each for each in library_specs() if each.name != trial.spec.name and _can_run(each, world, down)]
         for spec in (each for other in others for each in (other, trial.spec)):
             choice = short_choice(spec)
             for node in world.correct:
                 node.configure(choice)
             world.expect(f"the swap to {spec.name}", partial(_runs, world, spec), trial.bound_ms)
             world.expect_blocks(trial.members, trial.bound_ms)
+
+
+def _can_run(spec: EngineSpec, world: ChainWorld, down: list[int]) -> bool:
+    validators = world.genesis.validator_set.quorum
+    return not refuses(spec, validators.powers) and chain_quorum(spec, validators.powers).tolerates(down)
 
 
 def _runs(world: ChainWorld, spec: EngineSpec) -> bool:

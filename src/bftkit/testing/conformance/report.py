@@ -24,6 +24,7 @@ from bftkit.testing.conformance import (
     progress,
     recovery,
     robustness,
+    thresholds,
     voting_power,
 )
 from bftkit.testing.conformance.case import BOUND_MS, Case, Coverage, NotConforming, Property, Settings
@@ -31,9 +32,10 @@ from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.failure import Failure
 
 LARGEST_GROUP = 7
-"""Size of the largest group to test."""
+"""Size of the largest group to test, unless the engine needs more members to tolerate a fault."""
 
 _STRONGEST = (
+    thresholds.thresholds,
     commitments.commitments,
     adversary.adversary,
     voting_power.voting_power,
@@ -75,6 +77,8 @@ class ConformanceReport(msgspec.Struct, frozen=True):
 
     engine: str
     fault_model: str
+    fault_bound: str
+    """The share of the power that faulty members stayed below, such as `1/3`."""
     results: tuple[PropertyResult, ...]
     explored: Coverage
     """The extent of the search. A report without failures claims nothing beyond it."""
@@ -88,15 +92,16 @@ class ConformanceReport(msgspec.Struct, frozen=True):
 
 
 def sizes_of(spec: EngineSpec) -> tuple[int, ...]:
-    """Return the group sizes that the engine supports, up to `LARGEST_GROUP`.
+    """Return the group sizes that the engine supports, up to `LARGEST_GROUP` or the first that tolerates a fault.
 
     Raises:
         ConfigurationError: `build` refuses all these sizes.
     """
-    sizes = tuple(members for members in range(1, LARGEST_GROUP + 1) if _refusal(spec, members) is None)
+    largest = max(LARGEST_GROUP, spec.members_needed(1))
+    sizes = tuple(members for members in range(1, largest + 1) if _refusal(spec, members) is None)
     if not sizes:
-        refusal = _refusal(spec, LARGEST_GROUP)
-        raise ConfigurationError(f"cannot build {spec.name} for 1 to {LARGEST_GROUP} members: {refusal}")
+        refusal = _refusal(spec, largest)
+        raise ConfigurationError(f"cannot build {spec.name} for 1 to {largest} members: {refusal}")
     return sizes
 
 
@@ -124,7 +129,8 @@ def conformance_cases(
     Args:
         engine: Name of an installed engine, or an engine specification.
         properties: Names of the properties to test. Defaults to all.
-        members: Group sizes to test. Defaults to all supported sizes up to seven.
+        members: Group sizes to test. Defaults to all supported sizes up to seven, or up to the first that tolerates
+            a fault.
         seeds: Seeds to use instead of each property's defaults.
         bound_ms: Virtual milliseconds within which a healed group must decide everything.
         interpreters: Paths of other Python interpreters that must produce identical runs. Each needs the dependencies
@@ -222,7 +228,8 @@ def check_engine(
     Args:
         engine: Name of an installed engine, or an engine specification.
         properties: Names of the properties to test. Defaults to all.
-        members: Group sizes to test. Defaults to all supported sizes up to seven.
+        members: Group sizes to test. Defaults to all supported sizes up to seven, or up to the first that tolerates
+            a fault.
         seeds: Seeds to use instead of each property's defaults.
         bound_ms: Virtual milliseconds within which a healed group must decide everything.
         interpreters: Paths of other Python interpreters that must produce identical runs.
@@ -280,4 +287,5 @@ def examine_engine(  # noqa: PLR0913
     exempt = {each.name: reason for each in _chosen(names) if (reason := each.exemption(spec, largest, settings))}
     coverage = Coverage()
     results = run_cases(cases, progress, coverage, keep_going=keep_going)
-    return ConformanceReport(spec.name, str(spec.fault_model), results, coverage, exempt)
+    bound = spec.fault_bound or spec.fault_model.bound
+    return ConformanceReport(spec.name, str(spec.fault_model), str(bound), results, coverage, exempt)

@@ -1,9 +1,10 @@
 """Check directly that an engine decides by voting power, with sets of members at the very edge of a quorum."""
 
 from collections.abc import Iterator
+from functools import partial
 
-from bftkit.core.quorum import Quorum
 from bftkit.testing.conformance.case import Trial, promise
+from bftkit.testing.engines.declared import accepted_powers
 from bftkit.testing.engines.group import EngineGroup, GroupSettings
 from bftkit.testing.engines.powers import SHAPES, bare_quorums, draw_powers, near_quorums
 from bftkit.testing.violation import Violation
@@ -15,8 +16,10 @@ _CUT_OFF_MS = 10_000
 def _edges(trial: Trial) -> Iterator[Trial]:
     """Yield scenarios in which only a bare quorum is up, or members just short of a quorum are cut off with a block."""
     for shape in SHAPES:
-        powers = draw_powers(trial.spec.fault_model, trial.members, trial.random, shape)
-        quorum = Quorum.of(trial.spec.fault_model, powers)
+        powers = accepted_powers(
+            trial.spec, partial(draw_powers, trial.spec.quorum, trial.members, trial.random, shape)
+        )
+        quorum = trial.spec.quorum(powers)
         cluster = trial.cluster(powers=powers)
         required = []
         if not trial.settings.replaces_leader:

@@ -228,7 +228,7 @@ class AdversarialGroup(EngineGroup):
         """Pass an input to an engine, with the time on the instance's own clock."""
         if ahead_ms := self._ahead_ms[instance.number]:
             event = msgspec.structs.replace(event, now=event.now + ahead_ms)
-        if instance.honest or not self.adversary.phases:
+        if instance.honest or not self._is_misled():
             super()._step(instance, event)
             return
         try:
@@ -239,6 +239,10 @@ class AdversarialGroup(EngineGroup):
             # This engine receives votes under its own name that it has not cast, and others count its forgeries. No
             # host would allow that, so a failure here says nothing about the engine, and only ends its proposals.
             self.crash(instance.number)
+
+    def _is_misled(self) -> bool:
+        """Return whether the Byzantine members' engines may have received what no host would give them."""
+        return bool(self.adversary.phases)
 
     # --- Work and stalls ---
 

@@ -65,10 +65,11 @@ class Coalition:
             return -is_value, -is_own, vote.evidence, len(vote.encoded), -voters, age
 
         model = min((each for each in packets if each.is_vote and each.sender.honest), key=rank, default=None)
-        copies = (self._copy(member, model, dissent=dissent) for member in self.members if model is not None)
+        copies = (self.copy(member, model, dissent=dissent) for member in self.members if model is not None)
         return [copy for copy in copies if copy is not None]
 
-    def _copy(self, member: Instance, vote: Packet[Instance], *, dissent: bool) -> Packet[Instance] | None:
+    def copy(self, member: Instance, vote: Packet[Instance], *, dissent: bool = False) -> Packet[Instance] | None:
+        """Return a Byzantine member's copy of a vote, or its vote against that one, or None if `check` refuses it."""
         assert vote.statement is not None
         key = (member, vote.statement, dissent)
         if key not in self._copies:

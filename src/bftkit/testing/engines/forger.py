@@ -14,6 +14,7 @@ from bftkit.core.ids import DIGEST_BYTES, ZERO_DIGEST, MemberIndex, canonical
 from bftkit.core.log import BlockRef
 from bftkit.core.statement import SignedMessage, Statement
 from bftkit.testing.adversary.mutation import Path, with_value
+from bftkit.testing.engines.declared import small_quorum
 from bftkit.testing.engines.group import EngineGroup, Instance
 from bftkit.testing.engines.values import Log, conflict
 
@@ -44,6 +45,7 @@ class Forger:
 
     def __init__(self, group: EngineGroup) -> None:
         self._group = group
+        self._least = small_quorum(group.spec, group.quorum)
         self.votes: dict[Statement, dict[MemberIndex, bytes]] = {}
         """The signatures of correct members, by statement."""
         self._messages: list[Any] = []
@@ -74,7 +76,7 @@ class Forger:
 
     def is_certified(self, statement: Statement) -> bool:
         """Return whether the Byzantine members could complete a certificate for a statement."""
-        return self._group.quorum.is_quorum([*self.votes.get(statement, ()), *self._byzantine()])
+        return self._least.is_quorum([*self.votes.get(statement, ()), *self._byzantine()])
 
     def open_votes(self, *, and_last: bool = False) -> dict[Statement, Log]:
         """Return the votes for positions that a quorum does not have in its logs, each with the decisions it implies.
@@ -113,17 +115,20 @@ class Forger:
                         return forged
         return None
 
-    def carriers(self, sender: Instance, statement: Statement) -> Iterator[Any]:
-        """Yield messages that deliver a statement's certificate, modelled on those that delivered an earlier one."""
+    def carriers(self, sender: Instance, statement: Statement, given: QuorumCertificate | None = None) -> Iterator[Any]:
+        """Yield messages that deliver a statement's certificate, modelled on those that delivered an earlier one.
+
+        Without a `given` certificate, the best one is used, if it is complete.
+        """
         self._index()
         value = self._group.values.by_digest.get(statement.content)
         for (_, kind), (message, old) in self._carriers.items():
-            if kind != statement.kind or not self.is_certified(statement):
+            if kind != statement.kind or (given is None and not self.is_certified(statement)):
                 continue
             forged = message
             for path, part in mutable_parts(message):
                 if isinstance(part, QuorumCertificate):
-                    forged = with_value(forged, path, self.certificate(statement))
+                    forged = with_value(forged, path, given or self.certificate(statement))
                 elif part == old.content:
                     forged = with_value(forged, path, statement.content)
                 elif value is not None and isinstance(part, BlockRef):
@@ -219,8 +224,8 @@ class _Rewrite:
 
     def _may_change(self, name: str, old: Any, new: Any) -> bool:
         """Return whether a changed number leaves a message with its sender, in its view and at its position."""
-        if name in _SENDER_FIELDS or not isinstance(old, SignedMessage):
-            return name not in (*_SENDER_FIELDS, *_VIEW_FIELDS)
+        if name in SENDER_FIELDS or not isinstance(old, SignedMessage):
+            return name not in (*SENDER_FIELDS, *VIEW_FIELDS)
         before, after = old.statement(), new.statement()
         return before.view == after.view and (before.position == after.position or self._style is _Style.RIVAL)
 
@@ -268,10 +273,11 @@ class _Rewrite:
         return [*nested, *forger.parts(types, basis)[-1:], None if NoneType in types else old]
 
 
-_VIEW_FIELDS = ("view", "round", "term", "epoch", "ballot")
+VIEW_FIELDS = ("view", "round", "term", "epoch", "ballot")
 """Names of the field that holds the view. A forgery for another view would be ignored."""
 
-_SENDER_FIELDS = ("author", "proposer", "leader", "sender", "signer")
+SENDER_FIELDS = ("author", "proposer", "leader", "sender", "signer")
+"""Names of the field that holds the sender."""
 
 
 @cache

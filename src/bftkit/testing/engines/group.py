@@ -38,6 +38,7 @@ from bftkit.core.outputs import (
 )
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import SignedMessage
+from bftkit.plugins import default_group_size
 from bftkit.testing.engines.instance import NEVER, GroupSettings, Instance, Request, Rewrite, context_of
 from bftkit.testing.engines.invariants import EngineInvariants, JudgesProofs, RemembersRecords, load_invariants
 from bftkit.testing.engines.message_kinds import describe_block, describe_message
@@ -70,7 +71,7 @@ class EngineGroup(GroupSimulation):
 
     Args:
         spec: The engine specification.
-        members: Number of members.
+        members: Number of members. Defaults to four, or to as many as the engine needs to tolerate a fault.
         seed: Determines delays, losses, timer jitter, and the writes that a crash loses.
         identity: The member index for each instance. Repeat an index to create twins.
         settings: Engine options, voting powers, checkpoint interval and optional checks.
@@ -106,16 +107,17 @@ class EngineGroup(GroupSimulation):
     def __init__(
         self,
         spec: EngineSpec,
-        members: int = 4,
+        members: int | None = None,
         seed: int = 0,
         *,
         identity: Sequence[MemberIndex] | None = None,
         settings: GroupSettings | None = None,
     ) -> None:
+        members = default_group_size(spec) if members is None else members
         identities = tuple(range(members) if identity is None else identity)
         super().__init__(len(identities), seed, settings or GroupSettings(), self._deliver)
         self.spec = spec
-        self.members = members
+        self.members: int = members
         self._context = context_of(spec, members, 0, self.settings)
         self.options: Any = self._context.options
         self.quorum: Quorum = self._context.quorum

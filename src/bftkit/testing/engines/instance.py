@@ -19,7 +19,6 @@ from bftkit.core.ids import ZERO_DIGEST, MemberIndex, canonical, digest_of
 from bftkit.core.inputs import CaughtUp
 from bftkit.core.leader_schedule import LeaderSchedule
 from bftkit.core.log import BlockRef, Commit
-from bftkit.core.quorum import Quorum
 from bftkit.core.signing_guard import SigningGuard, StepRecord
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.supervisor import REPEAT_MS, Supervisor
@@ -300,7 +299,7 @@ def context_of(
     settings = settings or GroupSettings()
     if settings.powers is not None and len(settings.powers) != members:
         raise ValueError(f"expected a power for each of {members} members, got {len(settings.powers)}")
-    quorum = Quorum.of(spec.fault_model, settings.powers or members)
+    quorum = spec.quorum(settings.powers or members)
     options = spec.options_type() if settings.options is None else settings.options
     leaders = settings.leaders or rotation_by_power(quorum.powers)
     return EngineContext(own, quorum, options, leaders, settings.interval, digest_of("group", (spec.name, members)))

@@ -1,12 +1,12 @@
 """Draw voting powers that expose wrong thresholds, and choose members by power."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from random import Random
 
 from bftkit.core.bounds import MAX_POWER
 from bftkit.core.ids import MemberIndex
-from bftkit.core.quorum import FaultModel, Quorum, members_needed
+from bftkit.core.quorum import FaultModel, Quorum
 
 _TOTALS = (100, 101, 102, MAX_POWER)
 """Total powers: one for each remainder of a division by three, and one that floating point cannot divide exactly."""
@@ -14,8 +14,11 @@ _TOTALS = (100, 101, 102, MAX_POWER)
 SHAPES = ("at the fault limit", "many tiny", "at the quorum")
 """The distributions of power that `draw_powers` knows."""
 
+Thresholds = Callable[[int | Sequence[int]], Quorum]
+"""A function that computes a group's thresholds from its size or its powers, such as `EngineSpec.quorum`."""
 
-def draw_powers(fault_model: FaultModel, members: int, random: Random, shape: str | None = None) -> tuple[int, ...]:
+
+def draw_powers(quorum_of: Thresholds, members: int, random: Random, shape: str | None = None) -> tuple[int, ...]:
     """Draw the powers of a group of at most 30 members, in one of the `SHAPES`.
 
     * *At the fault limit*: one member holds exactly the power that may be faulty, such as just under a third.
@@ -23,7 +26,7 @@ def draw_powers(fault_model: FaultModel, members: int, random: Random, shape: st
     * *At the quorum*: some members together lack a quorum by 1, and another member has power 1.
     """
     total = random.choice(_TOTALS)
-    thresholds = Quorum.of(fault_model, [total])
+    thresholds = quorum_of([total])
     match shape or random.choice(SHAPES) if members > 2 else "":
         case "at the fault limit":
             powers = [thresholds.faults, *_split(total - thresholds.faults, members - 1, random)]
@@ -41,11 +44,11 @@ def draw_powers(fault_model: FaultModel, members: int, random: Random, shape: st
     return tuple(powers)
 
 
-def draw_shared_powers(fault_model: FaultModel, members: int, random: Random) -> tuple[int, ...]:
+def draw_shared_powers(quorum_of: Thresholds, members: int, random: Random) -> tuple[int, ...]:
     """Draw powers with which no member is a quorum by itself, unless the group is too small to tolerate a fault."""
     while True:
-        powers = draw_powers(fault_model, members, random)
-        if members < members_needed(fault_model, 1) or max(powers) < Quorum.of(fault_model, powers).quorum:
+        powers = draw_powers(quorum_of, members, random)
+        if not quorum_of(members).max_faulty or max(powers) < quorum_of(powers).quorum:
             return powers
 
 

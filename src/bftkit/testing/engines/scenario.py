@@ -23,6 +23,23 @@ is replayed, it must give the same trace, so a change of the protocol shows as a
     settle MILLISECONDS                           heal, restart all, and wait likewise
     status
 
+After `hold`, and until the next `attack`, nothing happens but what these commands say. A SUBJECT is a block and a view
+as in a trace, such as `[b1] v2`, or `nil v2` for the votes that are for no block:
+
+::
+
+    hold
+    show proposal SUBJECT to MEMBER ...           a member that lacks the block then waits for `show blocks`
+    show votes SUBJECT [below POWER] to MEMBER ...           one by one, with a copy from each Byzantine member
+    show certificates SUBJECT [below POWER] to MEMBER ...    the same votes in one message from a Byzantine member
+    show lies vVIEW to MEMBER ...                 Byzantine votes of each kind, for no block and for unknown values
+    show blocks to MEMBER ...                     answer the open requests for validation
+    show rest to MEMBER ...                       let these members exchange their other messages
+    forge SUBJECT beside|after SUBJECT            build a Byzantine proposal: a sibling or a child of another
+    forge #NUMBER from SUBJECT                    build a random variant of a Byzantine proposal
+    make timeout|restart|compact|submit MEMBER ...           as the move of that name, but now
+    catch-up MEMBER ...                           let these hosts copy the longest log
+
 In `first_leaders`, `A*N` makes member A lead N views.
 The first T members have twins, which are numbered after the members. `leader` in place of a member's number means the
 leader according to the first live member. A member that crashed permanently is never restarted. `await` and `settle`
@@ -39,11 +56,12 @@ import msgspec
 from bftkit.core.checkpoint import CHECKPOINT_KIND
 from bftkit.core.engine import EngineSpec
 from bftkit.core.leader_schedule import FirstLeaders
-from bftkit.testing.adversary.moves import MOVE_SYNTAX, parse_move
+from bftkit.testing.adversary.moves import MOVE_SYNTAX, Tactic, parse_move
 from bftkit.testing.adversary.phases import ALL, BLOCKS, DECISION, SORTS
 from bftkit.testing.engines.adversarial_group import HOSTED, AdversarialGroup
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Rewrite
 from bftkit.testing.engines.instance import NEVER, Instance, context_of
+from bftkit.testing.engines.scripted_group import ScriptedGroup, Subject
 from bftkit.testing.violation import Violation
 
 BEGIN_OF_TRACE = "----"
@@ -73,13 +91,13 @@ class Scenario:
         self._settings = settings or GroupSettings(traced=True)
         self._prepare = prepare
         """Called with each new group before it starts."""
-        self._group: AdversarialGroup | None = None
+        self._group: ScriptedGroup | None = None
         self._cuts: list[tuple[int, int]] = []
         self._losses: set[tuple[str, int, int]] = set()
         self._gone: list[int] = []
 
     @property
-    def group(self) -> AdversarialGroup:
+    def group(self) -> ScriptedGroup:
         """Return the group created by the most recent `cluster` command."""
         if self._group is None:
             raise ScenarioError("a scenario must begin with the command `cluster`")
@@ -149,7 +167,7 @@ class Scenario:
         self._heal()
         self._gone = []
         identity = (*range(int(members)), *range(twins))
-        group = self._group = AdversarialGroup(self._spec, int(members), seed, identity=identity, settings=made)
+        group = self._group = ScriptedGroup(self._spec, int(members), seed, identity=identity, settings=made)
         group.deliverable = self._passes
         self._prepare(group)
         group.start()
@@ -199,6 +217,45 @@ class Scenario:
 
     def _attack(self, phases: str) -> None:
         self.group.attack(int(phases))
+
+    def _hold(self) -> None:
+        self.group.hold()
+
+    @property
+    def _held(self) -> ScriptedGroup:
+        if not self.group.is_held:
+            raise ScenarioError("this command must follow `hold`")
+        return self.group
+
+    def _show(self, what: str, members: str) -> None:
+        group, receivers = self._held, self._instances(members)
+        match what.split():
+            case ["blocks"]:
+                group.show_blocks(receivers)
+            case ["rest"]:
+                group.show_rest(receivers)
+            case ["lies", view]:
+                group.show_lies(int(view[1:]), receivers)
+            case ["proposal", block, view]:
+                group.show_proposal(_subject(block, view), receivers)
+            case [form, block, view, *limit]:
+                show = group.show_votes if form == "votes" else group.show_certificates
+                show(_subject(block, view), receivers, int(limit[1]) if limit else None)
+
+    def _forge(self, words: str) -> None:
+        group = self._held
+        match words.split():
+            case [seed, "from", block, view]:
+                group.propose(group.variant(_subject(block, view), int(seed[1:])))
+            case [block, view, relation, *model]:
+                build = group.sibling if relation == "beside" else group.child
+                group.propose(build(_subject(*model), block.strip("[]"), int(view[1:])))
+
+    def _make(self, tactic: str, members: str) -> None:
+        self._held.make(Tactic(tactic), self._instances(members))
+
+    def _catch_up(self, members: str) -> None:
+        self._held.catch_up(self._instances(members))
 
     def _loss(self, percent: str) -> None:
         self.group.loss = int(percent) / 100
@@ -262,6 +319,10 @@ class Scenario:
             self.group.add_trace(line)
 
 
+def _subject(block: str, view: str) -> Subject:
+    return Subject(block, int(view.removeprefix("v")))
+
+
 def _below(bound: int, word: str) -> int:
     if int(word) >= bound:
         raise ScenarioError(f"member {word} is out of range: expected 0 to {bound - 1}")
@@ -281,6 +342,8 @@ Any other setting is passed to the engine as an option.
 
 _MEMBER, _NUMBER = r"(\d+|leader)", r"(\d+)"
 _MEMBERS = r"((?:\d+|leader)(?: (?:\d+|leader))*)"
+_SUBJECT = r"(?:\[\S*\]|nil) v\d{1,9}"
+_SHOWN = rf"blocks|rest|lies v\d{{1,9}}|proposal {_SUBJECT}|(?:votes|certificates) {_SUBJECT}(?: below \d+)?"
 
 _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
     "cluster": ("cluster MEMBERS [SETTING=VALUE ...]", rf"{_NUMBER}((?: \w+=\S+)*)", Scenario._cluster),
@@ -290,6 +353,24 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
     "on": (MOVE_SYNTAX, "(.+)", Scenario._move),
     "byzantine": ("byzantine MEMBER ...", _MEMBERS, Scenario._byzantine),
     "attack": ("attack PHASES", _NUMBER, Scenario._attack),
+    "hold": ("hold", "", Scenario._hold),
+    "show": (
+        "show proposal|votes|certificates [BLOCK] vVIEW to MEMBER ..., show lies vVIEW to MEMBER ..., "
+        "or show blocks|rest to MEMBER ...",
+        f"({_SHOWN}) to {_MEMBERS}",
+        Scenario._show,
+    ),
+    "forge": (
+        "forge [BLOCK] vVIEW beside|after [BLOCK] vVIEW, or forge #NUMBER from [BLOCK] vVIEW",
+        rf"((?:{_SUBJECT} (?:beside|after)|#\d+ from) {_SUBJECT})",
+        Scenario._forge,
+    ),
+    "make": (
+        "make timeout|restart|compact|submit MEMBER ...",
+        f"(timeout|restart|compact|submit) {_MEMBERS}",
+        Scenario._make,
+    ),
+    "catch-up": ("catch-up MEMBER ...", _MEMBERS, Scenario._catch_up),
     "loss": ("loss PERCENT", _NUMBER, Scenario._loss),
     "repeat": ("repeat PERCENT", _NUMBER, Scenario._repeat),
     "replay": ("replay PERCENT", _NUMBER, Scenario._replay),

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.engine import EngineSpec
-from bftkit.plugins import load_engine
+from bftkit.plugins import default_group_size, load_engine
 from bftkit.testing.campaign.tasks import map_ordered
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.instance import GroupSettings
@@ -35,7 +35,8 @@ class TwinsPlan(msgspec.Struct, frozen=True):
 
     engine: str | EngineSpec
     """Name of an installed engine, or an engine specification."""
-    members: int = 4
+    members: int | None = None
+    """Number of members, or None for four, or as many as the engine needs to tolerate a fault."""
     twins: int = 1
     views: int = 3
     losses: tuple[str, ...] = ("",)
@@ -51,13 +52,21 @@ class TwinsPlan(msgspec.Struct, frozen=True):
     timing: TwinsTiming = TwinsTiming()
     """Timing parameters for the scenarios."""
 
+    def group_size(self) -> int:
+        """Return the number of members.
+
+        Raises:
+            EngineError: The engine is not installed.
+        """
+        return default_group_size(self.spec()) if self.members is None else self.members
+
     def space(self) -> ScenarioSpace:
         """Return the plan's scenario space.
 
         Raises:
             ValueError: The plan's parameters do not describe any valid scenario.
         """
-        return _space(self.members, self.twins, self.views, self.losses, self.aimed, self.restarts)
+        return _space(self.group_size(), self.twins, self.views, self.losses, self.aimed, self.restarts)
 
     def spec(self) -> EngineSpec:
         """Return the engine's specification.
@@ -99,7 +108,7 @@ class TwinsPlan(msgspec.Struct, frozen=True):
         shrinker = Shrinker(whole, violation.problem, lambda scenario: run(scenario).problem, _SHRINK_RUNS)
         shrinker.minimize(whole.moves, lambda moves: msgspec.structs.replace(whole, moves=tuple(moves)))
         last = run(shrinker.smallest, traced=True)
-        failure = Failure(spec.name, "twins", _PROMISE, self.members, None, "", "", tuple(again))
+        failure = Failure(spec.name, "twins", _PROMISE, self.group_size(), None, "", "", tuple(again))
         return failure.with_case(shrinker.problem, str(shrinker.smallest).splitlines(), last.trace, last.journal)
 
 

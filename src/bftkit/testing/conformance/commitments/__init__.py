@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from random import Random
 
-from bftkit.core.quorum import members_needed
 from bftkit.testing.conformance.case import Trial, promise
 from bftkit.testing.conformance.commitments.challenge import Challenge, Finished
 from bftkit.testing.conformance.commitments.plans import PAST_POSITIONS, Plan, bare_plan, cast_roles, plain_plan, plans
@@ -32,7 +31,7 @@ def _challenges(trial: Trial) -> Iterator[Trial]:
         return Challenge(cluster, roles, plan, variants)
 
     # Other group sizes get too few steps for the whole list.
-    in_order = trial.seed == 1 and trial.members == members_needed(trial.spec.fault_model, 1)
+    in_order = trial.seed == 1 and trial.members == trial.spec.members_needed(1)
     first = challenge(plain_plan(roles))
     yield trial.with_attack(first)
     bare = Challenge(trial.cluster(interval=PAST_POSITIONS), roles, bare_plan(roles), Variants(Random(trial.seed)))
