@@ -55,7 +55,7 @@ def test_promises_have_names_and_sentences():
     assert all(each.promise.endswith(".") and each.group for each in PROPERTIES)
 
 
-@pytest.mark.parametrize("name", one_in(3, NAMES))
+@pytest.mark.parametrize("name", one_in(3, sorted(NAMES, key=lambda name: name == "thresholds")))
 def test_an_engine_that_breaks_a_promise_is_found(name):
     (result,) = run_cases(conformance_cases(BROKEN[name], properties=[name], seeds=SEEDS))
     assert result.failure is not None

@@ -32,7 +32,7 @@ QUICK = (
     "a restart forgets the votes",
     "a finalization forgets the later votes",
     "only the last skipped view is checked",
-    "a jump skips the views in between",
+    "a nullification covers the view before it",
     "2f notarize a block",
     "a notarization proves a commit",
 )
@@ -50,7 +50,7 @@ def test_a_view_that_ends_without_a_quorum_is_no_violation(name):
 
 def test_a_timeout_after_a_vote_is_reported_with_a_scenario_that_repeats_the_fork():
     with minimmit(*VARIANTS["a timeout nullifies after a vote"]) as spec:
-        failure = first_case(spec).failure()
+        failure = Case(spec, replace(thresholds, max_runs=20), 6, 1).failure()
         assert failure is not None
         commands, _, trace = failure.scenario.partition("----\n")
         assert " FORKS " in trace

@@ -84,8 +84,8 @@ def smaller_quorum(patch: pytest.MonkeyPatch) -> None:
     """A quorum that is one too small: two of them need not share a correct member."""
     real = Quorum.of
 
-    def of(cls, model, members):
-        quorum = real(model, members)
+    def of(cls, *arguments):
+        quorum = real(*arguments)
         return msgspec.structs.replace(quorum, quorum=quorum.quorum - 1)
 
     patch.setattr(Quorum, "of", classmethod(of))

@@ -7,6 +7,8 @@ and `twins_scenarios.py` choose them.
 * `simulation.py`, `instance.py`: a group's time and network; one engine with its disk.
 * `group.py`, `supervisor.py`: the engines' host; offering blocks to leaders, and suspecting them.
 * `adversarial_group.py`: running a group under attack, phase by phase.
+* `scripted_group.py`, `imitation.py`: running it message by message; the forgeries that such a script names.
+* `declared.py`: the groups and the thresholds that follow from an engine's specification.
 * `invariants.py`: the checks that an engine's own package supplies.
 * `message_kinds.py`: describing messages.
 * `powers.py`: drawing unequal powers; choosing faulty members by power.
