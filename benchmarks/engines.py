@@ -30,11 +30,15 @@ PAGES = (DOCS / "start/choose-an-engine.md", DOCS / "explanation/what-limits-thr
 TABLE = re.compile(r"(<!-- benchmarks.engines: (\w+) -->\n\n)(?:\|.*\n)+")
 
 ALL = "--engine raft,pbft,hotstuff"
+FIFTH = "--engine pbft,minimmit"
 SERIES = {
     "sparse": f"{ALL} --link-ms 50 --rate 0.4 --envelope 1 --seconds 60",
     "delays": f"{ALL} --link-ms 50 --callers 1 --seconds 20",
     "regions": f"{ALL} --validators 7 --network five-regions --rate 200 --envelope 10 --fault kill:leader@3",
     "large": f"{ALL} --validators 100 --callers 1 --seconds 1",
+    "six": f"{FIFTH} --validators 6 --link-ms 50 --rate 0.4 --envelope 1 --seconds 60",
+    "continents": f"{FIFTH} --validators 7 --network five-regions --rate 200 --envelope 10",
+    "deep": f"{FIFTH} --validators 7 --network five-regions --depth 4 --rate 200 --envelope 10",
 }
 """The options of `bftkit bench simulate` for each series."""
 REAL = {
@@ -61,8 +65,8 @@ def tables(found: dict[str, Runs]) -> dict[str, str]:
         label += caveats(*found[series].runs)
         return [label, *(f"{float(f'{measured(figure(run)):.3g}'):,.10g}" for run in found[series].runs)]
 
-    def table(title: str, *rows: list[str]) -> str:
-        return markdown([title, *map(engine_of, found["delays"].runs)], [*rows]) + "\n"
+    def table(title: str, *rows: list[str], engines: str = "delays") -> str:
+        return markdown([title, *map(engine_of, found[engines].runs)], [*rows]) + "\n"
 
     real = {}
     if REAL.keys() <= found.keys():
@@ -85,6 +89,13 @@ def tables(found: dict[str, Runs]) -> dict[str, str]:
             "simulated, seven validators",
             row("regions", "median latency, ms", lambda run: run.latency_ms.p50),
             row("regions", "longest time without a reply, ms", lambda run: run.events[0].commit_gap_ms),
+        ),
+        "fifth": table(
+            "simulated, median latency",
+            row("six", "a call to an idle chain of six, in message delays", lambda run: run.link_delays),
+            row("continents", "a steady load on seven in five regions, in ms", lambda run: run.latency_ms.p50),
+            row("deep", "the same with a depth of 4", lambda run: run.latency_ms.p50),
+            engines="six",
         ),
         "large": table(
             "simulated, 100 validators, for each block",

@@ -75,6 +75,9 @@ class DeferredExecution:
         application: The application. Its methods for snapshots and extensions are passed on if it has them. `extend`
             then comes before the block's `finalize`.
 
+    Attributes:
+        extension_rules: The application's rules for vote extensions, or the default ones.
+
     Raises:
         ConfigurationError: The application lacks a method.
     """

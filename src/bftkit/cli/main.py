@@ -254,7 +254,7 @@ def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_show_version, help="Show the version."
 )
 def cli() -> None:
-    """Byzantine fault tolerant consensus: run Raft, PBFT or HotStuff, swap the engine, and benchmark it.
+    """Byzantine fault tolerant consensus: run Raft, PBFT, HotStuff or Minimmit, swap the engine, and benchmark it.
 
     To add consensus to your own node software, import `Validator` from `bftkit`. To replicate a Python class,
     import `Replicated` and `Node`.
