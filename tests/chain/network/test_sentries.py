@@ -62,10 +62,25 @@ def hidden(index, sentries, *seeds, **more):
 
 
 async def exchange(first, first_key, second, second_key, data=b"vote"):
-    for sender, key, receiver, other in (first, first_key, second, second_key), (second, second_key, first, first_key):
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(sender.send, other, data)
-            assert await receiver.receive() == (key, data)
+    await deliver(first, first_key, second, second_key, data)
+    await deliver(second, second_key, first, first_key, data)
+
+
+async def deliver(sender, key, receiver, other, data):
+    """Send a message on each new connection. If both ends dial, one of the connections is closed with its messages."""
+
+    async def send():
+        while True:
+            await until(lambda: other in connections_of(sender))
+            used = connections_of(sender)[other]
+            await sender.send(other, data)
+            await until(lambda: connections_of(sender).get(other) is not used)
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(send)
+        while await receiver.receive() != (key, data):
+            pass  # a second copy of an earlier message
+        tasks.cancel_scope.cancel()
 
 
 async def test_hidden_and_open_validators_and_one_behind_nat_all_meet_and_the_hidden_dial_only_their_sentries(
