@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
-from itertools import accumulate
+from itertools import accumulate, repeat
 
 import anyio
 
@@ -62,13 +62,14 @@ async def main() -> None:
     powers, prices = (3, 3, 2, 2), (100, 100, 100, 1_000_000)  # the last validator lies
     stakes = {key.public_key: power for key, power in zip(keys, powers, strict=True)}
     genesis = Genesis("oracle-1", stakes, block_interval_ms=100)
-    oracles, network = [Oracle(lambda price=price: price) for price in prices], MemoryNetwork()
+    network, validators = MemoryNetwork(), []
     async with AsyncExitStack() as stack:
-        for key, oracle in zip(keys, oracles, strict=True):
+        for key, price in zip(keys, prices, strict=True):
+            oracle = Oracle(repeat(price).__next__)
             config = ValidatorConfig(genesis, MemoryStorage(), workers=0)
             validator = Validator(config, key, oracle, transport=network.connect(key.public_key))
-            await stack.enter_async_context(validator)
-        async for block, certificate in validator.blocks(2):
+            validators.append(await stack.enter_async_context(validator))
+        async for block, certificate in validators[-1].blocks(2):
             if block.payload:
                 print("the certified price is", int.from_bytes(certificate.result.app_hash))
                 break

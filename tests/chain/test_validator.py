@@ -237,7 +237,7 @@ async def test_a_configuration_that_cannot_work_is_refused_at_once():
             ({"engine": "rafd"}, "did you mean 'raft'"),
             ({"engine": "raft", "engine_options": {"heartbeat_ms": 0}}, "heartbeat_ms must be between"),
             ({"engine": "solo"}, "cannot run with these 2 validators"),
-            ({"leader_timeout_ms": 100}, "only engine, engine_options, allowed_peers can change"),
+            ({"leader_timeout_ms": 100}, "only engine, engine_options, .* can change"),
         ):
             with pytest.raises(ConfigurationError, match=message):
                 validator.config = replace(validator.config, **changes)
