@@ -65,6 +65,9 @@ class Siege:
         if self._random.random() < 1 / 4:
             yield f"attack {_RELEASED_PHASES}"
 
+    def _half_of(self, members: Sequence[int]) -> list[int]:
+        return self._random.sample(members, len(members))[1::2]
+
     # --- The views around the decision ---
 
     def _pass_view(self, members: Sequence[int], audience: Sequence[int], *, failure_rate: float) -> Lines:
@@ -75,7 +78,7 @@ class Siege:
         if block is None or random.random() < failure_rate:
             against = list(members)
         else:
-            against = random.sample(members, random.choice((0, 0, 1, len(members) // 2)))
+            against = random.choice(([], [], [random.choice(members)], self._half_of(members)))
             yield from commands.offer(block, [each for each in members if each not in against])
         yield from commands.make(Tactic.TIMEOUT, against)
         yield from commands.make(Tactic.SUBMIT, [self._liar])
@@ -154,7 +157,7 @@ class Siege:
         # If the leader's engine sees the view skipped, it proposes a rival in whatever form the protocol needs.
         yield from histories.opposition(random.choice((members, [*members, self._liar])))
         # The members outside the front miss the end of this view, and jump ahead later.
-        front = members if random.random() < 2 / 3 else random.sample(members, len(members) // 2)
+        front = members if random.random() < 2 / 3 else self._half_of(members)
         yield from commands.votes_short_of_quorum(target, [*front, self._liar])
         for _ in range(_MANY_VIEWS if random.random() < 1 / 25 else 0):
             yield from self._pass_view(front, front, failure_rate=1)
