@@ -48,10 +48,12 @@ def adopt_proposals(state: State) -> None:
             del state.proposals[view]
 
 
-def ask_for_parent(state: State, block: ChainedBlock, sender: MemberIndex) -> list[EngineOutput]:
-    """Ask the sender of a block for the ancestor that is missing. A correct sender has it."""
-    missing = _newest_missing(state, block_of(block.justify))
-    return [Send(sender, FetchBlocks((missing,)))] if missing is not None and missing in wanted(state) else []
+def ask_sender(state: State, sender: MemberIndex) -> list[EngineOutput]:
+    """Ask the sender of a message for the blocks that the message has shown to be missing. It probably has them."""
+    missing = wanted(state)
+    new = tuple([block for block in missing if block not in state.asked_for])
+    state.asked_for = missing
+    return [Send(sender, FetchBlocks(new))] if new and sender != state.context.own else []
 
 
 def on_fetch_blocks(state: State, event: Received) -> list[EngineOutput]:
@@ -61,10 +63,8 @@ def on_fetch_blocks(state: State, event: Received) -> list[EngineOutput]:
 
 
 def on_fetched(state: State, event: Received) -> list[EngineOutput]:
-    """Keep a wanted block, whose id a certificate covers, and go on with its parent."""
+    """Keep a wanted block, whose id a certificate covers."""
     block: ChainedBlock = event.message.block
     if block.header().id not in wanted(state) or not _keep(state, block):
         return []
-    out = learn(state, block.justify)
-    adopt_proposals(state)
-    return out + ask_for_parent(state, block, event.sender)
+    return learn(state, block.justify)

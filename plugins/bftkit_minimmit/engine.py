@@ -21,7 +21,7 @@ from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
 from bftkit.core.timers import Handler
 from bftkit_minimmit import views
-from bftkit_minimmit.block_sync import adopt_proposals, on_fetch_blocks, on_fetched, wanted
+from bftkit_minimmit.block_sync import adopt_proposals, ask_sender, on_fetch_blocks, on_fetched, wanted
 from bftkit_minimmit.config import FAULT_BOUND, MinimmitOptions, check_group
 from bftkit_minimmit.messages import (
     NULLIFY_KIND,
@@ -77,7 +77,8 @@ class MinimmitEngine:
     """The Minimmit implementation of `ConsensusEngine` for one member."""
 
     def __init__(self, context: EngineContext, stable: Checkpoint, records: Sequence[Saved]) -> None:
-        check_group(context.quorum)
+        if not context.is_decided:
+            check_group(context.quorum)
         self.state = restore(context, stable, records)
         """The engine's protocol state."""
 
@@ -105,6 +106,8 @@ class MinimmitEngine:
         state.now = event.now
         out = INPUT_HANDLERS[type(event)](state, event)
         adopt_proposals(state)
+        if type(event) is Received:
+            out += ask_sender(state, event.sender)
         for rule in (views.commit, vote, propose, nullify, arm_timer):
             out += rule(state)
         return out

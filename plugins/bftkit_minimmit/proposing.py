@@ -37,9 +37,11 @@ def _branch_to_extend(state: State) -> list[BlockNode] | None:
 
 
 def extends(state: State) -> list[BlockRef] | None:
-    """Name the payloads on which the host should build, before they are committed."""
-    branch = _branch_to_extend(state)
-    return None if branch is None else [node.block.payload for node in branch if node.block.payload is not None]
+    """Name the payloads on which the next one builds, before they are committed."""
+    branch = state.open_branch(state.parent)
+    if branch is None or state.closed_view >= state.view:
+        return None
+    return [node.block.payload for node in branch if node.block.payload is not None]
 
 
 def needs_finality(state: State, branch: Sequence[BlockNode]) -> bool:

@@ -82,6 +82,8 @@ class State:
 
         self.proposals: dict[int, ChainedBlock] = {}
         """The first block from the leader of each view."""
+        self.asked_for: tuple[bytes, ...] = ()
+        """The missing blocks for which this member has asked a peer."""
         self.collector = CertificateCollector(context.quorum)
         self.reached = [0] * context.members
         """The highest view in which each member has shown itself."""

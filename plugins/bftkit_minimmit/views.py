@@ -9,7 +9,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.chained_block import VOTE_KIND, block_of, round_of
 from bftkit.core.ids import MemberIndex
 from bftkit.core.inputs import Received
-from bftkit.core.outputs import Broadcast, EngineOutput, ReportEquivocation
+from bftkit.core.outputs import Broadcast, EngineOutput, ReportEquivocation, Send
 from bftkit.core.statement import Statement
 from bftkit.core.votes import EquivocationProof
 from bftkit_minimmit.messages import NULLIFY_KIND, Certified, Nullify, Proposal, Vote
@@ -56,7 +56,13 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
     tally = state.collector.tallies[statement.kind, statement.view]
     if tally.power(statement.content) < state.quorum.outweighing or _is_known(state, statement):
         return []
-    return learn(state, QuorumCertificate.of(statement, tally.signatures(statement.content), state.context.members))
+    certificate = QuorumCertificate.of(statement, tally.signatures(statement.content), state.context.members)
+    out = learn(state, certificate)
+    # The others get a notarization with the next proposal. Its leader may have been left out by a faulty one.
+    successor = leader_of(state.context, statement.view + 1)
+    if statement.kind == VOTE_KIND and not tally.has(successor) and successor != state.context.own:
+        out.append(Send(successor, Certified(certificate)))
+    return out
 
 
 def on_certified(state: State, event: Received) -> list[EngineOutput]:
@@ -87,7 +93,7 @@ def _is_known(state: State, statement: Statement) -> bool:
 
 
 def learn(state: State, certificate: QuorumCertificate) -> list[EngineOutput]:
-    """Take a certificate, and forward a new nullification. A notarization travels with the next proposal."""
+    """Take a certificate, and forward a new nullification."""
     if not is_news(state, certificate):
         return []
     state.unsaved.append(certificate)

@@ -6,7 +6,6 @@ from bftkit.core.block_tree import BlockNode
 from bftkit.core.chained_block import ChainedBlock, round_of
 from bftkit.core.inputs import BlockValidated, Received
 from bftkit.core.outputs import Broadcast, EngineOutput, ValidateBlock
-from bftkit_minimmit.block_sync import adopt_proposals, ask_for_parent
 from bftkit_minimmit.messages import Saved, Vote
 from bftkit_minimmit.recovery import persist
 from bftkit_minimmit.state import State
@@ -17,12 +16,9 @@ def on_proposal(state: State, event: Received) -> list[EngineOutput]:
     """Keep the leader's first block of a view, and count the leader's vote for it."""
     block: ChainedBlock = event.message.block
     out = learn(state, block.justify)
-    is_first = block.round not in state.proposals
-    if is_first and (state.keeps(block.round) or block.round == state.finalized_view):
-        state.proposals[block.round] = block
-    out += on_vote(state, event)
-    adopt_proposals(state)
-    return out + ask_for_parent(state, block, event.sender) if is_first else out
+    if state.keeps(block.round) or block.round == state.finalized_view:
+        state.proposals.setdefault(block.round, block)
+    return out + on_vote(state, event)
 
 
 def on_block_validated(state: State, event: BlockValidated) -> list[EngineOutput]:

@@ -266,7 +266,11 @@ class Validator(anyio.AsyncContextManagerMixin):
             try:
                 options_of(self._find_engine(choice.name), choice)
                 if self._machine is not None:
-                    check_usable(self._find_engine(choice.name), choice, self._machine.state.validators, config.genesis)
+                    state = self._machine.state
+                    spec = self._find_engine(choice.name)
+                    check_usable(
+                        spec, choice, state.validators, config.genesis, is_decided=spec.name == state.engine.name
+                    )
             except EngineError as error:
                 raise ConfigurationError(str(error)) from error
 

@@ -144,6 +144,8 @@ class EngineContext(msgspec.Struct, frozen=True):
         domain: Domain separator for all signatures in this epoch (see `statement_bytes`).
         depth: The most blocks that a correct leader has open at a time. An engine need not work on more positions at
             once.
+        is_decided: Whether the chain has already decided on these members, so that a refusal would halt it. An engine
+            then accepts every group with which it can run at all.
     """
 
     own: MemberIndex
@@ -153,6 +155,7 @@ class EngineContext(msgspec.Struct, frozen=True):
     checkpoint_interval: int
     domain: bytes = b""
     depth: int = LARGEST_NUMBER
+    is_decided: bool = False
 
     @property
     def members(self) -> int:
@@ -285,12 +288,12 @@ class EngineSpec(msgspec.Struct, frozen=True):
         fault_bound: The share of the power that faulty members must stay below, such as `Fraction(1, 5)`.
 
             By default it is that of the fault model. `EngineContext.quorum` has the thresholds that follow from it.
-        extends: Return the undecided blocks that this leader's next proposal follows, oldest first, or None if it can
-            make no proposal now.
+        extends: Return the undecided blocks that this view's proposal will follow, oldest first, or None if the view
+            has had its proposal, or the blocks are unknown.
 
-            The argument is the engine that `build` returned. The host calls the function after each step of a leader,
-            and offers one block at a time, which builds on those blocks. Without it, the host fills the depth with
-            offers that build on the last decided block, which suits a leader that stays.
+            The argument is the engine that `build` returned. The host calls the function after each step. It goes on
+            sending and fetching those blocks, and offers a leader one block at a time, which builds on them. Without
+            the function, it fills the depth with offers that build on the last decided block, for a leader that stays.
 
     Raises:
         ValueError: A message field is unbounded, an engine that signs lacks `claims`, a Byzantine fault-tolerant

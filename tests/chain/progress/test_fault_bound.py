@@ -50,6 +50,19 @@ def test_a_swap_waits_until_those_who_ask_can_run_the_engine():
     world.expect_blocks(3)
 
 
+@pytest.mark.parametrize("blocks_later", [1, 2])
+def test_the_chain_goes_on_if_a_result_leaves_a_set_that_the_engine_would_refuse(blocks_later):
+    """The first of these blocks also has the requests for the swap."""
+    world = running("pbft", [1] * 6, block_interval_ms=200)
+    changed_at = world.checks.height + blocks_later
+    world.changes = lambda height: (world.stakes([1, 1, 1, 1, 1, 0]) if height == changed_at else None, None)
+    for node in world.nodes:
+        node.configure(EngineChoice.of("minimmit"))
+    world.expect_blocks(5)
+    status = status_of(world.nodes[0].machine)
+    assert (status.engine.name, len(status.validators), status.tolerated_crashes) == ("minimmit", 5, 0)
+
+
 def test_a_busy_chain_swaps_to_and_from_each_other_engine():
     world = running("minimmit", [1] * 6, depth=4, block_interval_ms=0)
     stop(world, 2)

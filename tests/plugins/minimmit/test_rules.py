@@ -7,7 +7,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.chained_block import links_of
 from bftkit.core.inputs import BlockValidated
 from bftkit.core.log import Commit, CommitProof
-from bftkit.core.outputs import ReportEquivocation
+from bftkit.core.outputs import ReportEquivocation, Send
 from bftkit_minimmit.messages import Certified, FetchBlocks, Fetched, Nullify, Proposal, Reached, Sync, Vote
 from bftkit_minimmit.proposing import PRUNING_VIEWS
 from bftkit_minimmit.views import MAX_LEAD, VIEWS_PER_DOUBLING
@@ -143,8 +143,8 @@ def test_a_second_notarization_contradicts_a_vote_in_an_earlier_view():
 
 def test_the_next_leader_names_and_extends_the_notarized_block():
     member = Lone(1)
-    assert member.spec.extends(member.engine) is None
     member.see(A)
+    assert member.spec.extends(member.engine) is None
     member.learn(notarization(A))
     assert member.spec.extends(member.engine) == [payload("a")]
     member.offer("b")
@@ -194,6 +194,16 @@ def test_views_last_longer_when_very_many_have_failed():
     assert member.sent(Nullify) == []
     member.wait(1)
     assert member.sent(Nullify) == [Nullify(2 * VIEWS_PER_DOUBLING)]
+
+
+def test_a_next_leader_that_was_left_out_gets_the_notarization_and_asks_for_the_block():
+    member = voter()
+    member.hear(vote_for(A), 2)
+    (forwarded,) = (each for each in member.outputs if isinstance(each, Send))
+    assert forwarded == Send(1, Certified(notarization(A, (0, 2, 5))))
+    successor = Lone(1)
+    successor.hear(forwarded.message, 5)
+    assert Send(5, FetchBlocks((A.header().id,))) in successor.outputs
 
 
 def test_a_missing_parent_is_fetched_from_the_next_leader():

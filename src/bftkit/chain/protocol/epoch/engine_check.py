@@ -95,10 +95,8 @@ class EngineCheck:
         if leader is not None and not self._is_member(leader):
             raise ValueError(f"invalid leader {leader!r:.200}")
 
-    def named(self, blocks: object) -> list[BlockRef] | None:
+    def named(self, blocks: object) -> list[BlockRef]:
         """Return the blocks that the engine extends, if they are references."""
-        if blocks is None:
-            return None
         if not isinstance(blocks, list | tuple):
             raise TypeError(f"`extends` must return a list of blocks or None, not {blocks!r:.200}")
         return [_read_back(_REFERENCES, block) for block in blocks]

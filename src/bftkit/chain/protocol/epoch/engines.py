@@ -51,7 +51,7 @@ def set_up(
         raise EngineError(f"{handoff.engine} is not a crash-tolerant engine, so it must not be in majority_engines")
     domain = handoff.domain(spec.version)
     quorum = validators.quorum_under(spec)
-    return EngineContext(own, quorum, options, handoff.leaders(), checkpoint_interval, domain, depth)
+    return EngineContext(own, quorum, options, handoff.leaders(), checkpoint_interval, domain, depth, is_decided=True)
 
 
 def require_version(spec: EngineSpec, state: ChainState, saved: LiveRecords) -> None:
@@ -69,11 +69,16 @@ def require_version(spec: EngineSpec, state: ChainState, saved: LiveRecords) -> 
         )
 
 
-def check_usable(spec: EngineSpec, choice: EngineChoice, validators: ValidatorSet, genesis: Genesis) -> None:
-    """Raise EngineError unless an engine can start an epoch of a chain with these options and validators."""
+def check_usable(
+    spec: EngineSpec, choice: EngineChoice, validators: ValidatorSet, genesis: Genesis, *, is_decided: bool = False
+) -> None:
+    """Raise EngineError unless an engine can start an epoch of a chain with these options and validators.
+
+    Unless the chain has decided on them, the engine may also refuse validators that merely do not suit it.
+    """
     validators = ValidatorSet(validators.stakes, choice.name in genesis.majority_engines)
     handoff = replace(ChainState.at(genesis).handoff, validators=validators, engine=choice, first_leader=0)
-    context = set_up(spec, handoff, 0, genesis.depth)
+    context = replace(set_up(spec, handoff, 0, genesis.depth), is_decided=is_decided)
     try:
         spec.build(context, INITIAL_CHECKPOINT, ())
     except Exception as error:
@@ -84,7 +89,8 @@ def schedule_problem(find_engine: Callable[[str], EngineSpec], state: ChainState
     """Return why a scheduled swap that is still to come could not happen with the current validators, or None."""
     for choice, swap in {each.engine_choice: each for each in state.scheduled(genesis)}.items():
         try:
-            check_usable(find_engine(choice.name), choice, state.validators, genesis)
+            is_decided = state.height >= genesis.initial_height
+            check_usable(find_engine(choice.name), choice, state.validators, genesis, is_decided=is_decided)
         except EngineError as error:
             return f"{swap}, which the genesis schedules, would halt the chain: {error}"
     return None
@@ -96,7 +102,7 @@ def check_changes(result: BlockResult, state: ChainState, settings: Settings) ->
         choice = result.next_engine or state.engine
         validators = result.next_validators or state.validators
         try:
-            check_usable(settings.find_engine(choice.name), choice, validators, settings.genesis)
+            check_usable(settings.find_engine(choice.name), choice, validators, settings.genesis, is_decided=True)
         except EngineError as error:
             text = f"the result for height {result.height} is unusable: {error}"
             scheduled = schedule_problem(settings.find_engine, state, settings.genesis)

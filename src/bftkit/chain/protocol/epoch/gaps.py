@@ -80,8 +80,8 @@ class Gaps:
         No clock judges the leader then, so it could keep the node busy with blocks that do not exist. Nor is the leader
         asked first, because it could make the request count as lost again and again, and so keep it.
 
-        No block is asked for while a proposal of the leader is arriving, which is probably that block. Once the block
-        is decided, that excuse lasts for a quarter of the timeout.
+        No block is asked for while a proposal of a recent leader is arriving, which is probably that block. Once the
+        block is decided, that excuse lasts for a quarter of the timeout.
         """
         proposals = self._proposals
         if not (proposals.may_have_detached or self._missing):
@@ -89,7 +89,8 @@ class Gaps:
         leader = self._ordering.leader
         since = self._decided_missing_since
         is_overdue = since is not None and self._clock.now >= since + self._pace.timeout_ms // TICKS_PER_TIMEOUT
-        missing = self._missing if is_overdue or not arrivals.is_sending_blocks(leader) else set()
+        is_arriving = any(map(arrivals.is_sending_blocks, self._ordering.recent_leaders()))
+        missing = self._missing if is_overdue or not is_arriving else set()
         if not (proposals.may_have_detached or missing):
             return []
         return self._wants(proposals.decided(), missing, None) or self._wants(proposals.targets(), missing, leader)

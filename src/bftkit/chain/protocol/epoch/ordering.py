@@ -119,8 +119,10 @@ class Ordering:
         """The leaders that this validator has seen in this epoch."""
         self.void_positions: int = 0
         """The positions that the engine has decided in this view since the last block that counts."""
-        self._named: list[BlockRef] | None = []
-        """The undecided blocks that the engine extends as the leader. It is None while the engine takes no block."""
+        self._named: list[BlockRef] = []
+        """The undecided blocks that the engine has last named as the ancestors of the next one."""
+        self._is_closed = False
+        """Whether the engine has named none since, because it expects no further proposal now."""
         self._offered: list[BlockRef] = []
         """This validator's own blocks of this view that are not ordered yet."""
         self._has_offered = False
@@ -178,11 +180,11 @@ class Ordering:
     @property
     def parent_hash(self) -> bytes:
         """The block on which this validator would build: its own last one of this view, or else the inherited one."""
-        return follow(self.inherited, self._offered).hash
+        return follow(self.inherited if self.is_leading else self.ordered, self._offered).hash
 
     @property
     def inherited(self) -> BlockId:
-        """The last block that this leader's engine has named, or else the last ordered one.
+        """The last block that the engine has named, or else the last ordered one.
 
         If the engine names none, a new leader does not know which blocks are still open, so its first ones may be void.
         """
@@ -191,7 +193,7 @@ class Ordering:
     @property
     def takes_offer(self) -> bool:
         """Whether the engine could use another block. One that names its parents takes one at a time."""
-        return self._named is not None and not (self.names_parents and self._offered)
+        return not (self.names_parents and self.is_leading and (self._is_closed or self._offered))
 
     def requests(self) -> list[BlockRef]:
         """Return the blocks that the engine needs first. The others wait, so that a leader cannot fill the memory."""
@@ -204,6 +206,12 @@ class Ordering:
         """List the scheduled leaders of the views that have ended since one began, at most one for each validator."""
         views = range(max(view, self.view - len(self.validators.keys)), self.view)
         return [self.scheduled_leader(each) for each in views]
+
+    def recent_leaders(self) -> list[bytes | None]:
+        """List the validators whose blocks may be on their way: the leader, and those whose blocks it inherits."""
+        if not self.names_parents:
+            return [self.leader]
+        return [self.leader, *self.leaders_since(self.view - self._setup.depth)]
 
     def scheduled_leader(self, view: int) -> bytes:
         """Return the leader of a view, unless the engine elects its leaders."""
@@ -341,7 +349,7 @@ class Ordering:
         self._follow_view()
         self._perform_outputs(returned)
         if self._spec.extends is not None:
-            self._follow_named(self._check.named(self._spec.extends(self.engine)) if self.is_leading else [])
+            self._follow_named(self._spec.extends(self.engine))
 
     def _perform_outputs(self, returned: list[outputs.EngineOutput]) -> None:
         if not (checked := self._check.outputs(returned)):
@@ -414,7 +422,7 @@ class Ordering:
             return
         if view != self.view:
             self._requests = {}
-            if self.names_parents:  # the leaders of skipped views may have blocks that it inherits
+            if self.names_parents:  # the leaders of skipped views may have blocks that the next one inherits
                 self.leaders.update(
                     self.scheduled_leader(each) for each in range(view)[-self._setup.depth - 1 :] if each > self.view
                 )
@@ -428,10 +436,14 @@ class Ordering:
         if self._has_collector and leader is not None:
             self._checkpoints.repeat(leader)  # the last collector may have kept the vote
 
-    def _follow_named(self, named: list[BlockRef] | None) -> None:
-        """Note on which blocks this leader should build."""
-        if named != self._named:
-            self._named = named
+    def _follow_named(self, named: Sequence[BlockRef] | None) -> None:
+        """Note on which blocks the next one builds. They stay needed, although their views have ended."""
+        was_closed = self._is_closed
+        self._is_closed = named is None
+        is_news = named is not None and named != self._named
+        if is_news:
+            self._named = self._check.named(named)
+        if is_news or self._is_closed != was_closed:
             self._has_acted = True
             self._settle_offers()
 
@@ -450,7 +462,7 @@ class Ordering:
         inherited = self.inherited.hash
         if inherited in hashes:
             del self._offered[: hashes.index(inherited) + 1]
-        elif hashes and self._named is not None and self._offered[0].parent_hash != inherited:
+        elif hashes and not self._is_closed and self._offered[0].parent_hash != inherited:
             self._withdraw_offers()
 
     # --- The log ---------------------------------------------------------------------------------------------------

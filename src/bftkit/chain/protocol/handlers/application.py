@@ -178,8 +178,9 @@ def _on_executed(node: Parts, call: events.Execute, answer: Answered) -> None:
         unapplied = cast("Executed", answer.value).unapplied
         applied = node.mempool.intake.on_executed(block, unapplied)
         node.mempool.audience.on_executed(block, applied)
-    is_requested = any(each.engine == result.next_engine for each in block.swap_requests)  # and so checked before
-    if block.height > state.height and not is_requested:
+    is_requested = any(each.engine == result.next_engine for each in block.swap_requests)
+    was_checked = is_requested and not result.next_validators
+    if block.height > state.height and not was_checked:
         check_changes(result, state, node.context.settings)
     if node.extensions is None or not node.extensions.own.is_due(node.execution, state.height):
         _vote(node, block, result)

@@ -135,7 +135,8 @@ def _for_ordering(node: Parts, epoch: Epoch) -> Waiting | None:
     if flow := node.arrivals.proposal_from(ordering.leader):
         return Waiting(f"the last {flow.missing_bytes:,} bytes of a proposal, which is arriving", leader)
     needs_election = node.demand.has_work and not leader
-    if epoch.proposals.is_proposed() or ordering.requests() or needs_election:
+    has_inherited = ordering.inherited != ordering.ordered
+    if epoch.proposals.is_proposed() or ordering.requests() or needs_election or has_inherited:
         status = ordering.status()
         detail = f": {status.waiting_for}" if status.waiting_for else ""
         peers = [key for index, key in enumerate(state.validators.keys) if index in status.waiting_on]

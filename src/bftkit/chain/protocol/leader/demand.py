@@ -61,6 +61,8 @@ class Demand:
         self.committed_at: int = last_block_at
         self.built_at: int = last_block_at
         """When this validator has last built a block that it has published."""
+        self.parent_at: int = last_block_at
+        """When the last open block has arrived on which this validator would build."""
         self._ordered_at = last_block_at
         self._ordered_height = state.height
 
@@ -107,6 +109,10 @@ class Demand:
     def on_published(self, built_at: int) -> None:
         """Note that this leader has sent a block."""
         self.built_at = built_at
+
+    def on_open_parent(self, arrived_at: int) -> None:
+        """Note that this leader would build on a block that is not final, which may be another leader's."""
+        self.parent_at = arrived_at
 
     def on_committed(self, held_ms: int) -> None:
         """Start the block interval, in which late votes arrive. A commit that has waited for them has begun it."""
@@ -185,7 +191,7 @@ class Demand:
     def empty_block_at(self, state: ChainState) -> int | None:
         """Return when the interval of empty blocks ends, if the chain has one."""
         interval_ms = state.parameters.empty_block_interval_ms
-        return None if interval_ms is None else max(self.committed_at, self.built_at) + interval_ms
+        return None if interval_ms is None else max(self.committed_at, self.built_at, self.parent_at) + interval_ms
 
     def is_required(self, state: ChainState, ancestors: tuple[Block, ...]) -> bool:
         """Return whether the chain itself needs a block."""

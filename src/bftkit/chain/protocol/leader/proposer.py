@@ -191,6 +191,8 @@ class Proposer:
         ancestors = self._await_room(state, epoch)
         if ancestors is None:
             return None
+        if ancestors and epoch.ordering.is_leading:
+            self._demand.on_open_parent(epoch.proposals.candidates[ancestors[-1].hash].arrived_at)
         pending = ancestors[executed - state.height :]
         match self._phase:
             case OnTrial(attempt, block) if not self._is_obsolete(attempt, epoch):
@@ -267,9 +269,7 @@ class Proposer:
             return None
         interval_ms = state.parameters.block_interval_ms
         call_at = max(self._retry_at, demand.built_at + max(self._pace_ms, interval_ms))
-        if not ancestors:
-            return max(call_at, demand.committed_at + interval_ms)
-        return max(call_at, epoch.proposals.candidates[ancestors[-1].hash].arrived_at + interval_ms)
+        return max(call_at, (demand.parent_at if ancestors else demand.committed_at) + interval_ms)
 
     def knows_time(self, state: ChainState) -> bool:
         """Return whether the leader may choose a block's time. A majority cannot drop a block from the future."""
