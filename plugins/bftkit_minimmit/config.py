@@ -29,6 +29,6 @@ def check_group(quorum: Quorum) -> None:
     """
     if quorum.max_faulty == 0 and Quorum.of(FaultModel.BYZANTINE, quorum.powers).max_faulty > 0:
         raise ValueError(
-            "each one holds at least a fifth of the power, so Minimmit would halt if any one crashed; "
+            "each validator holds at least a fifth of the power, so Minimmit would halt if any one crashed; "
             "use at least six validators, or an engine that tolerates a third"
         )

@@ -47,11 +47,13 @@ def remaining_back_off_ms(state: State) -> int:
     return max(0, state.current.entered_at + back_off_ms(state) - state.now)
 
 
+def joins_timeout(state: State) -> bool:
+    """Return whether a correct member has voted to skip this view, which this member then does too."""
+    return state.quorum.includes_correct(nullifiers(state, state.view))
+
+
 def _has_timed_out(state: State) -> bool:
-    if state.quorum.includes_correct(nullifiers(state, state.view)):
-        is_late = True
-    else:
-        is_late = state.current.is_suspected and not remaining_back_off_ms(state)
+    is_late = joins_timeout(state) or (state.current.is_suspected and not remaining_back_off_ms(state))
     # The host suspects an absent leader at once. A vote to skip this view would rule out a vote in the last one.
     return is_late and (state.current.has_waited or not awaits_late_vote(state))
 

@@ -5,7 +5,7 @@ from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Send, SetTimer
 from bftkit_minimmit.block_sync import wanted
 from bftkit_minimmit.messages import Certified, FetchBlocks, Nullify, Proposal, Reached, Sync, Vote
-from bftkit_minimmit.nullifying import nullifiers
+from bftkit_minimmit.nullifying import joins_timeout
 from bftkit_minimmit.proposing import needs_finality, needs_pruning
 from bftkit_minimmit.state import State, leader_of
 from bftkit_minimmit.views import leader, note_view
@@ -22,7 +22,7 @@ def is_waiting(state: State) -> bool:
     current = state.current
     if current.offers or current.is_suspected or state.closed_view >= state.view or state.view in state.proposals:
         return True
-    if leader(state) is None or state.quorum.includes_correct(nullifiers(state, state.view)):
+    if leader(state) is None or joins_timeout(state):
         return True
     if needs_pruning(state) and leader(state) == state.context.own:
         return True

@@ -89,7 +89,7 @@ def test_a_key_has_its_default_and_its_values():
 
 def test_every_key_and_every_option_is_described():
     expected = [field.name for kind in configuration.FILES.values() for field in dataclasses.fields(kind)]
-    for engine in ("raft", "pbft", "hotstuff"):
+    for engine in ("raft", "pbft", "hotstuff", "minimmit"):
         expected += [field.name for field in msgspec.structs.fields(load_engine(engine).options_type)]
     described = re.findall(r"^`(\w+).*\n: ", generated("configuration.md"), re.MULTILINE)
     assert Counter([*described, *configuration.NOT_LISTED]) == Counter(expected)

@@ -52,7 +52,7 @@ def is_docstring(node: ast.stmt) -> bool:
 
 def all_uses() -> Iterator[tuple[str, Counter[str]]]:
     modules = [f"bftkit.core.{name}" for name in ("quorum", "votes", "certificate", "chained_block")]
-    for package in ("bftkit_raft", "bftkit_pbft", "bftkit_hotstuff"):
+    for package in ("bftkit_raft", "bftkit_pbft", "bftkit_hotstuff", "bftkit_minimmit"):
         names = [each.name for each in iter_modules(import_module(package).__path__)]
         modules += [f"{package}.{name}" for name in names if name != "invariants"]
     for module in modules:

@@ -1,5 +1,7 @@
 """The thresholds of the core, at their boundaries."""
 
+from fractions import Fraction
+
 from bftkit.core import certificate, chained_block
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement
@@ -117,3 +119,9 @@ def test_the_certificate_of_a_block(members):
 def test_the_correct_members_outweigh_the_faulty_ones():
     quorum = Quorum.of(FaultModel.BYZANTINE, (10, 10, 10, 1))
     assert (quorum.faults, quorum.outweighing) == (10, 21)
+
+
+def test_the_thresholds_of_a_lower_bound():
+    quorum = Quorum.of(FaultModel.BYZANTINE, [1, 2, 3, 4, 10], Fraction(1, 5))
+    assert (quorum.faults, quorum.weak, quorum.quorum) == (3, 4, 17)
+    assert quorum.requiring(6).max_signers == 3

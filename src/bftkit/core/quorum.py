@@ -105,7 +105,8 @@ class Quorum(msgspec.Struct, frozen=True):
             faults, quorum, weak = (total - 1) // 2, total // 2 + 1, 1
         if bound is not None and bound < fault_model.bound:
             faults = ceil(total * bound) - 1
-            quorum, weak = total - faults, min(weak, faults + 1)
+            quorum = total - faults
+            weak = min(weak, 1 + faults)
         max_faulty, max_signers = bisect_right(lightest, faults), bisect_left(lightest, quorum) + 1
         return cls(len(powers), faults, quorum, weak, powers, max_faulty, max_signers)
 

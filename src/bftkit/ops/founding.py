@@ -268,8 +268,8 @@ def create_testnet(
     if root.exists() and any(root.iterdir()):
         raise ConfigurationError(f"{directory} is not empty")
     if validators is None:
-        engine = engine_if_installed(genesis.get("engine") or Genesis.engine)
-        validators = default_group_size() if engine is None else default_group_size(engine)
+        engines = [genesis.get("engine") or Genesis.engine, *(each.engine for each in genesis.get("swaps") or ())]
+        validators = default_group_size(*filter(None, map(engine_if_installed, engines)))
     if validators < 1:
         raise ConfigurationError("a chain needs at least one validator")
     names = [f"n{index}" for index in range(validators + full_nodes)]

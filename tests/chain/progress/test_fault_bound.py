@@ -31,6 +31,7 @@ def test_the_margin_follows_the_engine_and_the_chain_resumes_after_a_halt():
     world.run_coarsely(120_000, 2_000)
     status = status_of(machine)
     assert (world.checks.height, status.crash_margin) == (height, -1)
+    assert not status.is_ready
     assert status.waiting_for == "validators with more than 4/5 of the power"
     assert machine.ordering.view <= machine.ordering.engine.state.finalized_view + MAX_LEAD + 3
     world.nodes[5].start()
@@ -48,6 +49,24 @@ def test_a_swap_waits_until_those_who_ask_can_run_the_engine():
     world.nodes[5].configure(EngineChoice.of("minimmit"))
     world.expect("the swap", lambda: world.checks.engine.name == "minimmit")
     world.expect_blocks(3)
+
+
+def test_the_request_of_a_validator_that_is_down_does_not_run_the_engine():
+    world = running("pbft", SEVEN, block_interval_ms=200)
+    for node in world.nodes[1:6]:
+        node.configure(EngineChoice.of("minimmit"))
+    world.expect_blocks(3)
+    stop(world, 5, 6)
+    world.nodes[0].configure(EngineChoice.of("minimmit"))
+    world.expect_blocks(6)
+    assert world.checks.engine.name == "pbft"
+
+
+def test_a_frozen_leader_is_skipped():
+    world = running("minimmit", [1] * 6, block_interval_ms=0)
+    world.drops = lambda sender, receiver, message: sender == 3
+    world.run(1_500)
+    world.expect_blocks(20, within_ms=1_000)
 
 
 @pytest.mark.parametrize("blocks_later", [1, 2])

@@ -81,4 +81,4 @@ def test_a_wrong_name_counts_as_a_failure_of_the_engine(named):
     for node in world.nodes:
         node.may_halt = True
     world.start()
-    assert world.run(2_000, lambda: isinstance(world.nodes[0].error, EngineError))
+    assert world.run(2_000, lambda: any(isinstance(node.error, EngineError) for node in world.nodes))

@@ -89,7 +89,7 @@ def test_the_first_failure_ends_the_run_unless_it_should_keep_going(flags, teste
     [
         (["unknown"], "is not installed"),
         (["solo", "--property", "perfect"], "unknown property"),
-        (["solo", "--members", "3"], "supports 1 members"),
+        (["solo", "--members", "3"], "tests solo with 1 members"),
         (["solo", "--seeds", "some"], "comma-separated integers"),
         (["solo", "--seeds", "3:3"], "is empty"),
         (["solo", "--bound-ms", "0"], "bound-ms"),

@@ -22,7 +22,7 @@ def _thresholds(change: Callable[[Quorum], Quorum]) -> Any:
 
     def make(original: Any) -> Any:
         real = original.__func__
-        return classmethod(lambda cls, fault_model, members: change(real(cls, fault_model, members)))
+        return classmethod(lambda cls, *group: change(real(cls, *group)))
 
     return make
 

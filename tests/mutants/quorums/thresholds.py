@@ -18,6 +18,7 @@ from tests.mutants.runner import Mutant, fails, rewriting
 from tests.thresholds import (
     test_core as core,
     test_hotstuff as hotstuff,
+    test_minimmit as minimmit,
     test_pbft as pbft,
     test_raft as raft,
     test_templates as templates,
@@ -88,6 +89,10 @@ THRESHOLDS = [
     _computed("faults + 1", core.test_a_set_with_a_correct_member, "(len(powers) + 2) // 3", "faults"),
     _computed("(total - 1) // 2", core.test_tolerated_crashes, "(len(powers) - 1) // 2", "(total + 1) // 2"),
     _computed("total // 2 + 1", core.test_a_majority, "len(powers) // 2 + 1", "total // 2"),
+    _computed("ceil(total * bound) - 1", core.test_the_thresholds_of_a_lower_bound,
+              "ceil(len(powers) * bound) - 1", "ceil(total * bound)"),
+    _computed("total - faults", core.test_the_thresholds_of_a_lower_bound,
+              "len(powers) - faults", "total - faults - 1"),
     _computed("bisect_right(lightest, faults)", core.test_the_lightest_members_may_be_faulty_together,
               "(len(powers) - 1) // 3", "bisect_left(lightest, faults)"),
     _computed("bisect_left(lightest, quorum) + 1", core.test_the_lightest_members_need_the_most_signatures,
@@ -165,6 +170,30 @@ THRESHOLDS = [
     Threshold("bftkit_pbft.state:State.leader", "{self.quorum}.reached_by_quorum",
               pbft.test_the_engine_names_the_new_primary),
 
+    Threshold("bftkit_minimmit.state:State.__init__",
+              "self.quorum = {context.quorum}…CertificateCollector({context.quorum})",
+              minimmit.test_votes_notarize_and_finalize,
+              off=("Collector(context.quorum)", "Collector(context.quorum.requiring(context.quorum.quorum + 1))")),
+    *_in(
+        "bftkit_minimmit.views",
+        ("on_vote", "{state.quorum}.outweighing", minimmit.test_votes_notarize_and_finalize,
+         ("quorum.outweighing", "quorum.outweighing - 1")),
+        ("_is_finalization", "{state.quorum}.is_quorum", minimmit.test_a_certificate_notarizes_and_finalizes),
+        ("leader", "{state.quorum}.reached_by_quorum", minimmit.test_a_quorum_has_come_near),
+    ),
+    *_in(
+        "bftkit_minimmit.nullifying",
+        ("is_contradicted", "{state.quorum}.power_of", minimmit.test_a_vote_is_contradicted,
+         ("quorum.outweighing", "quorum.outweighing - 1")),
+        ("joins_timeout", "{state.quorum}.includes_correct", minimmit.test_a_member_joins_a_timeout),
+    ),
+    *_in(
+        "bftkit_minimmit.validation",
+        ("_small_problem", "certificate_problem(certificate, {context.quorum}.requiring",
+         minimmit.test_a_certificate_notarizes_and_finalizes, ("quorum.outweighing", "quorum.outweighing - 1")),
+        ("commit_problem", "qc_problem({context}", minimmit.test_a_commit_proof_is_valid),
+    ),
+
     Threshold("bftkit_hotstuff.state:initial_state", "CertificateCollector({context.quorum}",
               hotstuff.test_votes_form_a_qc),
     *_in(
@@ -192,6 +221,9 @@ THRESHOLDS = [
 
 EQUIVALENT = {
     "bftkit.core.votes:CertificateCollector.add": "It only calls `VoteTally.certificate`; each user has its own row.",
+    "bftkit_minimmit.validation:check": "It passes `_small_problem`, which has its own row.",
+    "bftkit_minimmit.validation:_block_problem": "Likewise.",
+    "bftkit_minimmit.config:check_group": "It decides no vote. The rules' tests list the groups that it refuses.",
 }
 """Functions that name a threshold but have no mutants of their own, with the reason."""
 

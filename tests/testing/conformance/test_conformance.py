@@ -284,7 +284,7 @@ def test_an_engine_with_a_fixed_leader_is_spared_the_promises_that_need_a_new_on
 def test_invalid_arguments_are_a_clear_error():
     with pytest.raises(ConfigurationError, match="unknown property 'perfect': choose from declared, "):
         conformance_cases("solo", properties=["perfect"])
-    with pytest.raises(ConfigurationError, match="solo supports 1 members, not 3"):
+    with pytest.raises(ConfigurationError, match="tests solo with 1 members, not 3"):
         conformance_cases("solo", members=[3])
     with pytest.raises(ConfigurationError, match="cannot build broken for 1 to 7 members: invalid literal"):
         conformance_cases(broken(solo_spec(), build=lambda *arguments: int("no size")))

@@ -107,7 +107,7 @@ class Parts:
 
         # Engines and leaders.
         self.epochs: Epochs = Epochs(context, state, records, self.fetcher)
-        self.swaps: SwapRequests = SwapRequests(context, self.barriers, records.preference)
+        self.swaps: SwapRequests = SwapRequests(context, self.peers, self.barriers, records.preference)
         self.demand: Demand = Demand(context, state, self.peers, self.evidence, self.swaps)
         self.watchdog: Watchdog = Watchdog(context, state, self.peers, self.arrivals, self.route, self.demand)
         self.proposer: Proposer = Proposer(

@@ -10,6 +10,7 @@ from bftkit.chain.formats.state import ChainState
 from bftkit.chain.formats.validator_set import ValidatorSet, short
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.timers import Clock
+from bftkit.core.engine import EngineSpec
 from bftkit.core.leader_schedule import PowerRotation
 
 AWAY_AFTER_TICKS = 3
@@ -202,6 +203,14 @@ class Peers:
     def is_cut_off(self, key: bytes) -> bool:
         """Return whether another validator is disconnected, although this node has reached a quorum for a while."""
         return key != self._own and key not in self.connected and self._quorum_ticks > 1
+
+    def is_frozen(self, key: bytes, engine: EngineSpec | None) -> bool:
+        """Return whether another validator has fallen silent, while those that talk could make blocks without it."""
+        peer = self._peers.get(key)
+        if peer is None or peer.heard > self._tick - AWAY_AFTER_TICKS:
+            return False
+        talking = self.talking(0)
+        return key not in talking and self._validators.can_make_blocks([self._own, *talking], engine)
 
     def cannot_lead(self, key: bytes) -> bool:
         """Return whether a validator's recent status says so, while the others could make a block without it."""

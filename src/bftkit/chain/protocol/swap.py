@@ -13,6 +13,7 @@ from bftkit.chain.protocol.barrier import Barriers
 from bftkit.chain.protocol.context import Context
 from bftkit.chain.protocol.epoch.engines import check_usable, without_defaults
 from bftkit.chain.protocol.events import Write
+from bftkit.chain.protocol.peers import Peers
 from bftkit.errors import EngineError
 
 RENEWED_AFTER = REQUEST_MAX_AGE // 4
@@ -26,11 +27,12 @@ class SwapRequests:
     would undo each swap that the application requests. A node that is behind dates an edit when it has caught up.
     """
 
-    def __init__(self, context: Context, barriers: Barriers, preference: Preference | None) -> None:
+    def __init__(self, context: Context, peers: Peers, barriers: Barriers, preference: Preference | None) -> None:
         self._settings = context.settings
         self._outputs = context.outputs
         self._signing = context.signing
         self._own = context.settings.key
+        self._peers = peers
         self._barriers = barriers
         self._preference = preference
         self._ticket = barriers.request() if self.is_undated else 0
@@ -144,9 +146,18 @@ class SwapRequests:
         if not self.requests and not self._forwarded:
             return ()
         for requests in (self._equal_requests(state, ancestors), self._forwarded_requests(state, ancestors)):
-            if requests and not self.requests_refusal(requests, state.validators):
+            if requests and not self.requests_refusal(requests, state.validators) and self._can_run(requests[0], state):
                 return requests
         return ()
+
+    def _can_run(self, request: SwapRequest, state: ChainState) -> bool:
+        """Return whether enough validators are present for an engine that needs more than the chain."""
+        engine = self._settings.find_engine(request.engine.name)
+        if engine.fault_bound is None:
+            return True
+        absent = {*self._peers.silent(), *self._peers.abstaining(state)}
+        present = [key for key in state.validators.keys if key not in absent and not self._peers.is_cut_off(key)]
+        return state.validators.can_make_blocks(present, engine)
 
     def _equal_requests(self, state: ChainState, ancestors: Sequence[Block]) -> tuple[SwapRequest, ...]:
         groups: dict[tuple[EngineChoice, str], list[bytes]] = {}

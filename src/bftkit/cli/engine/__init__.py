@@ -38,7 +38,7 @@ def list_engines(as_json: bool) -> None:
             "name": name,
             "version": spec.version,
             "fault_model": str(spec.fault_model),
-            "fault_bound": spec.fault_bound and str(spec.fault_bound),
+            "fault_bound": str(spec.fault_bound or spec.fault_model.bound),
             "options": list(spec.options_type.__struct_fields__),
         }
         for name, spec in sorted(load_engines().items())

@@ -8,8 +8,8 @@ from msgspec.structs import asdict
 
 from bftkit.apps.replicated import Change, GovernanceStatus
 from bftkit.apps.replicated.model.governance import digest_of_change
-from bftkit.chain import ValidatorSet
-from bftkit.errors import Rejected
+from bftkit.chain import Genesis, ValidatorSet, check_genesis
+from bftkit.errors import ConfigurationError, Rejected
 from bftkit.ops import Home
 from bftkit.ops.identity import Identity
 from bftkit.ops.peers import known_peers, names_of
@@ -140,7 +140,7 @@ def silent_in(node: Mapping[str, Any]) -> list[bytes]:
 
 
 def require_quorum(change: Change, status: GovernanceStatus, node: Mapping[str, Any]) -> None:
-    """Raise Rejected if the validators after a change would have no quorum, even if all new ones start."""
+    """Raise Rejected if the validators after a change do not suit the engine, or would have no quorum."""
     if not (change.validators or change.engine):
         return
     try:
@@ -149,11 +149,23 @@ def require_quorum(change: Change, status: GovernanceStatus, node: Mapping[str, 
         raise Rejected(f"the change is invalid: {error}") from None
     silent = [key for key in silent_in(node) if key in after]
     engine = engine_if_installed(change.engine or node["engine"])
+    if engine is not None:
+        _require_suitable(
+            engine.name, change.engine_options if change.engine else json.loads(node["engine_options"]), after
+        )
     if not after.can_make_blocks((key for key in after.keys if key not in silent), engine):
         raise Rejected(
             "the chain would have no quorum after this change, because this node does not hear "
             f"{', '.join(key.hex() for key in silent)}; start or replace those validators first"
         )
+
+
+def _require_suitable(engine: str, options: Mapping[str, Any], validators: ValidatorSet) -> None:
+    """Raise Rejected if no validator would confirm a change, because the engine refuses the new set."""
+    try:
+        check_genesis(Genesis("change", validators.powers, engine=engine, engine_options=options))
+    except ConfigurationError as error:
+        raise Rejected(f"{error}; --engine can swap the engine in the same change") from None
 
 
 def described(change: Change, status: GovernanceStatus, names: Mapping[bytes, str]) -> list[str]:

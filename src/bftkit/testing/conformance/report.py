@@ -157,7 +157,8 @@ def conformance_cases(
     for size in sizes:
         if size not in possible:
             raise ConfigurationError(
-                f"unsupported group size: {spec.name} supports {', '.join(map(str, possible))} members, not {size}"
+                f"unsupported group size: the kit tests {spec.name} with {', '.join(map(str, possible))} members, "
+                f"not {size}"
             )
     cases: list[tuple[bool, Case]] = []
     for each in chosen:

@@ -4,11 +4,13 @@ from types import SimpleNamespace
 
 from hypothesis import given, strategies as st
 
+from bftkit.chain.formats.block import EngineChoice
 from bftkit.chain.formats.validator_set import ValidatorSet
 from bftkit.chain.protocol.leader.block_size import TIMED_BYTES, BlockSize
 from bftkit.chain.protocol.leader.pace import Pace, Turn
+from bftkit.plugins import load_engine
 
-SETTINGS = SimpleNamespace(timeout_ms=1_000, genesis=SimpleNamespace(depth=1))
+SETTINGS = SimpleNamespace(timeout_ms=1_000, genesis=SimpleNamespace(depth=1), installed=load_engine)
 MIB = 1 << 20
 ONE_COPY = SimpleNamespace(fitting_bytes=lambda transfer_ms, state: transfer_ms)
 """A route on which each byte takes a millisecond."""
@@ -21,7 +23,9 @@ def key(number: int) -> bytes:
 def state_of(powers) -> SimpleNamespace:
     validators = ValidatorSet(tuple((key(number), power) for number, power in enumerate(powers)))
     return SimpleNamespace(
-        validators=validators, parameters=SimpleNamespace(max_payload_bytes=MIB, block_interval_ms=0)
+        validators=validators,
+        engine=EngineChoice.of("pbft"),
+        parameters=SimpleNamespace(max_payload_bytes=MIB, block_interval_ms=0),
     )
 
 

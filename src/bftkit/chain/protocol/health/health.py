@@ -242,7 +242,8 @@ class Health:
         # A peer lists this node only at its next tick, so a node that starts takes a link to work in both directions.
         mutual = {key: peer for key, peer in heard.items() if Topic(TroubleCode.ONE_WAY, key) not in self.troubles}
         if own in validators:
-            return 0 if validators.is_quorum([own, *mutual]) else FAR
+            engine = self._settings.installed(node.state.engine.name)
+            return 0 if validators.can_make_blocks([own, *mutual], engine) else FAR
         return min([FAR - 1, *symptoms.distances(mutual, validators).values()]) + 1
 
     def chain_height(self, node: Observation, heard: dict[bytes, Peer]) -> int:

@@ -8,7 +8,7 @@ There are two reasons:
    timeout (`pace.py`). Within the term, each ordered block that counts sets the clock back. After the term, nothing
    does, so a turn ends about one timeout after the term. Each leader starts at zero.
 2. **It is absent.** It abstains, or it is disconnected or unable to lead while a block may be needed. To wait would be
-   pointless.
+   pointless. If leaders change with each block, one that has fallen silent counts too.
 
 The chain's state keeps no record of absent leaders. It would have to expire, and a proposer on an idle chain could mark
 all others as absent.
@@ -187,7 +187,10 @@ class Watchdog:
         abstaining = self._peers.abstaining(state)
         if ordering.leader in abstaining:
             return True
-        if not (self._peers.is_cut_off(ordering.leader) or self._peers.cannot_lead(ordering.leader)):
+        is_away = self._peers.is_cut_off(ordering.leader) or self._peers.cannot_lead(ordering.leader)
+        if not is_away and ordering.names_parents:  # it would cost a timeout in every few blocks
+            is_away = self._peers.is_frozen(ordering.leader, self._settings.installed(state.engine.name))
+        if not is_away:
             return False
         may_have_work = self._demand.may_have_work and ordering.ordered.height == state.height
         return is_block_due or may_have_work or bool(abstaining)
