@@ -330,10 +330,11 @@ def test_a_row_of_a_caller_counts_towards_its_half_and_its_account():
     assert fill("eve") == 43
 
 
-def test_a_lane_that_is_used_again_takes_no_more_room():
-    chain = Blocks(max_lane_bytes=1 << 16, max_result_bytes=9)
-    chain.run(chain.signed(*(chain.new_call(lane="one", number=number) for number in range(1, 1_001))))
-    assert len(chain.entries) == 1_000
+@pytest.mark.parametrize(("length", "lanes", "is_limited"), [(1_000, 1, False), (250, 500, False), (300, 500, True)])
+def test_only_long_results_in_new_lanes_take_room(length, lanes, is_limited):
+    chain, command = Blocks(max_lane_bytes=1 << 16, max_result_bytes=2_000), encode_call(Diary.zeros, length)
+    calls = [chain.new_call(command, lane=str(number % lanes), number=number) for number in range(1, 501)]
+    assert bool(chain.run(chain.signed(*calls)).unapplied) is is_limited
 
 
 def test_a_long_command_fails_without_running():

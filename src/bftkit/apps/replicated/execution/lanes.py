@@ -29,6 +29,7 @@ from bftkit.apps.replicated.execution.context import Caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import CommandFailure, Result
+from bftkit.apps.replicated.execution.rules import active_rules
 from bftkit.apps.replicated.state.rows import Rows
 from bftkit.core.bounds import Digest, Number, Payload, Positive, WireStruct
 from bftkit.core.ids import canonical
@@ -41,6 +42,9 @@ FORGOTTEN_PERIODS: Final = 24
 
 ROW_OVERHEAD_BYTES: Final = 128
 """What a row counts towards `Limits.max_lane_bytes`, besides its value."""
+
+FREE_ROW_BYTES: Final = 320
+"""The length up to which an account's row does not count. It has room for a result of 256 bytes."""
 
 BYTES_PER_CALL: Final = 16_384
 """The length of a result that counts as a further call towards `Limits.max_calls_per_block`."""
@@ -227,11 +231,18 @@ class Lanes:
         if further:
             self.count(share, min(further, max(0, self._limits.max_calls_per_block - self._calls.get(share, 0)) // 2))
             self._long[caller] = self._long.get(caller, 0) + further
-        if growth := len(new) + (-len(old) if old else ROW_OVERHEAD_BYTES):
+        # Anybody can make a key without an account, so such a key pays for every row.
+        is_exempt = bool(share) and not is_built_in(call.command) and active_rules().exempts_short_results
+        free_bytes = FREE_ROW_BYTES if is_exempt else 0
+        if growth := _cost(new, free_bytes) - _cost(old or b"", free_bytes):
             for usage in self._usage_keys[self._period, share, caller, is_built_in(call.command)]:
                 # The old row may have counted towards the other kind of calls. That count then stays as it is.
                 self._usage[usage] = size = max(0, self._usage[usage] + growth)
                 library.put(usage, size.to_bytes(8))
+
+
+def _cost(row: bytes, free_bytes: int) -> int:
+    return len(row) + ROW_OVERHEAD_BYTES if len(row) > free_bytes else 0
 
 
 def _spans(rows: Rows, key: bytes) -> list[tuple[int, int]]:

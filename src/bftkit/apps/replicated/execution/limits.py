@@ -23,7 +23,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         max_calls_per_block: Maximum number of one account's calls in a block. Each 16 KiB of a result count as a
             further call, and one that exceeds `max_steps` as all the calls of its caller.
         max_lane_bytes: Maximum size of the results that the state keeps for one account in an hour. One caller gets at
-            most half.
+            most half. An account's results of up to 256 bytes do not count.
         snapshot_interval_ms: Block time between two snapshots, in milliseconds. A node has at least so long to download
             one.
         max_steps: Maximum number of steps of a command, a query, a hook or a migration. A step is an iteration of a

@@ -41,6 +41,9 @@ class Rules:
     limits_refusals_after_restart: bool = True
     """Whether a block that names the rules ends the refusal of calls whose expiries a wrong clock has once used."""
 
+    exempts_short_results: bool = True
+    """Whether an account's short results are free of `max_lane_bytes`, which would otherwise limit its rate."""
+
 
 FIRST_RULES: Final = Rules(
     1,
@@ -51,6 +54,7 @@ FIRST_RULES: Final = Rules(
     migrates_large_tables=False,
     describes_later_attributes=False,
     limits_refusals_after_restart=False,
+    exempts_short_results=False,
 )
 """The rules of release 0.5, whose states and blocks name none."""
 
