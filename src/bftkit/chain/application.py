@@ -199,7 +199,11 @@ Export = tuple[int, BinaryIO] | tuple[int, BinaryIO, Sequence[int]]
 
 
 class Snapshots(Protocol):
-    """Two optional methods of an application, for state sync. They are called like the other five."""
+    """Two optional methods of an application, for state sync. They are called like the other five.
+
+    Before it restores a backup, a validator calls `tip`, so that it overwrites no state. If that would build a large
+    first state, add a method `is_empty()` that returns True while nothing is stored. `tip` is then not called.
+    """
 
     def export(self, highest: int, /) -> Export | Awaitable[Export | None] | None:
         """Open the newest snapshot that the application has written earlier.

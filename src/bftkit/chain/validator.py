@@ -676,7 +676,7 @@ class Validator(anyio.AsyncContextManagerMixin):
             await require_no_state(caller, self._application, config.genesis, was_tried=saved.is_void)
             tip = store.first_block - 1
         elif not lacks_state(config.state_sync, store.state, saved):
-            tip = await caller.tip()
+            tip = await caller.ask("tip")
             if await finish_in_thread(store.chunks.needs_replay):
                 require_empty(tip, config.genesis)
                 await finish_in_thread(store.chunks.clear)

@@ -125,8 +125,8 @@ class Caller:
         self._pending = function, done
         self._changed.notify()
 
-    async def tip(self) -> object:
-        """Call `tip`, and wait for its result."""
+    async def ask(self, name: str) -> object:
+        """Call a method without arguments, such as `tip`, and wait for its result."""
         outcomes: list[tuple[Any, BaseException | None]] = []
         returned = anyio.Event()
 
@@ -134,7 +134,7 @@ class Caller:
             outcomes.append((value, error))
             returned.set()
 
-        self.call("tip", (), done)
+        self.call(name, (), done)
         await returned.wait()
         [(value, error)] = outcomes
         if error is not None:

@@ -105,9 +105,11 @@ async def require_no_state(caller: Caller, application: object, genesis: Genesis
     """Raise ApplicationError unless `restore` can be called, and would overwrite nothing but an earlier attempt."""
     if not hasattr(application, "restore"):
         raise ApplicationError("the backup has a snapshot, but the application lacks the method `restore`")
+    if was_tried or (hasattr(application, "is_empty") and await caller.ask("is_empty") is True):
+        return
     tip: object = None
     with suppress(ApplicationError):  # on a restarted chain, an application may refuse to be without a state
-        tip = None if was_tried else await caller.tip()
+        tip = await caller.ask("tip")
     require_empty(tip, genesis)
 
 

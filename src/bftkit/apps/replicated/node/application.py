@@ -89,6 +89,10 @@ class ClassApplication:
         self._state.open(self._storage())
         return self._state.committed.position.height
 
+    def is_empty(self) -> bool:
+        """Return whether no state is stored, without making the first one."""
+        return self._state.is_empty(self._storage())
+
     def _storage(self) -> Storage:
         return FileStorage(place) if isinstance(place := self._data_dir, str | PathLike) else place
 

@@ -241,6 +241,11 @@ class State:
                 self._load(database, position)
             self.is_restoring = False
 
+    def is_empty(self, storage: Storage) -> bool:
+        """Return whether the database has no state, not even the first."""
+        with self._rows.lock:
+            return not stored_label(self._opened(storage))
+
     def _opened(self, storage: Storage) -> Database:
         self._database = self._database or BatchingDatabase(storage.open_database(DATABASE_FILE))
         return self._database
