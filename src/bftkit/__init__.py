@@ -41,6 +41,7 @@ lazy from .errors import (
     CommandFailed as CommandFailed,
     ConfigurationError as ConfigurationError,
     EngineError as EngineError,
+    NotAccepted as NotAccepted,
     NotReady as NotReady,
     OutcomeUnknown as OutcomeUnknown,
     Overloaded as Overloaded,

@@ -232,6 +232,10 @@ class NotReady(ClientError):
         self.is_final: bool = is_final
 
 
+class NotAccepted(NotReady):
+    """A node has passed a command to no other, for example because it could not be ordered in time. Try later."""
+
+
 class NoQuorum(NotReady):
     """A full node cannot confirm that a read is fresh, because it is not connected to a quorum of the validators."""
 

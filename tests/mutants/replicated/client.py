@@ -18,10 +18,10 @@ MUTANTS = [
         _DOUBT,
     ),
     Mutant(
-        "a busy node has not run the command",
-        "A node can report that it is busy in place of a long result.",
+        "a node without a result has not run the command",
+        "A command can still run after its node has stopped waiting for it.",
         "bftkit.apps.replicated.client.retry:_UNDELIVERED",
-        lambda codes: codes | {"busy"},
+        lambda codes: codes | {"outcome_unknown"},
         _DOUBT,
     ),
     Mutant(

@@ -7,12 +7,13 @@ import pytest
 
 from bftkit.apps.replicated import Call
 from bftkit.apps.replicated.client.retry import Failure, Retry, Route, failure_of
-from bftkit.apps.replicated.http.problems import Problem, ProblemCode
+from bftkit.apps.replicated.http.problems import Problem, ProblemCode, problem_of
 from bftkit.errors import (
     BlockPruned,
     CallConflict,
     CallExpired,
     ConfigurationError,
+    NotAccepted,
     NotReady,
     OutcomeUnknown,
     QuotaExceeded,
@@ -22,7 +23,7 @@ from bftkit.errors import (
 
 CALL = Call("", "lane", 1, 60_000, b"command")
 CODES = [each.name.lower() for each in ProblemCode] + ["unreached", "lost", "foreign", "wrong_chain", "closed", "new"]
-IN_DOUBT = ["lost", "busy", "defect", "not_ready", "outcome_unknown", "foreign", "new"]
+IN_DOUBT = ["lost", "defect", "not_ready", "outcome_unknown", "foreign", "new"]
 
 
 def outcome(codes, call=CALL, nodes="ab", **options):
@@ -43,6 +44,20 @@ def test_after_a_possible_delivery_every_failure_is_an_unknown_outcome():
         error, _ = outcome([first, *later])
         assert isinstance(error, OutcomeUnknown), (first, later)
         assert error.call is CALL
+
+
+def test_a_request_that_no_node_has_accepted_is_never_in_doubt():
+    assert type(outcome(["busy", "unreached", "busy"])[0]) is NotReady
+    error, tried = outcome(["not_accepted"] * 9)
+    assert (type(error), tried) == (NotAccepted, "ab")
+    assert outcome(["lost", *["not_accepted"] * 4])[1] == "ababa"  # one of them may have the result
+
+
+def test_a_problem_describes_only_its_own_attempt():
+    repeated = OutcomeUnknown("an earlier attempt may have run", CALL)
+    assert problem_of(repeated).code is ProblemCode.OUTCOME_UNKNOWN
+    repeated.__cause__ = NotAccepted("overloaded")
+    assert problem_of(repeated).code is ProblemCode.NOT_ACCEPTED
 
 
 def test_a_timeout_names_the_lack_of_a_quorum_as_a_possible_cause():

@@ -261,3 +261,13 @@ async def test_reset_connections_are_freed_after_many_bytes_however_few_objects_
                     await site.get("/calls/blob?size=100000")
                 await anyio.sleep(2 * http_server.SWEEP_S)
             assert not any(each() for each in closed)
+
+
+async def test_a_command_whose_result_finds_no_room_is_not_reported_as_busy(monkeypatch):
+    monkeypatch.setattr(users, "MAX_UNSENT_BYTES", -1)
+    monkeypatch.setattr(users, "SMALL_BYTES", 0)
+    async with running() as site:
+        for accepted in ("application/json", "application/msgpack"):
+            response = await site.post("/calls/who", b"\x91\xa3who", None, {"Accept": accepted})
+            assert code_of(response) == (504, "outcome_unknown")
+        assert code_of(await site.get("/calls/blob?size=1")) == (429, "busy")

@@ -9,7 +9,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit import Cluster, NotReady, OutcomeUnknown, SigningKey, TransactionRejected
+from bftkit import Cluster, NotAccepted, OutcomeUnknown, SigningKey, TransactionRejected
 from bftkit.apps.replicated import Call, Governance, encode_call
 from bftkit.apps.replicated.node import sender
 from bftkit.apps.replicated.node.sender import MAX_FLIGHTS, Chain, Sender
@@ -138,7 +138,7 @@ async def test_a_timeout_says_whether_the_command_may_still_run():
         await script.order(b"never sent", timeout=0)
         await script.order(b"a")
         await script.execute(0)
-        assert (script.sent[1], script.outcomes[b"never sent"]) == ([b"a"], NotReady)
+        assert (script.sent[1], script.outcomes[b"never sent"]) == ([b"a"], NotAccepted)
 
 
 async def test_closing_ends_all_calls():
@@ -149,8 +149,8 @@ async def test_closing_ends_all_calls():
         await script.order(b"late")
         assert [script.outcomes[each] for each in (b"sent", b"waiting", b"late")] == [
             OutcomeUnknown,
-            NotReady,
-            NotReady,
+            NotAccepted,
+            NotAccepted,
         ]
 
 
@@ -186,7 +186,7 @@ async def test_calls_wait_while_the_key_cannot_sign(fault, caplog):
         key.sign = KEYS[0].sign
         await until(lambda: script.sent)
         await script.execute(0)
-        assert script.outcomes == {b"hasty": NotReady, b"patient": b"PATIENT"}
+        assert script.outcomes == {b"hasty": NotAccepted, b"patient": b"PATIENT"}
 
 
 async def test_a_call_that_gives_up_while_a_slow_key_signs_it_is_not_sent():
@@ -207,7 +207,7 @@ async def test_a_call_that_gives_up_while_a_slow_key_signs_it_is_not_sent():
         await script.order(b"patient")
         released.set()
         await until(lambda: script.sent)
-        assert (script.outcomes, script.sent) == ({b"hasty": NotReady}, [[b"patient"]])
+        assert (script.outcomes, script.sent) == ({b"hasty": NotAccepted}, [[b"patient"]])
 
 
 # --- With nodes ---

@@ -18,6 +18,8 @@ from bftkit.errors import ConfigurationError
 MAX_REQUESTS: Final = 100
 """The number of requests in flight to one node. By default, a node accepts 128 for a token, with its WebSockets."""
 
+NO_SLOT: Final = Failure("unreached", f"this client has had {MAX_REQUESTS} other requests open at the node")
+
 
 class AsyncConnections:
     """Implements `Connections` for the running event loop."""
@@ -44,8 +46,10 @@ class AsyncConnections:
     async def send(self, attempt: Attempt, request: Request) -> bytes | Failure:
         """Make one HTTP request."""
         method, url = "GET" if request.body is None else "POST", attempt.url + request.path
+        has_slot = False
         try:
             async with asyncio.timeout(attempt.timeout_s), self._slots[attempt.url]:
+                has_slot = True
                 if self._session.closed:
                     return CLOSED
                 async with self._session.request(method, url, data=request.body, headers=request.headers) as response:
@@ -55,7 +59,7 @@ class AsyncConnections:
                         if len(body) > MAX_RESPONSE_BYTES:
                             return TOO_LONG
         except (aiohttp.ClientError, OSError) as error:
-            return _failure(error)
+            return _failure(error) if has_slot else NO_SLOT
         return bytes(body) if response.status == 200 else failure_of(response.status, bytes(body))
 
     async def listen(self, attempt: Attempt, request: Request) -> AsyncGenerator[bytes | Failure]:

@@ -7,6 +7,7 @@ import random
 import re
 import ssl
 import time
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import cache, partial
@@ -25,13 +26,14 @@ from bftkit.apps.replicated.execution.results import CommandFailure, Result, val
 from bftkit.apps.replicated.model.governance import BUILT_IN_PROCEDURES
 from bftkit.apps.replicated.model.procedures import Procedure, name_in
 from bftkit.apps.replicated.model.schema import decode_schema, method_conflicts
+from bftkit.apps.replicated.node.backlog import Backlog
 from bftkit.apps.replicated.node.events import EventBlock, TypedEvents
 from bftkit.apps.replicated.node.transaction import MAX_TRANSACTION_BYTES, LanePool, Transaction, sign
 from bftkit.apps.replicated.proofs.proof import Proof
 from bftkit.apps.replicated.proofs.requests import ProofRequest, TypedProofs
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import ConfigurationError, NotReady, OutcomeUnknown, Rejected
+from bftkit.errors import ConfigurationError, NotAccepted, NotReady, OutcomeUnknown, Rejected
 from bftkit.extras import missing_extra
 lazy from bftkit.apps.replicated.client.async_http import AsyncConnections
 
@@ -111,6 +113,8 @@ class Client(TypedProofs, TypedEvents):
         """The methods that match the chain's schema, each with the time at which it is compared again."""
         self._open: tuple[int, Connections, LanePool] | None = None
         """The connections and the lanes, with the process that owns them."""
+        self._backlogs: dict[int, Backlog] = defaultdict(Backlog)
+        """The open commands of each process."""
 
     def __repr__(self) -> str:
         return f"<Client of {', '.join(self._route.urls)}>"
@@ -159,7 +163,8 @@ class Client(TypedProofs, TypedEvents):
             Rejected: The command has refused the call, is too long, or does not exist. The state has not changed.
             CommandFailed: The command has raised another exception. The state has not changed.
             OutcomeUnknown: A node may have received the command, but no result has arrived. Use `resubmit`.
-            NotReady: No node has received the command, so it will never be executed.
+            NotReady: No node has accepted the command, so it will never be executed. If all nodes are overloaded,
+                this is raised at once.
             ConfigurationError: Likewise, because the nodes refuse the token, or belong to another chain.
             TransactionRejected: The key may not sign the call now. That is not final.
         """
@@ -195,6 +200,20 @@ class Client(TypedProofs, TypedEvents):
         return value_of(await self._order(call, timeout, is_repeat=True))
 
     async def _order(self, call: Call, timeout: float, *, is_repeat: bool) -> Result:
+        """Refuse a call if this client's own queue is too long. No node sees the calls that wait in it."""
+        backlog = self._backlogs[os.getpid()]
+        arrived_at = time.monotonic()
+        try:
+            with backlog.admitted(timeout):
+                result = await self._send(call, timeout, is_repeat=is_repeat)
+        except NotAccepted as error:
+            if is_repeat:
+                raise OutcomeUnknown(f"an earlier attempt may have run, but this one has not: {error}", call) from error
+            raise
+        backlog.on_answered(1, arrived_at, time.monotonic())
+        return result
+
+    async def _send(self, call: Call, timeout: float, *, is_repeat: bool) -> Result:
         path = _path("calls", call.command, ErrorCode.COMMAND_TOO_LARGE)
         retry = Retry(self._route, time.monotonic(), timeout, call, is_repeat=is_repeat)
         if (key := self._key) is None:

@@ -17,6 +17,7 @@ from bftkit.errors import (
     CallConflict,
     CallExpired,
     ConfigurationError,
+    NotAccepted,
     NotReady,
     OutcomeUnknown,
     QuotaExceeded,
@@ -51,6 +52,7 @@ _ERRORS: Final[dict[str, type[Exception]]] = {
     "forbidden": ConfigurationError,
     "foreign": ConfigurationError,
     "malformed": ValueError,
+    "not_accepted": NotAccepted,
     "not_found": Rejected,
     "pruned": BlockPruned,
     "quota": QuotaExceeded,
@@ -61,11 +63,11 @@ _ERRORS: Final[dict[str, type[Exception]]] = {
 }
 """The refusals. After any other failure, the request is repeated until its timeout."""
 
-_LOCAL: Final = frozenset({"forbidden", "foreign", "pruned", "unauthorized", "wrong_chain"})
-"""The refusals that depend on one node's files, so that another node may accept the request."""
+_LOCAL: Final = frozenset({"forbidden", "foreign", "not_accepted", "pruned", "unauthorized", "wrong_chain"})
+"""The refusals that depend on one node's files or load, so that another node may accept the request."""
 
-_UNDELIVERED: Final = frozenset(_ERRORS) - {"expired", "foreign", "quota"} | {"unreached"}
-"""The failures after which the node does not have the command. "busy" is not among them: it can replace a result."""
+_UNDELIVERED: Final = frozenset(_ERRORS) - {"expired", "foreign", "quota"} | {"busy", "unreached"}
+"""The failures after which the node does not have the command."""
 
 
 def failure_of(status: int, body: bytes | str = b"") -> Failure:
@@ -155,7 +157,8 @@ class Retry:
         if route.first == self._index:  # otherwise, another request has already moved on
             route.first = following
         self._index, self.failures = following, self.failures + 1
-        if code in _LOCAL:
+        is_result_awaited = code == "not_accepted" and self._may_have_run
+        if code in _LOCAL and not is_result_awaited:
             if url in self._refusers or len(self._refusers) + 1 == count:
                 raise self._refusal(code)
             self._refusers.add(url)

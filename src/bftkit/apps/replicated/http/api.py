@@ -55,6 +55,9 @@ _OFFENCES = {
 _REFUSALS = ProblemCode.UNAUTHORIZED, ProblemCode.FORBIDDEN
 """Those that are also events of the validator, for the audit log."""
 
+_HAS_RUN = "bftkit.has_run"
+"""A key in the scope of a request whose response has the result of a command."""
+
 Route = Callable[[Request, User, str], Awaitable[Response]]
 """Answers a request. The string is the part of the path after the route's name."""
 
@@ -107,6 +110,8 @@ class Api:
 
     def _problem(self, request: HTTPConnection, error: Exception) -> Problem:
         problem = problem_of(error)
+        if problem.code is ProblemCode.BUSY and _HAS_RUN in request.scope:  # "busy" promises that nothing was executed
+            problem = Problem(ProblemCode.OUTCOME_UNKNOWN, f"the result cannot be sent: {problem}")
         self.metrics.responses.labels(problem.code.name.lower()).inc()
         if offence := _OFFENCES.get(problem.code):
             connection = connection_of(request.scope)
@@ -238,6 +243,7 @@ class Api:
             expires_ms = _number("Bftkit-Expires", expires, now_ms + DEFAULT_EXPIRY_MS)
             call = Call(user.name, lane, _number("Bftkit-Number", number, 1), expires_ms, command)
         has_result = False
+        request.scope[_HAS_RUN] = True
         try:
             result, has_result = await self._node.submit_call(call, timeout=timeout), True
             return result
@@ -255,6 +261,7 @@ class Api:
     async def _transaction(self, request: Request, user: User, _: str) -> Response:
         data = await self._body(request, user)
         results = await self._node.submit_transaction(data, timeout=self._config.timeout_s)
+        request.scope[_HAS_RUN] = True
         encoded = msgspec.msgpack.encode([*map(with_place, results)])
         if _wants_msgpack(request):
             return Response(encoded, media_type=MSGPACK)

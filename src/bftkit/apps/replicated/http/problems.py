@@ -10,6 +10,7 @@ from bftkit.errors import (
     CallConflict,
     CallExpired,
     CommandFailed,
+    NotAccepted,
     NotReady,
     OutcomeUnknown,
     QuotaExceeded,
@@ -39,9 +40,10 @@ class ProblemCode(Enum):
     MISDIRECTED = 421, "A request without a token names a domain that is not in the node's `host_names`."
     CONFLICT = 422, "The `Idempotency-Key` has been used for another call, or with a higher number."
     QUOTA = 429, "The account has exceeded a quota of the chain."
-    BUSY = 429, "The token has too many requests or unread responses at this node. Retry."
+    BUSY = 429, "The token has too many requests or unread responses at this node. Nothing was executed. Retry."
     DEFECT = 500, "An internal error has occurred; see the node's log."
     NOT_READY = 503, "The node is stopping, cannot reach a quorum, or may not sign. Retry, also at another node."
+    NOT_ACCEPTED = 503, "The node has not sent the command, for example because the chain is overloaded. Retry later."
     OUTCOME_UNKNOWN = 504, "The command has no result yet. Retry only with the same `Idempotency-Key` or transaction."
 
     def __init__(self, status: int, meaning: str) -> None:
@@ -67,7 +69,7 @@ class Problem(Exception):
         self.headers: dict[str, str] = {"Allow": allow} if allow else {}
         if code is ProblemCode.UNAUTHORIZED:
             self.headers["WWW-Authenticate"] = "Bearer"
-        if code in (ProblemCode.BUSY, ProblemCode.NOT_READY):
+        if code in (ProblemCode.BUSY, ProblemCode.NOT_READY, ProblemCode.NOT_ACCEPTED):
             self.headers["Retry-After"] = "1"
 
     def encode(self) -> bytes:
@@ -84,6 +86,7 @@ _CODES: dict[type[Exception], ProblemCode] = {
     CallConflict: ProblemCode.CONFLICT,
     TransactionRejected: ProblemCode.TRANSACTION_REJECTED,
     BlockPruned: ProblemCode.PRUNED,
+    NotAccepted: ProblemCode.NOT_ACCEPTED,
     NotReady: ProblemCode.NOT_READY,
 }
 
@@ -93,6 +96,10 @@ def problem_of(error: Exception) -> Problem:
     match error:
         case Problem():
             return error
+        case OutcomeUnknown(__cause__=NotAccepted() as cause):  # a problem describes only its own attempt
+            return problem_of(cause)
+        case NotAccepted(is_final=True):  # a client keeps trying, because the node may start again
+            return Problem(ProblemCode.NOT_READY, str(error))
         case Rejected():
             return Problem(ProblemCode.REJECTED, error.reason, error=error.code)
         case CommandFailed():

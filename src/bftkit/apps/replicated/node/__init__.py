@@ -6,6 +6,7 @@ Start with `application.py`, which proposes, validates, executes and commits blo
 * `state.py`: the class with its database; its first state, its blocks and its queries.
 * `founding.py`: the first accounts, and the calls that the operators skip.
 * `sender.py`: signs this node's calls, and gives each call its result.
+* `backlog.py`: how long a further call would wait.
 * `readers.py`, `events.py`: the turns of queries; the stored events and their readers.
 * `snapshots.py`: a stored state as the file that other nodes download.
 * `node.py`, `cluster.py`: the public classes.

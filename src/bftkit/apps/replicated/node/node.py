@@ -4,6 +4,7 @@ import math
 import os
 import threading
 import time
+from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -27,6 +28,7 @@ from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.application import ClassApplication
 from bftkit.apps.replicated.node.audit import Note
+from bftkit.apps.replicated.node.backlog import Backlog
 from bftkit.apps.replicated.node.call_meter import CallMeter
 from bftkit.apps.replicated.node.events import EventBlock, EventFeed, TypedEvents
 from bftkit.apps.replicated.node.failure_log import FailureLog
@@ -52,6 +54,7 @@ from bftkit.errors import (
     ClientError,
     ConfigurationError,
     NoQuorum,
+    NotAccepted,
     NotReady,
     OutcomeUnknown,
     Rejected,
@@ -184,6 +187,8 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         self._meter = CallMeter(self.validator, lambda: self.procedures)
         served.validator = self.validator
         self._lanes = LanePool()
+        self._relayed: defaultdict[str, Backlog] = defaultdict(Backlog)
+        """The transactions of other keys, by the account whose quota they use."""
         self._sender: Sender | None = None
 
     def __repr__(self) -> str:
@@ -228,7 +233,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             Rejected: The command has refused the call, or is too long. The state has not changed.
             CommandFailed: The command has raised another exception. The state has not changed.
             OutcomeUnknown: The timeout has expired or the node has stopped. The command may still be executed once.
-            NotReady: Likewise, but the command will never be executed.
+            NotReady: Likewise, but the command will never be executed. An overloaded node raises it at once.
             TransactionRejected: This node's key may not sign the call.
         """
         self._require_short(command, ErrorCode.COMMAND_TOO_LARGE)
@@ -254,7 +259,8 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             CallConflict: Another call has used the lane with the same or a higher number.
             CallExpired: The call has expired, and this node has no result for it.
             QuotaExceeded: The name has used up its part of `max_lane_bytes`.
-            OutcomeUnknown: The timeout has expired, or the node has stopped.
+            OutcomeUnknown: The timeout has expired, the node has stopped, or it is overloaded. If this attempt has
+                not sent the call, the `__cause__` is `NotAccepted`, but an earlier attempt may have.
             NotReady: The node is not running.
             ValueError: An attribute of the call is invalid, or it expires more than an hour ahead.
         """
@@ -271,8 +277,8 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         try:
             with self._meter.measure("command", call.command) as measured:
                 return value_of(await sender.order(call, timeout, measured.link))
-        except NotReady:
-            raise OutcomeUnknown("the call has no result yet, and this node could not send it in time", call) from None
+        except NotAccepted as error:
+            raise OutcomeUnknown("the call has no result yet, and this node could not send it in time", call) from error
 
     async def submit_transaction(self, data: bytes, *, timeout: float = 10.0) -> list[Result]:
         """Pass on a transaction that another key has signed, and wait until all its calls have results.
@@ -289,7 +295,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                 final, and an earlier attempt may have run.
             CallConflict, CallExpired, QuotaExceeded: As for `submit_call`, for all the calls.
             OutcomeUnknown: The timeout has expired, the node has stopped, or only some of the calls are refused.
-            NotReady: The node is not running.
+            NotReady: The node is not running, or is overloaded. This attempt has had no effect.
         """
         self._running()
         if len(data) > longest_transaction(self.validator.config.genesis):
@@ -297,15 +303,29 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         (transaction,) = await self._application.mempool.check([data])  # it keeps the verdict for the submission
         if len(transaction.calls) > self.limits.max_calls_per_block:
             raise TransactionRejected("the transaction has more calls than max_calls_per_block")
-        with self._meter.measure("transaction") as measured:
-            with anyio.move_on_after(timeout), suppress(NotReady):
+        backlog = self._relayed[self._state.committed.share_of(transaction)]
+        arrived_at = anyio.current_time()
+        with self._meter.measure("transaction") as measured, backlog.admitted(timeout, len(transaction.calls)):
+            results = await self._relay(data, transaction, timeout, measured.link)
+        backlog.on_answered(len(results), arrived_at, anyio.current_time())
+        return results
+
+    async def _relay(
+        self, data: bytes, transaction: Transaction, timeout: float, on_block: Callable[[int], None]
+    ) -> list[Result]:
+        try:
+            with anyio.move_on_after(timeout):
                 if not self._has_signer(transaction):
                     with suppress(NoQuorum):
                         await self.validator.barrier()  # this node may lack the block that has added the key
                     if not self._has_signer(transaction):
                         raise TransactionRejected(not_a_signer(transaction))
-                return await self._relayer.relay(data, transaction, measured.link)
-            raise OutcomeUnknown("the transaction has no result yet; its calls may still be executed, at most once")
+                return await self._relayer.relay(data, transaction, on_block)
+        except NotAccepted:
+            raise
+        except NotReady as error:
+            raise OutcomeUnknown(f"the transaction has no result, but its calls may be executed: {error}") from None
+        raise OutcomeUnknown("the transaction has no result yet; its calls may still be executed, at most once")
 
     def _has_signer(self, transaction: Transaction) -> bool:
         return transaction.account in ("", self._state.committed.share_of(transaction))

@@ -7,6 +7,9 @@ waits.
 When a transaction has left the mempool, for whatever reason, each call's lane shows what has become of it. A call that
 can still run is sent again. It keeps its lane and its number, so it runs at most once however many transactions carry
 it.
+
+Under overload, a call that would get no result in time is refused when it arrives, or else instead of being sent
+(`backlog.py`). The chain then works only for callers that are still waiting.
 """
 
 import logging
@@ -14,18 +17,19 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import anyio
 from anyio.abc import TaskGroup
 
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import Result
+from bftkit.apps.replicated.node.backlog import Backlog
 from bftkit.apps.replicated.node.state import Outcome
 from bftkit.apps.replicated.node.transaction import MAX_CALLS, Transaction, command_room, sign
 from bftkit.chain import Genesis, Mempool
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import NotReady, OutcomeUnknown, TransactionRejected
+from bftkit.errors import NotAccepted, NotReady, OutcomeUnknown, Overloaded, TransactionRejected
 from bftkit.signatures import SigningKey
 
 LINGER_S: Final = 0.005
@@ -52,9 +56,21 @@ _logger = logging.getLogger("bftkit.application")
 class _Waiter:
     call: Call
     on_block: Callable[[int], None] | None
+    arrived_at: float
+    timeout: float
     outcome: Outcome = None
     is_sent: bool = False
+    """Whether another node may have the call, or get it."""
+    was_admitted: bool = False
+    """Whether the mempool has admitted an earlier transaction with the call."""
     has_ended: anyio.Event = field(default_factory=anyio.Event)
+
+
+class _Delivery(NamedTuple):
+    outcomes: list[Outcome]
+    """What has become of each call of a transaction."""
+    overload: Overloaded | None
+    """Why the mempool has passed the transaction to no other node, if so."""
 
 
 @dataclass(frozen=True)
@@ -86,6 +102,8 @@ class Sender:
         """The waiters whose calls are in no transaction, in the order of their arrival."""
         self._flights, self._has_news, self._is_closed = 0, anyio.Event(), False
         self._has_batch = anyio.Event()
+        self._backlog = Backlog()
+        self._calls_in_flight = 0
         self._answered = 0
         """The number of calls that have ended since the last signature. Their callers will probably call again."""
 
@@ -96,15 +114,15 @@ class Sender:
 
         Raises:
             OutcomeUnknown: The call has been sent, and then the timeout has expired or the node has stopped.
-            NotReady: Likewise, but this attempt has not sent it.
+            NotAccepted: Likewise, but this attempt has not sent it. Or the node has too many calls to order it in time.
             CallConflict, CallExpired, QuotaExceeded, TransactionRejected: The call does not run.
         """
-        waiter = _Waiter(call, on_block)
+        waiter = _Waiter(call, on_block, anyio.current_time(), timeout)
         try:
             if not self._is_closed:
-                self._waiters[waiter] = self._queue[waiter] = None
-                self._notify()
-                with anyio.move_on_after(timeout):
+                with self._backlog.admitted(timeout), anyio.move_on_after(timeout):
+                    self._waiters[waiter] = self._queue[waiter] = None
+                    self._notify()
                     await waiter.has_ended.wait()
         finally:
             self._waiters.pop(waiter, None)
@@ -116,7 +134,7 @@ class Sender:
         reason = "the node has stopped" if self._is_closed else f"no block has ordered it within {timeout:g} s"
         if waiter.is_sent:
             raise OutcomeUnknown(f"the command has no result: {reason}; it may still be executed, at most once", call)
-        raise NotReady(f"the command was not executed: {reason}", is_final=self._is_closed)
+        raise NotAccepted(f"the command was not executed: {reason}", is_final=self._is_closed)
 
     async def relay(self, data: bytes, transaction: Transaction, on_block: Callable[[int], None]) -> list[Result]:
         """Submit a signed transaction until all its calls have results.
@@ -124,10 +142,15 @@ class Sender:
         Raises:
             CallConflict, CallExpired, QuotaExceeded, TransactionRejected: This is true of all the calls.
             OutcomeUnknown: One call has no result, but others have run or still can.
+            NotAccepted: The mempool has no room for it.
             NotReady: The node has stopped.
         """
+        was_admitted = False
         while True:
-            outcomes = await self._deliver(data, transaction, [on_block])
+            outcomes, overload = await self._deliver(data, transaction, [on_block])
+            was_admitted |= overload is None
+            if not was_admitted and all(each is None for each in outcomes):
+                raise NotAccepted(f"the transaction was not accepted: {overload}")
             if error := next((each for each in outcomes if isinstance(each, Exception)), None):
                 if all(type(each) is type(error) for each in outcomes):
                     raise error
@@ -141,13 +164,18 @@ class Sender:
 
     async def _deliver(
         self, data: bytes, transaction: Transaction, listeners: list[Callable[[int], None]]
-    ) -> list[Outcome]:
-        """Wait until a transaction has left the mempool, or one of its calls has an outcome. Return all outcomes."""
+    ) -> _Delivery:
+        """Wait until a transaction has left the mempool, or one of its calls has an outcome."""
         receipt = await self._chain.mempool.submit(data)
+        overload = None
         while True:  # a block may run only some of the calls, whose callers must not wait for the others
             with anyio.move_on_after(LOOKUP_S) as waiting, suppress(TransactionRejected):
                 # After a rejection another mempool may have the transaction, so only the state decides.
-                height = await receipt.finalized()
+                try:
+                    height = await receipt.finalized()
+                except Overloaded as error:
+                    overload = error
+                    raise
                 for on_block in listeners:
                     on_block(height)
             outcomes = await self._chain.outcomes(transaction)
@@ -157,7 +185,7 @@ class Sender:
             with suppress(NotReady):  # this node may lack the block that has added the key, or that a check needs
                 await self._chain.barrier()
             outcomes = await self._chain.outcomes(transaction)
-        return outcomes
+        return _Delivery(outcomes, overload)
 
     async def run(self, tasks: TaskGroup) -> None:
         """Send transactions until cancelled. While the key cannot sign, the calls wait."""
@@ -170,6 +198,7 @@ class Sender:
                 self._has_batch = anyio.Event()
                 with anyio.move_on_after(LINGER_S):
                     await self._has_batch.wait()
+            self._refuse_late_calls()
             if not (waiters := self._next_batch()):
                 continue
             transaction = Transaction(self._key.public_key, self._account, tuple(each.call for each in waiters))
@@ -190,7 +219,9 @@ class Sender:
             for waiter in waiters:
                 waiter.is_sent = True
                 self._queue.pop(waiter, None)
-            self._flights, self._answered = self._flights + 1, 0
+            self._flights += 1
+            self._calls_in_flight += len(waiters)
+            self._answered = 0
             tasks.start_soon(self._fly, data, transaction, waiters)
 
     def _expects_more(self) -> bool:
@@ -211,6 +242,20 @@ class Sender:
     def _most_calls(self) -> int:
         return min(MAX_CALLS, self._chain.max_calls()) if self._account else 1
 
+    def _refuse_late_calls(self) -> None:
+        """End the first calls in the queue that have never been sent, and whose results would come too late."""
+        now = anyio.current_time()
+        late = []
+        for waiter in self._queue:
+            wait_s = self._backlog.wait_s(self._calls_in_flight, waiter.timeout)
+            if waiter.is_sent or now + wait_s <= waiter.arrived_at + waiter.timeout or not wait_s:
+                break
+            late.append(waiter)
+        for waiter in late:
+            del self._queue[waiter]
+            waiter.outcome = NotAccepted("the command was not executed, because the chain is overloaded")
+            waiter.has_ended.set()
+
     def _next_batch(self) -> list[_Waiter]:
         waiters, room, most = list[_Waiter](), min(BATCH_BYTES, command_room(self._chain.genesis)), self._most_calls()
         for waiter in self._queue:
@@ -223,17 +268,27 @@ class Sender:
 
     async def _fly(self, data: bytes, transaction: Transaction, waiters: list[_Waiter]) -> None:
         with suppress(NotReady):  # the node is stopping, and `close` ends the calls
-            outcomes = await self._deliver(data, transaction, [each.on_block for each in waiters if each.on_block])
-            for waiter, outcome in zip(waiters, outcomes, strict=True):
-                if outcome is not None and type(outcome) is not OutcomeUnknown:  # which only a lookup's length causes
-                    waiter.outcome = outcome
-                    waiter.has_ended.set()
-                    self._answered += 1
+            listeners = [each.on_block for each in waiters if each.on_block]
+            self._on_delivered(waiters, await self._deliver(data, transaction, listeners))
             if again := [each for each in waiters if each.outcome is None]:
                 await anyio.sleep(RETRY_S)
                 self._queue |= dict.fromkeys(each for each in again if each in self._waiters)
         self._flights -= 1
+        self._calls_in_flight -= len(waiters)
         self._notify()
+
+    def _on_delivered(self, waiters: list[_Waiter], delivery: _Delivery) -> None:
+        answered = []
+        for waiter, outcome in zip(waiters, delivery.outcomes, strict=True):
+            waiter.was_admitted |= delivery.overload is None
+            waiter.is_sent = waiter.was_admitted
+            if outcome is not None and type(outcome) is not OutcomeUnknown:  # which only a lookup's length causes
+                waiter.outcome = outcome
+                waiter.has_ended.set()
+                answered.append(waiter)
+        self._answered += len(answered)
+        if answered and delivery.overload is None:
+            self._backlog.on_answered(len(answered), answered[-1].arrived_at, anyio.current_time())
 
     def close(self) -> None:
         """End all calls, and refuse further ones."""

@@ -1,0 +1,113 @@
+"""A node under overload goes on answering at the chain's capacity, and refuses the rest before it sends it."""
+
+from collections import Counter, deque
+from types import SimpleNamespace
+
+import anyio
+import pytest
+from trio.testing import MockClock
+
+from bftkit import NotAccepted, OutcomeUnknown, Overloaded
+from bftkit.apps.replicated import Call
+from bftkit.apps.replicated.node.sender import Chain, Sender
+from bftkit.apps.replicated.node.transaction import Transaction, decode, sign
+from tests.apps.replicated.node.parts import KEYS, Group
+
+BLOCK_S, BLOCK_CALLS = 0.2, 10
+CAPACITY = BLOCK_CALLS / BLOCK_S
+
+
+class SlowChain:
+    """Takes whole transactions in their order, and keeps its mempool closed while `is_full`."""
+
+    def __init__(self):
+        self.pool, self.executed = deque(), set()
+        self.pause, self.is_full = (0, 0), False
+        self.sender = Sender(Chain(Group().genesis, self, self.look_up, None, lambda: BLOCK_CALLS), KEYS[0], "acme")
+        self.outcomes = []
+
+    async def submit(self, data):
+        if self.is_full:
+            return SimpleNamespace(finalized=self.refuse)
+        self.pool.append((decode(data).calls, is_final := anyio.Event()))
+        return SimpleNamespace(finalized=is_final.wait)
+
+    async def refuse(self):
+        raise Overloaded("the pool is full")
+
+    async def look_up(self, transaction):
+        return [b"" if each.lane in self.executed else None for each in transaction.calls]
+
+    async def make_blocks(self):
+        while True:
+            await anyio.sleep(BLOCK_S)
+            room = 0 if self.pause[0] <= anyio.current_time() < self.pause[1] else BLOCK_CALLS
+            while self.pool and len(self.pool[0][0]) <= room:
+                calls, is_final = self.pool.popleft()
+                self.executed |= {each.lane for each in calls}
+                room -= len(calls)
+                is_final.set()
+
+    async def call(self, lane, timeout):
+        began = anyio.current_time()
+        try:
+            outcome = await self.sender.order(Call("", lane, 1, 1, b""), timeout)
+        except (NotAccepted, OutcomeUnknown) as error:
+            outcome = error
+        self.outcomes.append(SimpleNamespace(lane=lane, kind=type(outcome), began=began, ended=anyio.current_time()))
+
+    def run(self, work):
+        async def main():
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self.sender.run, tasks)
+                tasks.start_soon(self.make_blocks)
+                await work()
+                tasks.cancel_scope.cancel()
+
+        anyio.run(main, backend="trio", backend_options={"clock": MockClock(autojump_threshold=0)})
+
+    def offer(self, rate, seconds, timeout):
+        async def work():
+            async with anyio.create_task_group() as callers:
+                for number in range(int(rate * seconds)):
+                    await anyio.sleep_until(number / rate)
+                    callers.start_soon(self.call, str(number), timeout)
+
+        self.run(work)
+        return Counter(each.kind for each in self.outcomes)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("load", [3, 10])
+def test_the_chain_works_only_for_callers_that_get_their_results(load):
+    chain = SlowChain()
+    kinds = chain.offer(load * CAPACITY, seconds=12, timeout=5)
+    assert kinds[bytes] >= 0.9 * len(chain.executed) >= 0.8 * CAPACITY * 12
+    refused = [each for each in chain.outcomes if each.kind is NotAccepted]
+    assert chain.executed.isdisjoint(each.lane for each in refused)
+    assert all(each.ended == each.began for each in refused if each.began > 6)
+
+
+@pytest.mark.parametrize("pause_s", [0, 3, 6])
+def test_a_chain_that_stands_still_for_a_while_refuses_nothing(pause_s):
+    chain = SlowChain()
+    chain.pause = 2, 2 + pause_s
+    assert chain.offer(CAPACITY / 4, seconds=12, timeout=10).keys() == {bytes}
+
+
+def test_a_call_that_the_mempool_never_admits_is_not_accepted():
+    chain = SlowChain()
+    chain.is_full = True
+    assert chain.offer(1, seconds=1, timeout=1.05) == {NotAccepted: 1}
+
+
+def test_a_transaction_of_another_key_is_refused_at_once_by_a_full_mempool():
+    chain = SlowChain()
+    chain.is_full = True
+    transaction = Transaction(KEYS[1].public_key, "", (Call("", "lane", 1, 1, b""),))
+
+    async def relay():
+        with pytest.raises(NotAccepted, match="the pool is full"):
+            await chain.sender.relay(sign(transaction, KEYS[1], bytes(32)), transaction, print)
+
+    chain.run(relay)
